@@ -1,7 +1,7 @@
 //! Defines the command line and dispatches to the subcommands.
 //!
-//! This code is in the library because a future is compiled in the crate that polls it. In the binary crate, every
-//! subcommand's future would be compiled a second time.
+//! This code is in the library because a future is compiled in the crate that polls it. In the
+//! binary crate, every subcommand's future would be compiled a second time.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -13,16 +13,17 @@ use crate::adapter::{cloud, http, tls};
 use crate::command::api::{Listing, NodeArgs};
 use crate::command::exit::{self, ExitError};
 use crate::command::{
-    agent, apply, auth_fallback, availability, backup, balancer, camera, check_config, clip, close, control, decisions,
-    drain, forget, import, init, local_cloud, man, node_relay, recordings, relay, reload, render, restore, settings,
-    simulate, status, streams, undrain, user, workers,
+    agent, apply, auth_fallback, availability, backup, balancer, camera, check_config, clip, close,
+    control, decisions, drain, forget, import, init, local_cloud, man, node_relay, recordings,
+    relay, reload, render, restore, settings, simulate, status, streams, undrain, user, workers,
 };
 use crate::config::ConfigErrors;
 use crate::terminal::output::{print_json, print_text};
 
 mod help;
 
-/// Run a fleet of MediaMTX servers, and take any of them out of service without losing a video frame.
+/// Run a fleet of MediaMTX servers, and take any of them out of service without losing a video
+/// frame.
 #[derive(Debug, Parser)]
 #[command(version)]
 pub(crate) enum Command {
@@ -76,7 +77,8 @@ pub(crate) enum Command {
     Availability(Listing),
     /// Stop reporting a decommissioned camera or load balancer as missing.
     Forget(forget::Forget),
-    /// Run a local RTSP server whose streams continue through drains, for clients such as ffmpeg or OpenCV.
+    /// Run a local RTSP server whose streams continue through drains, for clients such as ffmpeg or
+    /// OpenCV.
     Relay(relay::Relay),
     /// Run a load balancer that keeps RTSP clients connected while nodes join, drain or fail.
     Balancer(Box<balancer::Balancer>),
@@ -89,8 +91,9 @@ pub(crate) enum Command {
     /// Emulate cloud autoscaling groups by running nodes on this machine.
     LocalCloud(local_cloud::LocalCloud),
     /// Print the user data of this AWS instance.
-    // Queries the metadata service at its default address or at `AWS_EC2_METADATA_SERVICE_ENDPOINT`. Retries while the
-    // service does not respond, which can happen early in boot.
+    // Queries the metadata service at its default address or at
+    // `AWS_EC2_METADATA_SERVICE_ENDPOINT`. Retries while the service does not respond, which can
+    // happen early in boot.
     UserData,
     /// Print a secret from AWS Secrets Manager, using this instance's IAM role.
     // This keeps secrets out of the user data. The role and region come from the metadata service.
@@ -99,7 +102,8 @@ pub(crate) enum Command {
         id: String,
     },
     /// Stream this machine's systemd journal to CloudWatch Logs.
-    // The log stream is named after the instance. The command fails if AWS accepts no entries for several minutes.
+    // The log stream is named after the instance. The command fails if AWS accepts no entries for
+    // several minutes.
     SendLogs {
         /// Name of an existing CloudWatch Logs group.
         group: String,
@@ -140,10 +144,12 @@ pub(crate) enum Command {
     AuthFallback(auth_fallback::AuthFallback),
 }
 
-/// Runs the command on a single-threaded runtime, which is enough for an agent and keeps its footprint small.
+/// Runs the command on a single-threaded runtime, which is enough for an agent and keeps its
+/// footprint small.
 #[tokio::main(flavor = "current_thread")]
 pub async fn main() -> ExitCode {
-    let command = Command::from_arg_matches(&help::program().get_matches()).unwrap_or_else(|error| error.exit());
+    let command = Command::from_arg_matches(&help::program().get_matches())
+        .unwrap_or_else(|error| error.exit());
     ExitCode::from(exit_code(run(command).await))
 }
 
@@ -181,7 +187,8 @@ async fn run(command: Command) -> anyhow::Result<()> {
         Command::Simulate(simulate) => simulate.run(),
         Command::LocalCloud(cloud) => cloud.run().await,
         Command::UserData => {
-            let none = "this EC2 instance has no user data; set the user data in the instance's launch template";
+            let none = "this EC2 instance has no user data; set the user data in the instance's launch \
+                 template";
             print_text(cloud::user_data().await?.context(none)?)
         }
         Command::Secret { id } => print_text(cloud::secret(&id).await?),
@@ -213,13 +220,25 @@ fn exit_code(done: anyhow::Result<()>) -> u8 {
 
 /// Formats an error for standard error.
 fn format_error(error: &anyhow::Error) -> String {
-    if error.downcast_ref::<ExitError>().is_some_and(|ended| ended.text.is_empty()) {
+    if error
+        .downcast_ref::<ExitError>()
+        .is_some_and(|ended| ended.text.is_empty())
+    {
         return String::new();
     }
-    let Some(errors) = error.downcast_ref::<ConfigErrors>() else { return format!("mtxfleet: {error:#}\n") };
-    // Give configuration errors no prefix, because editors jump to a leading file name and line number.
-    let contexts = error.chain().take_while(|cause| !cause.is::<ConfigErrors>());
-    contexts.map(|context| format!("mtxfleet: {context}\n")).chain([format!("{errors}\n")]).collect()
+    let Some(errors) = error.downcast_ref::<ConfigErrors>() else {
+        return format!("mtxfleet: {error:#}\n");
+    };
+
+    // Give configuration errors no prefix, because editors jump to a leading file name and line
+    // number.
+    let contexts = error
+        .chain()
+        .take_while(|cause| !cause.is::<ConfigErrors>());
+    contexts
+        .map(|context| format!("mtxfleet: {context}\n"))
+        .chain([format!("{errors}\n")])
+        .collect()
 }
 
 #[cfg(test)]

@@ -1,10 +1,11 @@
-//! Loads and validates the agent's configuration, which is one TOML file merged with the fleet settings.
+//! Loads and validates the agent's configuration, which is one TOML file merged with the fleet
+//! settings.
 //!
-//! Each component reads its own section and describes its keys there. `docs/ref/config.md` is generated from those
-//! descriptions.
+//! Each component reads its own section and describes its keys there. `docs/ref/config.md` is
+//! generated from those descriptions.
 //!
-//! Parsing does not stop at the first error. [`section::Section`] records each error with its line and a suggested fix,
-//! and any key that no component read is reported as unknown.
+//! Parsing does not stop at the first error. [`section::Section`] records each error with its line
+//! and a suggested fix, and any key that no component read is reported as unknown.
 
 use std::path::{Path, PathBuf};
 
@@ -58,7 +59,8 @@ pub struct Config {
     pub container: container::Container,
     /// The `[kubernetes]` section.
     pub kubernetes: Option<KubernetesSettings>,
-    /// The path in `settings.file`. That file declares fleet settings that override the replicated ones.
+    /// The path in `settings.file`. That file declares fleet settings that override the replicated
+    /// ones.
     pub declared_file: Option<PathBuf>,
     /// The `[access]` section. Without it, anyone who can reach the ports may publish and watch.
     pub access: Option<Access>,
@@ -75,11 +77,13 @@ pub struct Config {
     pub exit_when_drained: bool,
     /// The `[cloud]` section. Without it, the fleet neither launches nor terminates instances.
     pub cloud: Option<Cloud>,
-    /// The `[archive]` section. Without it, recordings exist only on the node's disk until MediaMTX deletes them.
+    /// The `[archive]` section. Without it, recordings exist only on the node's disk until MediaMTX
+    /// deletes them.
     pub archive: Option<Archive>,
     pub recording: RecordingPolicy,
     pub orchestrator: OrchestratorSection,
-    /// The scaling policies from `[ingestion]` and `[distribution]`, with `orchestrator.dry_run` applied.
+    /// The scaling policies from `[ingestion]` and `[distribution]`, with `orchestrator.dry_run`
+    /// applied.
     pub policies: Policies,
     /// The `[cameras]` section. Without it, the fleet pulls no cameras.
     pub cameras: Option<Cameras>,
@@ -95,24 +99,32 @@ impl Config {
     /// Returns warnings about settings that are valid but probably unintended.
     pub fn warnings(&self) -> impl Iterator<Item = String> {
         let instance = (self.cloud.is_some() && self.node.instance.is_none()).then_some(
-            "[cloud] is configured, but neither node.instance nor MTXFLEET_INSTANCE is set. Without an instance ID, \
-             mtxfleet cannot terminate this machine after a drain or replace it after a failure.",
+            "[cloud] is configured, but neither node.instance nor MTXFLEET_INSTANCE is set. \
+             Without an instance ID, mtxfleet cannot terminate this machine after a drain or \
+             replace it after a failure.",
         );
-        let HttpSection { tokens, worker_tokens, .. } = &self.http;
+        let HttpSection {
+            tokens,
+            worker_tokens,
+            ..
+        } = &self.http;
         let have_own = worker_tokens.iter().any(|token| !tokens.contains(token));
         let worker_token = (!tokens.is_empty() && !have_own).then_some(
-            "AI workers have no token of their own, so they must use http.token, which also allows them to drain \
-             nodes. Set http.worker_token.",
+            "AI workers have no token of their own, so they must use http.token, which also \
+             allows them to drain nodes. Set http.worker_token.",
         );
         let rendered = &self.mediamtx.rendered;
         let has_players = rendered.hls.is_some() || rendered.webrtc.is_some();
+
         // Do not warn on cloud instances, where one template gives both roles the same settings.
         let players = (has_players && self.node.role == Role::Ingestion && self.cloud.is_none()).then_some(
             "mediamtx.hls and mediamtx.webrtc have no effect on an ingestion node. Set them in the \
              agent.toml of distribution nodes.",
         );
-        let fixed =
-            [instance, worker_token, players, self.open_access_warning()].into_iter().flatten().map(str::to_owned);
+        let fixed = [instance, worker_token, players, self.open_access_warning()]
+            .into_iter()
+            .flatten()
+            .map(str::to_owned);
         fixed.chain(self.mixed_families(None))
     }
 
@@ -120,13 +132,13 @@ impl Config {
     pub fn open_access_warning(&self) -> Option<&'static str> {
         match &self.access {
             None => Some(
-                "authentication is off: anyone who can reach MediaMTX's ports can watch, publish or \
-                 impersonate a camera. Add users to [access].",
+                "authentication is off: anyone who can reach MediaMTX's ports can watch, \
+                 publish or impersonate a camera. Add users to [access].",
             ),
             Some(access) if access.allows_anonymous(Action::Publish) => Some(
-                "anyone who can reach MediaMTX's ports can publish or impersonate a camera, because an [[access.user]] \
-                 with publish permission has neither a name nor networks. Give that user a name and password, or \
-                 restrict its networks.",
+                "anyone who can reach MediaMTX's ports can publish or impersonate a camera, \
+                 because an [[access.user]] with publish permission has neither a name nor \
+                 networks. Give that user a name and password, or restrict its networks.",
             ),
             Some(_) => None,
         }
@@ -141,8 +153,8 @@ impl Config {
         Self::load_with_machine(path, None)
     }
 
-    /// Like [`Config::load`], but takes defaults from the instance metadata in `machine`. If the newest saved fleet
-    /// settings conflict with the file, falls back to older versions.
+    /// Like [`Config::load`], but takes defaults from the instance metadata in `machine`. If the
+    /// newest saved fleet settings conflict with the file, falls back to older versions.
     ///
     /// # Errors
     /// Fails in the same cases as [`Config::load`].
@@ -153,23 +165,31 @@ impl Config {
         let Some((newest, older)) = fleet_settings.split_first() else {
             return read(&text, &file, machine, SavedSettings::unknown(&text, path));
         };
+
         read(&text, &file, machine.clone(), SavedSettings::Known(newest)).or_else(|errors| {
-            // Falling back to an older version must not bring back removed users, or turn off authentication that a
-            // newer version requires.
-            let with_newest_users = older.iter().filter_map(|older| closed::with_access_of(newest, older));
-            let as_they_were =
-                older.iter().filter_map(|older| match closed::is_closed(newest) && !closed::is_closed(older) {
+            // Falling back to an older version must not bring back removed users, or turn off
+            // authentication that a newer version requires.
+            let with_newest_users = older
+                .iter()
+                .filter_map(|older| closed::with_access_of(newest, older));
+            let as_they_were = older.iter().filter_map(|older| {
+                match closed::is_closed(newest) && !closed::is_closed(older) {
                     true => closed::with_access_of(closed::NO_USERS, older),
                     false => Some(older.clone()),
-                });
+                }
+            });
             let mut candidates = with_newest_users.chain(as_they_were);
+
             candidates
-                .find_map(|older| read(&text, &file, machine.clone(), SavedSettings::Known(&older)).ok())
+                .find_map(|older| {
+                    read(&text, &file, machine.clone(), SavedSettings::Known(&older)).ok()
+                })
                 .ok_or(errors)
         })
     }
 
-    /// Loads the file on top of the given fleet settings. `None` means that the fleet settings are not known yet.
+    /// Loads the file on top of the given fleet settings. `None` means that the fleet settings are
+    /// not known yet.
     ///
     /// # Errors
     /// Fails like [`Config::load`], and also on errors in `fleet_settings`.
@@ -183,17 +203,21 @@ impl Config {
             &text,
             &path.display().to_string(),
             machine,
-            fleet_settings.map_or_else(|| SavedSettings::unknown(&text, path), SavedSettings::Known),
+            fleet_settings
+                .map_or_else(|| SavedSettings::unknown(&text, path), SavedSettings::Known),
         )
     }
 
-    /// Returns the orchestrator that this node would run if elected, or `None` if orchestration is disabled.
+    /// Returns the orchestrator that this node would run if elected, or `None` if orchestration is
+    /// disabled.
     pub fn orchestrator(&self) -> Option<mtxfleet_leader::Orchestrator> {
-        self.orchestrator.enabled.then(|| self.policies.orchestrator(self.node.role))
+        self.orchestrator
+            .enabled
+            .then(|| self.policies.orchestrator(self.node.role))
     }
 
-    /// Parses a configuration. `file_name` appears in errors, and relative paths such as `key_file` are resolved
-    /// against its directory.
+    /// Parses a configuration. `file_name` appears in errors, and relative paths such as `key_file`
+    /// are resolved against its directory.
     ///
     /// # Errors
     /// Fails with every error in the text.
@@ -205,7 +229,11 @@ impl Config {
     ///
     /// # Errors
     /// Fails with every error in either text.
-    pub fn parse_with_settings(text: &str, file_name: &str, fleet_settings: &str) -> Result<Self, ConfigErrors> {
+    pub fn parse_with_settings(
+        text: &str,
+        file_name: &str,
+        fleet_settings: &str,
+    ) -> Result<Self, ConfigErrors> {
         read(text, file_name, None, SavedSettings::Known(fleet_settings))
     }
 }
@@ -219,41 +247,70 @@ enum SavedSettings<'a> {
 }
 
 impl SavedSettings<'_> {
-    /// Returns the state of a node that has no usable fleet settings: `Lost` if it may have had settings that required
-    /// authentication, and otherwise `Unknown`.
+    /// Returns the state of a node that has no usable fleet settings: `Lost` if it may have had
+    /// settings that required authentication, and otherwise `Unknown`.
     ///
     /// `text` is the content of the node's configuration file at `path`.
     fn unknown(text: &str, path: &Path) -> Self {
-        let is_lost = with_state_dir(text, path, |state_dir, folder, _| disk::may_have_been_closed(state_dir, folder));
+        let is_lost = with_state_dir(text, path, |state_dir, folder, _| {
+            disk::may_have_been_closed(state_dir, folder)
+        });
         if is_lost { Self::Lost } else { Self::Unknown }
     }
 }
 
 fn read_file(path: &Path) -> Result<String, ConfigErrors> {
-    let unreadable = |error| ConfigErrors::one(&path.display().to_string(), format!("cannot be read: {error}"));
+    let unreadable = |error| {
+        ConfigErrors::one(
+            &path.display().to_string(),
+            format!("cannot be read: {error}"),
+        )
+    };
     read_toml(path).map_err(unreadable)
 }
 
-/// Lays the settings in `settings.file` over each saved version. Without saved versions, they apply alone.
-fn with_declared(mut versions: Vec<String>, text: &str, path: &Path) -> Result<Vec<String>, ConfigErrors> {
+/// Lays the settings in `settings.file` over each saved version. Without saved versions, they apply
+/// alone.
+fn with_declared(
+    mut versions: Vec<String>,
+    text: &str,
+    path: &Path,
+) -> Result<Vec<String>, ConfigErrors> {
     let (document, _) = toml::de::DeTable::parse_recoverable(text);
     let reader = Reader::new(text, path.parent().unwrap_or(Path::new("")).to_owned());
     let root = reader.root(document.get_ref());
-    let Some(file) = container::declared_file(&root.table("settings")) else { return Ok(versions) };
-    let invalid = |error| ConfigErrors::one(&path.display().to_string(), format!("settings.file: {error}"));
+    let Some(file) = container::declared_file(&root.table("settings")) else {
+        return Ok(versions);
+    };
+
+    let invalid = |error| {
+        ConfigErrors::one(
+            &path.display().to_string(),
+            format!("settings.file: {error}"),
+        )
+    };
     let declared = Declared::load(&file).map_err(invalid)?;
     if versions.is_empty() {
         versions.push(String::new());
     }
-    Ok(versions.iter().map(|version| declared.apply(version)).collect())
+
+    Ok(versions
+        .iter()
+        .map(|version| declared.apply(version))
+        .collect())
 }
 
 /// Returns the versions of the fleet settings that this file's agent has saved, newest first.
 fn saved_fleet_settings(text: &str, path: &Path) -> Vec<String> {
     with_state_dir(text, path, disk::texts)
 }
-/// Calls `inspect` with the state directory, the directory of the file and the cluster, if the file names them correctly.
-fn with_state_dir<T: Default>(text: &str, path: &Path, inspect: impl FnOnce(&Path, &Path, &Cluster) -> T) -> T {
+/// Calls `inspect` with the state directory, the directory of the file and the cluster, if the file
+/// names them correctly.
+fn with_state_dir<T: Default>(
+    text: &str,
+    path: &Path,
+    inspect: impl FnOnce(&Path, &Path, &Cluster) -> T,
+) -> T {
     let (document, _) = toml::de::DeTable::parse_recoverable(text);
     let dir = path.parent().unwrap_or(Path::new(""));
     let reader = Reader::new(text, dir.to_owned());
@@ -261,18 +318,27 @@ fn with_state_dir<T: Default>(text: &str, path: &Path, inspect: impl FnOnce(&Pat
     let node = root.table("node");
     let state_dir = cluster::state_dir(&node);
     let cluster = cluster::cluster(&root.table("cluster")).filter(|_| node.is_valid());
-    cluster.map(|cluster| inspect(&state_dir, dir, &cluster)).unwrap_or_default()
+    cluster
+        .map(|cluster| inspect(&state_dir, dir, &cluster))
+        .unwrap_or_default()
 }
 
-/// Reads only `[http]`, from a file that may have errors elsewhere. Returns `None` if that section is invalid too.
+/// Reads only `[http]`, from a file that may have errors elsewhere. Returns `None` if that section
+/// is invalid too.
 pub(crate) fn load_http_section(path: &Path) -> Option<HttpSection> {
     let text = read_toml(path).ok()?;
-    let padded = overlay::pad_after(&text, saved_fleet_settings(&text, path).first().map_or("", String::as_str));
+    let padded = overlay::pad_after(
+        &text,
+        saved_fleet_settings(&text, path)
+            .first()
+            .map_or("", String::as_str),
+    );
     let (mut document, _) = toml::de::DeTable::parse_recoverable(&text);
     let (fleet_settings, _) = toml::de::DeTable::parse_recoverable(&padded);
     let reader = Reader::new(&text, path.parent()?.to_owned()).with_fleet_settings(&padded);
     overlay::merge(document.get_mut(), fleet_settings.into_inner(), &reader);
     let root = reader.root(document.get_ref());
+
     http::http(&root.table("http"), None)
 }
 
@@ -282,31 +348,51 @@ fn read(
     machine: Option<Machine>,
     fleet_settings: SavedSettings<'_>,
 ) -> Result<Config, ConfigErrors> {
-    let dir = Path::new(file_name).parent().map(PathBuf::from).unwrap_or_default();
+    let dir = Path::new(file_name)
+        .parent()
+        .map(PathBuf::from)
+        .unwrap_or_default();
     let padded = match fleet_settings {
         SavedSettings::Known(known) => overlay::pad_after(text, known),
-        // Without fleet settings, use the API tokens that were saved in files. The operator needs a token to restore a
-        // backup.
+        // Without fleet settings, use the API tokens that were saved in files. The operator needs a
+        // token to restore a backup.
         SavedSettings::Unknown | SavedSettings::Lost => {
             overlay::pad_after(text, &missing::with_saved_tokens(String::new(), &dir))
         }
     };
+
     let (mut document, syntax) = toml::de::DeTable::parse_recoverable(text);
     let (fleet_document, fleet_syntax) = toml::de::DeTable::parse_recoverable(&padded);
     let reader = Reader::new(text, dir).with_fleet_settings(&padded);
     for error in syntax.iter().chain(&fleet_syntax) {
         reader.syntax(error);
     }
-    let cameras = fleet_document.get_ref().get("camera").map(|cameras| section::plain(cameras.get_ref()));
+
+    let cameras = fleet_document
+        .get_ref()
+        .get("camera")
+        .map(|cameras| section::plain(cameras.get_ref()));
     let own = overlay::merge(document.get_mut(), fleet_document.into_inner(), &reader);
-    let machine = cloud::is_aws(document.get_ref()).then(|| machine.unwrap_or_else(Machine::placeholder));
-    let config = sections(&reader.root(document.get_ref()), machine.as_ref(), fleet_settings, cameras.as_deref());
-    let config = config.map(|config| Config { values: reader.values(), own, ..config });
+    let machine =
+        cloud::is_aws(document.get_ref()).then(|| machine.unwrap_or_else(Machine::placeholder));
+    let config = sections(
+        &reader.root(document.get_ref()),
+        machine.as_ref(),
+        fleet_settings,
+        cameras.as_deref(),
+    );
+    let config = config.map(|config| Config {
+        values: reader.values(),
+        own,
+        ..config
+    });
     let mut errors = reader.finish();
+
     if !syntax.is_empty() || !fleet_syntax.is_empty() {
         // A key that seems to be missing may be on a line with a syntax error.
         errors.retain(|error| !error.missing);
     }
+
     match config {
         Some(config) if errors.is_empty() => Ok(config),
         _ => Err(ConfigErrors::new(file_name, errors)),
@@ -323,12 +409,23 @@ fn sections(
     let node_table = root.table("node");
     let node = cluster::node(&node_table, machine);
     let mut cluster = cluster::cluster(&root.table("cluster"));
-    let access = access::access(&root.table("access"), cluster.as_ref().is_some_and(|cluster| cluster.strict));
+    let access = access::access(
+        &root.table("access"),
+        cluster.as_ref().is_some_and(|cluster| cluster.strict),
+    );
     let mediamtx_table = root.table("mediamtx");
     let mut mediamtx = mediamtx::mediamtx(&mediamtx_table);
-    if let Some(webrtc) = mediamtx.rendered.webrtc.as_mut().filter(|webrtc| webrtc.additional_hosts.is_empty()) {
-        webrtc.additional_hosts.extend(machine.and_then(|machine| machine.public.clone()));
+    if let Some(webrtc) = mediamtx
+        .rendered
+        .webrtc
+        .as_mut()
+        .filter(|webrtc| webrtc.additional_hosts.is_empty())
+    {
+        webrtc
+            .additional_hosts
+            .extend(machine.and_then(|machine| machine.public.clone()));
     }
+
     let advertise = node.as_ref().map(|node| node.advertise.as_str());
     let gossip = gossip::gossip(&root.table("gossip"), advertise);
     let registry_table = root.table("registry");
@@ -339,41 +436,80 @@ fn sections(
     let drain = drain::drain(&root.table("drain"));
     let kubernetes = kubernetes::kubernetes(&root.table("kubernetes"));
     let cloud = cloud::cloud(&root.table("cloud"), machine, kubernetes.as_ref());
-    let container = container::container(&node_table, kubernetes.as_ref().map(|it| it.namespace.as_str()));
+    let container = container::container(
+        &node_table,
+        kubernetes.as_ref().map(|it| it.namespace.as_str()),
+    );
     let declared_file = container::declared_file(&root.table("settings"));
     let role = node.as_ref().map(|node| node.role);
     let has_recordings = role != Some(Role::Ingestion) || mediamtx_table.has("recording_dir");
-    let archive = archive::archive(&root.table("archive"), machine.is_some() || kubernetes.is_some(), has_recordings);
+    let archive = archive::archive(
+        &root.table("archive"),
+        machine.is_some() || kubernetes.is_some(),
+        has_recordings,
+    );
     let recording = mediamtx::recording::recording(&root.table("recording"));
+
     if cloud.is_some() {
         registry::lease_outlasts_calls(&registry_table, &registry);
     }
     let has_registry = registry_table.has("url");
-    let orchestrator = orchestrator::orchestrator(&root.table("orchestrator"), cloud.is_some(), has_registry);
+    let orchestrator =
+        orchestrator::orchestrator(&root.table("orchestrator"), cloud.is_some(), has_registry);
     let minimum = |role| cluster.as_ref().map(|cluster| cluster.minimum(role));
-    let policy = |section: &Section<'_>, role, defaults| crate::policy::policy(section, role, defaults, minimum(role));
-    let ingestion = policy(&root.table("ingestion"), Role::Ingestion, ingestion_orchestrator::policy());
+    let policy = |section: &Section<'_>, role, defaults| {
+        crate::policy::policy(section, role, defaults, minimum(role))
+    };
+    let ingestion = policy(
+        &root.table("ingestion"),
+        Role::Ingestion,
+        ingestion_orchestrator::policy(),
+    );
     let distribution_table = root.table("distribution");
     let source = resolver::distribution(&distribution_table);
-    let distribution = policy(&distribution_table, Role::Distribution, distribution_orchestrator::policy());
-    let cameras = cameras::cameras(&root.table("cameras"), role, has_registry, fleet_cameras.is_some());
-    let webhooks = root.tables("webhook").iter().filter_map(webhook::webhook).collect();
+    let distribution = policy(
+        &distribution_table,
+        Role::Distribution,
+        distribution_orchestrator::policy(),
+    );
+    let cameras = cameras::cameras(
+        &root.table("cameras"),
+        role,
+        has_registry,
+        fleet_cameras.is_some(),
+    );
+    let webhooks = root
+        .tables("webhook")
+        .iter()
+        .filter_map(webhook::webhook)
+        .collect();
     let log = log::log(&root.table("log"));
 
     if let (Some(cluster), None, SavedSettings::Lost) = (&mut cluster, &access, fleet_settings) {
         cluster.starts_closed = true;
     }
     let has_fleet_settings = matches!(fleet_settings, SavedSettings::Known(_));
-    let denies_all =
-        access.is_none() && !has_fleet_settings && cluster.as_ref().is_some_and(|cluster| cluster.starts_closed);
+    let denies_all = access.is_none()
+        && !has_fleet_settings
+        && cluster
+            .as_ref()
+            .is_some_and(|cluster| cluster.starts_closed);
     if denies_all {
-        // Record a pseudo-value while the node refuses all clients. If the fleet settings then arrive without an
-        // `[access]` section, no real key changes. The pseudo-value disappears, so the reload still detects a change
-        // and admits clients.
+        // Record a pseudo-value while the node refuses all clients. If the fleet settings then
+        // arrive without an `[access]` section, no real key changes. The pseudo-value disappears,
+        // so the reload still detects a change and admits clients.
         root.note("access", "closed");
     }
-    let release_after = cameras.as_ref().map_or(drain.settings.release_after, |cameras| cameras.settings.release_after);
-    let mut policies = Policies { ingestion, distribution };
+
+    let release_after = cameras
+        .as_ref()
+        .map_or(drain.settings.release_after, |cameras| {
+            cameras.settings.release_after
+        });
+    let mut policies = Policies {
+        ingestion,
+        distribution,
+    };
     policies.set_dry_run(orchestrator.dry_run);
     Some(Config {
         node: node?,

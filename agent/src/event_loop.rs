@@ -1,7 +1,8 @@
-//! The task that owns the [`Node`]. It waits for the next event, applies the event to the node, and performs the
-//! resulting effects. It makes no decisions itself.
+//! The task that owns the [`Node`]. It waits for the next event, applies the event to the node, and
+//! performs the resulting effects. It makes no decisions itself.
 //!
-//! Slow work, such as calls to MediaMTX, Redis or webhooks, runs in the adapter's own task and returns as an event.
+//! Slow work, such as calls to MediaMTX, Redis or webhooks, runs in the adapter's own task and
+//! returns as an event.
 
 pub(crate) mod adapters;
 mod log_lines;
@@ -33,8 +34,8 @@ const FAST_TICK: Duration = Duration::from_millis(100);
 const MACHINE_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout for each flush during shutdown.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
-/// After a drain, a stopping agent serves the drain record for this long, so that `mtxfleet drain --wait` sees it. That
-/// command polls every 250 ms.
+/// After a drain, a stopping agent serves the drain record for this long, so that
+/// `mtxfleet drain --wait` sees it. That command polls every 250 ms.
 const EXIT_LINGER: Duration = Duration::from_secs(1);
 
 pub(crate) struct EventLoop {
@@ -55,16 +56,18 @@ pub(crate) struct EventLoop {
     last_snapshot: Option<Instant>,
     /// Whether this node was the orchestrator of its role after the last event.
     acted: bool,
-    /// True if this node has released its orchestrator lease but has not yet announced that in gossip.
+    /// True if this node has released its orchestrator lease but has not yet announced that in
+    /// gossip.
     is_lease_free: bool,
     exit: bool,
 }
 
-/// The gossip task has stopped. The agent must exit, because an isolated agent must not hold a lease or appear healthy.
+/// The gossip task has stopped. The agent must exit, because an isolated agent must not hold a
+/// lease or appear healthy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "gossip has stopped, so this agent cannot reach other nodes; exiting so that systemd can restart the agent. See \
-     the log above for the cause"
+    "gossip has stopped, so this agent cannot reach other nodes; exiting so that systemd can \
+     restart the agent. See the log above for the cause"
 )]
 pub struct GossipEnded;
 
@@ -72,7 +75,13 @@ pub struct GossipEnded;
 type PendingReply = Box<dyn FnOnce(&Node)>;
 
 impl EventLoop {
-    pub fn new(clock: Clock, cluster: String, node: Node, adapters: Adapters, pace: watch::Sender<Pace>) -> Self {
+    pub fn new(
+        clock: Clock,
+        cluster: String,
+        node: Node,
+        adapters: Adapters,
+        pace: watch::Sender<Pace>,
+    ) -> Self {
         Self {
             clock,
             cluster,
@@ -95,15 +104,22 @@ impl EventLoop {
     /// Runs until `stop` completes, or until a drain ends and `drain.on_complete` is `"exit"`.
     ///
     /// # Errors
-    /// Returns [`GossipEnded`] if gossip stops. Leases are released first, so that another node can take over.
-    pub async fn run(mut self, first: Vec<Effect>, stop: impl Future<Output = ()>) -> Result<(), GossipEnded> {
+    /// Returns [`GossipEnded`] if gossip stops. Leases are released first, so that another node can
+    /// take over.
+    pub async fn run(
+        mut self,
+        first: Vec<Effect>,
+        stop: impl Future<Output = ()>,
+    ) -> Result<(), GossipEnded> {
         self.perform(first).await;
         let mut ended = Ok(());
         let mut stop = std::pin::pin!(stop);
         let mut next_tick = Instant::now();
         while !self.exit {
             let wake = self.wake();
-            let Adapters { fleet, api, events, .. } = &mut self.adapters;
+            let Adapters {
+                fleet, api, events, ..
+            } = &mut self.adapters;
             let event = tokio::select! {
                 () = &mut stop => break,
                 () = tokio::time::sleep_until(next_tick) => {
@@ -134,8 +150,10 @@ impl EventLoop {
                 }
                 Some(request) = api.requests.recv() => self.on_http_request(request),
             };
+
             self.turn(event).await;
         }
+
         self.stop().await;
         ended
     }
@@ -143,38 +161,56 @@ impl EventLoop {
     async fn turn(&mut self, event: Event) {
         let effects = self.node.apply(self.now(), event);
         let has_waiting_client = !self.pending_replies.is_empty()
-            || effects.iter().any(|effect| matches!(effect, Effect::Announce(_) | Effect::Answer { .. }));
+            || effects
+                .iter()
+                .any(|effect| matches!(effect, Effect::Announce(_) | Effect::Answer { .. }));
         if has_waiting_client
-            || self.last_snapshot.is_none_or(|last_snapshot| last_snapshot.elapsed() >= self.tick_interval() / 2)
+            || self
+                .last_snapshot
+                .is_none_or(|last_snapshot| last_snapshot.elapsed() >= self.tick_interval() / 2)
         {
             self.publish_snapshot();
         }
+
         self.perform(effects).await;
         while let Some(event) = self.follow_up_events.pop_front() {
             let effects = self.node.apply(self.now(), event);
             self.perform(effects).await;
         }
-        // Announce the released orchestrator lease immediately, so that another node takes it without waiting for its
-        // next attempt.
+
+        // Announce the released orchestrator lease immediately, so that another node takes it
+        // without waiting for its next attempt.
         if std::mem::take(&mut self.is_lease_free) {
             self.adapters.fleet.gossip.push().await;
         }
+
         // Log changes of leadership, which operators search for when an orchestrator is missing.
         let acts = self.node.is_orchestrator(self.clock.mono());
         if std::mem::replace(&mut self.acted, acts) != acts {
             if acts {
-                tracing::info!("this node is the orchestrator of its role and makes the autoscaling decisions");
+                tracing::info!(
+                    "this node is the orchestrator of its role and makes the autoscaling decisions"
+                );
             } else {
                 tracing::info!("this node is no longer the orchestrator of its role");
             }
-            self.adapters.fleet.cloud.as_ref().inspect(|cloud| cloud.set_orchestrator(acts));
+
+            self.adapters
+                .fleet
+                .cloud
+                .as_ref()
+                .inspect(|cloud| cloud.set_orchestrator(acts));
             self.publish_snapshot();
         }
-        self.pending_replies.drain(..).for_each(|answer| answer(&self.node));
+
+        self.pending_replies
+            .drain(..)
+            .for_each(|answer| answer(&self.node));
     }
 
-    /// Publishes a snapshot of the node for the HTTP API. This is not done after every event. API requests are usually
-    /// seconds apart, and in a large fleet copying the state costs more than handling an event.
+    /// Publishes a snapshot of the node for the HTTP API. This is not done after every event. API
+    /// requests are usually seconds apart, and in a large fleet copying the state costs more than
+    /// handling an event.
     fn publish_snapshot(&mut self) {
         let now = self.now();
         self.last_snapshot = Some(Instant::now());
@@ -182,8 +218,13 @@ impl EventLoop {
             cloud.stats().launched(&self.node.take_launched());
             cloud.set_known_instances(&self.node.live_instances(), &self.node.replaced_instances());
         }
+
         let is_needed = self.node.is_needed_though_unhealthy();
-        self.adapters.fleet.balancers.iter().for_each(|balancer| balancer.set_needed(is_needed));
+        self.adapters
+            .fleet
+            .balancers
+            .iter()
+            .for_each(|balancer| balancer.set_needed(is_needed));
         self.adapters.snapshot.send_replace(Arc::new(Snapshot {
             node: self.node.member_view(),
             fleet: self.node.fleet_view(now, &self.cluster),
@@ -203,19 +244,41 @@ impl EventLoop {
         match event {
             RegistryEvent::Reachable(reachable) => Some(Event::Registry { reachable }),
             RegistryEvent::Admission { drain, answer } => Some(Event::Admission { drain, answer }),
-            RegistryEvent::Lease { role, number, answer } => {
+            RegistryEvent::Lease {
+                role,
+                number,
+                answer,
+            } => {
                 self.is_lease_free = answer == LeaseResponse::Released;
-                Some(Event::LeaseAnswered { role, number, answer })
+                Some(Event::LeaseAnswered {
+                    role,
+                    number,
+                    answer,
+                })
             }
-            RegistryEvent::Fenced { number, answer } => Some(Event::FencedWritten { number, answer }),
-            RegistryEvent::WorkerReport(report) => Some(Event::WorkerReport { report, via: Via::Registry }),
-            RegistryEvent::Cameras(fields) => self.adapters.server.inventory.process(Ok(fields)).map(Event::Inventory),
+            RegistryEvent::Fenced { number, answer } => {
+                Some(Event::FencedWritten { number, answer })
+            }
+            RegistryEvent::WorkerReport(report) => Some(Event::WorkerReport {
+                report,
+                via: Via::Registry,
+            }),
+            RegistryEvent::Cameras(fields) => self
+                .adapters
+                .server
+                .inventory
+                .process(Ok(fields))
+                .map(Event::Inventory),
             RegistryEvent::Seeds(seeds) => {
-                self.adapters
-                    .fleet
-                    .gossip
-                    .add_seeds(seeds.iter().filter_map(|seed| seed.gossip.parse().ok()).collect());
-                Some(Event::Registered(seeds.into_iter().map(|seed| seed.node).collect()))
+                self.adapters.fleet.gossip.add_seeds(
+                    seeds
+                        .iter()
+                        .filter_map(|seed| seed.gossip.parse().ok())
+                        .collect(),
+                );
+                Some(Event::Registered(
+                    seeds.into_iter().map(|seed| seed.node).collect(),
+                ))
             }
         }
     }
@@ -228,9 +291,18 @@ impl EventLoop {
             Ticket(self.tickets)
         };
         match request {
-            HttpRequest::Drain { order, answer } => Event::DrainRequested { ticket: ticket(answer), order },
-            HttpRequest::Undrain { answer } => Event::UndrainRequested { ticket: ticket(answer) },
-            HttpRequest::Control { order, paused, answer } => {
+            HttpRequest::Drain { order, answer } => Event::DrainRequested {
+                ticket: ticket(answer),
+                order,
+            },
+            HttpRequest::Undrain { answer } => Event::UndrainRequested {
+                ticket: ticket(answer),
+            },
+            HttpRequest::Control {
+                order,
+                paused,
+                answer,
+            } => {
                 self.reply_later(answer, move |node| node.control(order.role).cloned());
                 Event::ControlRequested { order, paused }
             }
@@ -244,16 +316,28 @@ impl EventLoop {
             }
             HttpRequest::Forget { stream, answer } => {
                 let was_known = self.node.remembers(self.clock.mono(), &stream);
-                self.reply_later(answer, move |node| Some(Forgotten { node: node.id().clone(), was_known }));
+                self.reply_later(answer, move |node| {
+                    Some(Forgotten {
+                        node: node.id().clone(),
+                        was_known,
+                    })
+                });
                 Event::ForgetRequested { stream }
             }
-            HttpRequest::WorkerReport(report) => Event::WorkerReport { report, via: Via::Http },
+            HttpRequest::WorkerReport(report) => Event::WorkerReport {
+                report,
+                via: Via::Http,
+            },
         }
     }
 
-    /// Queues a response that is computed after the node has handled the request. The client may have disconnected by
-    /// then.
-    fn reply_later<T: 'static>(&mut self, to: oneshot::Sender<T>, response: impl FnOnce(&Node) -> Option<T> + 'static) {
+    /// Queues a response that is computed after the node has handled the request. The client may
+    /// have disconnected by then.
+    fn reply_later<T: 'static>(
+        &mut self,
+        to: oneshot::Sender<T>,
+        response: impl FnOnce(&Node) -> Option<T> + 'static,
+    ) {
         self.pending_replies.push(Box::new(|node| {
             if let Some(answer) = response(node) {
                 _ = to.send(answer);
@@ -262,15 +346,32 @@ impl EventLoop {
     }
 
     async fn read_machine(&mut self) {
-        if self.machine_read.is_none_or(|read| read.elapsed() >= MACHINE_SAMPLE_INTERVAL) {
+        if self
+            .machine_read
+            .is_none_or(|read| read.elapsed() >= MACHINE_SAMPLE_INTERVAL)
+        {
             self.machine_read = Some(Instant::now());
             let sample = self.adapters.server.machine.sample();
             let fetched = self.adapters.api.recordings_fetched.load(Ordering::Relaxed);
-            let sent = self.adapters.fleet.resolver.as_ref().is_some_and(|resolver| resolver.has_sent());
+            let sent = self
+                .adapters
+                .fleet
+                .resolver
+                .as_ref()
+                .is_some_and(|resolver| resolver.has_sent());
             let diagnostics = Event::Diagnostics(self.adapters.diagnostics.problems());
             let names = self.adapters.fleet.names.take_update().map(Event::Names);
-            let seen = [Event::Machine(sample), Event::RecordingsFetched(fetched), diagnostics];
-            for event in seen.into_iter().chain(sent.then_some(Event::SentToOwner)).chain(names) {
+            let seen = [
+                Event::Machine(sample),
+                Event::RecordingsFetched(fetched),
+                diagnostics,
+            ];
+
+            for event in seen
+                .into_iter()
+                .chain(sent.then_some(Event::SentToOwner))
+                .chain(names)
+            {
                 let effects = self.node.apply(self.now(), event);
                 self.perform(effects).await;
             }
@@ -287,35 +388,47 @@ impl EventLoop {
     /// Returns the node's next deadline, which may fall between two ticks.
     fn wake(&self) -> Instant {
         let now = self.clock.mono();
-        let wait = self.node.next_wake().map_or(Duration::from_secs(1), |wake| wake.since(now));
+        let wait = self
+            .node
+            .next_wake()
+            .map_or(Duration::from_secs(1), |wake| wake.since(now));
         Instant::now() + wait
     }
 
     fn now(&self) -> Now {
-        Now { mono: self.clock.mono(), wall: Clock::wall() }
+        Now {
+            mono: self.clock.mono(),
+            wall: Clock::wall(),
+        }
     }
 
-    /// Shuts the agent down. This is not a drain: MediaMTX keeps serving, and load balancers keep the last state that
-    /// they received.
+    /// Shuts the agent down. This is not a drain: MediaMTX keeps serving, and load balancers keep
+    /// the last state that they received.
     async fn stop(mut self) {
         let effects = self.node.stop(self.now());
         let is_release = |effect: &Effect| matches!(effect, Effect::Lease(order) if order.operation.is_release());
         let releases_lease = effects.iter().any(is_release);
         self.perform(effects).await;
         self.save().await;
-        self.adapters.files.availability.flush(self.node.availability_record(), FLUSH_TIMEOUT).await;
+        self.adapters
+            .files
+            .availability
+            .flush(self.node.availability_record(), FLUSH_TIMEOUT)
+            .await;
         if let Some(registry) = &self.adapters.fleet.registry {
             registry.flush(FLUSH_TIMEOUT).await;
         }
         if releases_lease {
             self.adapters.fleet.gossip.flush().await;
         }
+
         self.adapters.api.webhooks.flush(FLUSH_TIMEOUT).await;
         if self.exit || self.node.is_offline() {
             tokio::time::sleep(EXIT_LINGER).await;
         }
-        // A drained node leaves the gossip cluster permanently, unless the drain was told to keep its machine. A node
-        // that stops for any other reason may return soon.
+
+        // A drained node leaves the gossip cluster permanently, unless the drain was told to keep
+        // its machine. A node that stops for any other reason may return soon.
         if self.node.is_leaving_permanently() {
             self.adapters.fleet.gossip.leave().await;
         } else {

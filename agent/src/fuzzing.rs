@@ -1,5 +1,6 @@
-//! Fuzzing entry points for every parser of untrusted input. `fuzz/` has a target for each, and the tests below run
-//! them all briefly. No parser may panic, or allocate memory out of proportion to its input.
+//! Fuzzing entry points for every parser of untrusted input. `fuzz/` has a target for each, and the
+//! tests below run them all briefly. No parser may panic, or allocate memory out of proportion to
+//! its input.
 
 use std::io::Cursor;
 use std::path::Path;
@@ -15,7 +16,8 @@ pub use mtxfleet_resolver::fuzzing::resolver;
 pub use mtxfleet_rtmp::fuzzing::rtmp;
 pub use mtxfleet_rtsp::fuzzing::{relay, tls, tunnel};
 use mtxfleet_wire::{
-    Checkpoint, FleetEvent, LegRecord, NodeRecord, StreamRecord, UnixMillis, WorkerRecord, WorkerReport,
+    Checkpoint, FleetEvent, LegRecord, NodeRecord, StreamRecord, UnixMillis, WorkerRecord,
+    WorkerReport,
 };
 
 use crate::config::{ClusterKey, Inventory};
@@ -23,19 +25,23 @@ use crate::config::{ClusterKey, Inventory};
 /// Parses a MediaMTX recording, which may be corrupt.
 pub fn recording(bytes: &[u8]) {
     let mut file = bytes.to_vec();
-    // The seed files come from ffmpeg, which writes a `meta` box where MediaMTX writes an `mtxi` box of the same
-    // length.
+    // The seed files come from ffmpeg, which writes a `meta` box where MediaMTX writes an `mtxi`
+    // box of the same length.
     if let Some(at) = bytes.windows(4).position(|kind| kind == b"meta") {
         file[at..at + 4].copy_from_slice(b"mtxi");
     }
+
     let described = segment::Head::parse(&file).map_or(0, |head| head.length as usize);
-    let (head, mut disk) = (&file[..described], Cursor::new(&file));
+    let head = &file[..described];
+    let mut disk = Cursor::new(&file);
     let _ = segment::Index::read(&file[..]);
     let _ = segment::Index::near(&mut disk, head, UnixMillis(0), UnixMillis(0));
     let _ = segment::whole(&mut disk, 0);
     let _ = segment::end(&mut disk, head);
     let mut cut = segment::Cut::new(UnixMillis(1_000), UnixMillis(u64::MAX));
-    let _ = file.chunks(1000).try_for_each(|piece| cut.push(piece).map(drop));
+    let _ = file
+        .chunks(1000)
+        .try_for_each(|piece| cut.push(piece).map(drop));
 }
 
 /// Parses Redis records, events and worker reports.
@@ -51,9 +57,14 @@ pub fn registry(bytes: &[u8]) {
     }
 }
 
-/// Parses one camera of a Redis inventory. The password directory does not exist, so no file is read.
+/// Parses one camera of a Redis inventory. The password directory does not exist, so no file is
+/// read.
 pub fn inventory(bytes: &[u8]) {
-    let fields = [("camera".to_owned(), String::from_utf8_lossy(bytes).into_owned())].into();
+    let fields = [(
+        "camera".to_owned(),
+        String::from_utf8_lossy(bytes).into_owned(),
+    )]
+    .into();
     let _ = Inventory::from_fields(&fields, Path::new("/nowhere"), &ClusterKey::new([1; 32]));
 }
 
@@ -73,8 +84,8 @@ mod tests {
     use super::*;
 
     const PARSERS: [fn(&[u8]); 19] = [
-        gossip, resolver, balancer, relay, recording, registry, inventory, settings, camera, tokens, rtp, playback,
-        events, rtmp, sdp, slices, srtp, tls, tunnel,
+        gossip, resolver, balancer, relay, recording, registry, inventory, settings, camera,
+        tokens, rtp, playback, events, rtmp, sdp, slices, srtp, tls, tunnel,
     ];
 
     /// Valid inputs for the parsers, which the test corrupts.

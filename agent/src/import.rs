@@ -21,7 +21,8 @@ use toml_edit::Value;
 use self::camera::CameraEntry;
 use self::mediamtx::Options;
 
-/// The maximum number of rows or paths in a file. It is more than the cameras that fit in the fleet settings.
+/// The maximum number of rows or paths in a file. It is more than the cameras that fit in the fleet
+/// settings.
 const MAX_ENTRIES: usize = 50_000;
 
 /// This limit includes empty lines, of which a spreadsheet may export a million.
@@ -38,8 +39,8 @@ pub struct Source {
     pub record_paths: Vec<String>,
     /// Messages about the parts of the file that cannot be imported, and what to do instead.
     pub skipped: Vec<String>,
-    /// Messages about imported settings that behave differently in the fleet, and about assumptions that were made
-    /// about the file.
+    /// Messages about imported settings that behave differently in the fleet, and about assumptions
+    /// that were made about the file.
     pub notes: Vec<String>,
     /// Invalid entries. Nothing may be imported unless this is empty.
     pub errors: Vec<String>,
@@ -48,7 +49,8 @@ pub struct Source {
 /// An imported user, before it becomes an `[[access.user]]` table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UserEntry {
-    /// The name and the password, which is plain text or a hash. `None` for clients without credentials.
+    /// The name and the password, which is plain text or a hash. `None` for clients without
+    /// credentials.
     pub credentials: Option<(String, String)>,
     pub networks: Vec<String>,
     /// The stream patterns for `publish`, `watch` and `recordings`.
@@ -58,7 +60,8 @@ pub struct UserEntry {
 /// Reads a file in either format. The format is detected from the contents.
 ///
 /// # Errors
-/// Fails if the file as a whole cannot be read. Problems with single entries are in [`Source::errors`].
+/// Fails if the file as a whole cannot be read. Problems with single entries are in
+/// [`Source::errors`].
 pub fn read(bytes: &[u8], options: Options) -> Result<Source, String> {
     let text::Decoded { text, is_guessed } = text::decode(bytes)?;
     if text.trim().is_empty() {
@@ -70,23 +73,37 @@ pub fn read(bytes: &[u8], options: Options) -> Result<Source, String> {
     if crate::command::backup::format::is_backup(&text) {
         return Err("this is a backup; apply it with `mtxfleet restore`".to_owned());
     }
-    let mut source =
-        if mediamtx::is_config(&text) { mediamtx::read(&text, options)? } else { spreadsheet::read(&text)? };
-    for camera in source.cameras.iter().filter(|camera| is_guessed && !camera.is_ascii()) {
+
+    let mut source = if mediamtx::is_config(&text) {
+        mediamtx::read(&text, options)?
+    } else {
+        spreadsheet::read(&text)?
+    };
+    for camera in source
+        .cameras
+        .iter()
+        .filter(|camera| is_guessed && !camera.is_ascii())
+    {
         source.notes.push(format!(
-            "{place}: the file is not UTF-8, so accented characters were read as Windows-1252. If {camera} rejects \
-             its credentials, save the file as UTF-8 and import it again.",
+            "{place}: the file is not UTF-8, so accented characters were read as Windows-1252. \
+             If {camera} rejects its credentials, save the file as UTF-8 and import it again.",
             place = camera.place,
             camera = camera.name
         ));
     }
+
     Ok(source)
 }
 
 /// Joins the first few names and says how many more there are.
 pub fn abbreviate<T: AsRef<str>>(names: &[T]) -> String {
     const MAX_LISTED: usize = 5;
-    let listed = names.iter().take(MAX_LISTED).map(AsRef::as_ref).collect::<Vec<_>>().join(", ");
+    let listed = names
+        .iter()
+        .take(MAX_LISTED)
+        .map(AsRef::as_ref)
+        .collect::<Vec<_>>()
+        .join(", ");
     match names.len().saturating_sub(MAX_LISTED) {
         0 => listed,
         more => format!("{listed} and {more} more"),

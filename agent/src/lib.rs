@@ -1,8 +1,8 @@
-//! The `mtxfleet` binary: the sidecar agent that runs alongside each MediaMTX server, and the commands that operate a
-//! fleet. See `ARCHITECTURE.md` for an overview.
+//! The `mtxfleet` binary: the sidecar agent that runs alongside each MediaMTX server, and the
+//! commands that operate a fleet. See `ARCHITECTURE.md` for an overview.
 //!
-//! [`node`] makes every decision and performs no I/O. `adapter` contains the I/O code, and `event_loop` passes events
-//! and effects between the two.
+//! [`node`] makes every decision and performs no I/O. `adapter` contains the I/O code, and
+//! `event_loop` passes events and effects between the two.
 
 mod adapter;
 mod command;

@@ -1,5 +1,5 @@
-//! Generates the reference pages of the manual from descriptions in the source code. `make reference` writes them, and
-//! a test fails if they are out of date.
+//! Generates the reference pages of the manual from descriptions in the source code.
+//! `make reference` writes them, and a test fails if they are out of date.
 
 mod config;
 mod options;
@@ -19,7 +19,10 @@ fn pages() -> [(&'static str, String); 6] {
     [
         ("ref/config.md", config::page()),
         ("ref/agent.toml", config::file()),
-        ("ref/options.md", options::page(&<crate::command_line::Command as clap::CommandFactory>::command())),
+        (
+            "ref/options.md",
+            options::page(&<crate::command_line::Command as clap::CommandFactory>::command()),
+        ),
         ("ref/http-api.md", http::reference(&http::document())),
         ("ref/metrics.md", metrics()),
         ("operate/runbook.md", runbook::page()),
@@ -71,13 +74,33 @@ fn metrics() -> String {
     ];
     let declared = http::metric_definitions().chain(parts.into_iter().flatten().copied());
     let mut agents: MetricDocs<'_> = declared
-        .map(|metric| (metric.name, (if metric.is_counter { "counter" } else { "gauge" }, metric.help)))
+        .map(|metric| {
+            (
+                metric.name,
+                (
+                    if metric.is_counter {
+                        "counter"
+                    } else {
+                        "gauge"
+                    },
+                    metric.help,
+                ),
+            )
+        })
         .collect();
+
     let phases = "Duration of each phase of this node's drains. Labels: `phase`.";
-    agents.insert("mtxfleet_drain_phase_duration_seconds", ("histogram", phases));
+    agents.insert(
+        "mtxfleet_drain_phase_duration_seconds",
+        ("histogram", phases),
+    );
+
     let others = mtxfleet_fanout::metrics() + &mtxfleet_proxy::metrics::Metrics::default().render();
     let of = |prefix: &str| -> MetricDocs<'_> {
-        parse_metric_docs(&others).into_iter().filter(|(name, _)| name.starts_with(prefix)).collect()
+        parse_metric_docs(&others)
+            .into_iter()
+            .filter(|(name, _)| name.starts_with(prefix))
+            .collect()
     };
     let mut page = String::new();
     for (about, docs) in [
@@ -86,31 +109,50 @@ fn metrics() -> String {
         (RELAY_INTRO, of("mtxfleet_relay_")),
         (BALANCER_INTRO, of("mtxfleet_balancer_")),
     ] {
-        _ = writeln!(page, "{about}\n| Metric | Type | Description |\n|---|---|---|");
+        _ = writeln!(
+            page,
+            "{about}\n| Metric | Type | Description |\n|---|---|---|"
+        );
         for (name, (kind, help)) in docs {
             _ = writeln!(page, "| `{name}` | {kind} | {help} |");
         }
     }
+
     page
 }
 
 /// Extracts the type and help text of each metric from Prometheus text format.
 fn parse_metric_docs(text: &str) -> MetricDocs<'_> {
     let lines_with_prefix = |what: &str| -> BTreeMap<&str, &str> {
-        text.lines().filter_map(|line| line.strip_prefix(what)?.split_once(' ')).collect()
+        text.lines()
+            .filter_map(|line| line.strip_prefix(what)?.split_once(' '))
+            .collect()
     };
-    let (kinds, helps) = (lines_with_prefix("# TYPE "), lines_with_prefix("# HELP "));
-    kinds.into_iter().map(|(name, kind)| (name, (kind, helps[name]))).collect()
+    let kinds = lines_with_prefix("# TYPE ");
+    let helps = lines_with_prefix("# HELP ");
+    kinds
+        .into_iter()
+        .map(|(name, kind)| (name, (kind, helps[name])))
+        .collect()
 }
 
 #[test]
 fn generated_pages_contain_no_rust_paths_or_empty_defaults() {
     let is_rust_path = |word: &&str| {
-        word.split_once("::").is_some_and(|(_, rest)| rest.starts_with(|c: char| c.is_ascii_alphabetic()))
+        word.split_once("::")
+            .is_some_and(|(_, rest)| rest.starts_with(|c: char| c.is_ascii_alphabetic()))
     };
+
     // The metrics page names the worker library's Rust API on purpose.
-    for (name, page) in pages().into_iter().filter(|(name, _)| *name != "ref/metrics.md") {
-        assert_eq!(page.split_whitespace().find(is_rust_path), None, "docs/{name}");
+    for (name, page) in pages()
+        .into_iter()
+        .filter(|(name, _)| *name != "ref/metrics.md")
+    {
+        assert_eq!(
+            page.split_whitespace().find(is_rust_path),
+            None,
+            "docs/{name}"
+        );
         for empty in ["[default: ]", "| `\"\"` |", "| `` |"] {
             assert!(!page.contains(empty), "docs/{name} contains {empty}");
         }
@@ -126,6 +168,9 @@ fn generated_pages_are_up_to_date() {
             std::fs::write(&path, &page).expect("written");
         }
         let existing = std::fs::read_to_string(&path).expect("there");
-        assert!(existing == page, "docs/{name} is out of date; run `make reference`");
+        assert!(
+            existing == page,
+            "docs/{name} is out of date; run `make reference`"
+        );
     }
 }

@@ -1,5 +1,6 @@
-//! Hides the passwords and tokens inside URLs for display, and puts them back when the operator submits the text again.
-//! Many cameras take their password as a parameter, in the query or even in the path.
+//! Hides the passwords and tokens inside URLs for display, and puts them back when the operator
+//! submits the text again. Many cameras take their password as a parameter, in the query or even in
+//! the path.
 
 use std::ops::Range;
 
@@ -9,21 +10,27 @@ use percent_encoding::percent_decode_str;
 pub const HIDDEN: &str = "(hidden)";
 
 /// A parameter is secret if its name contains one of these words.
-const SECRET_WORDS: [&str; 10] = ["pass", "pw", "psw", "secret", "token", "auth", "cred", "sign", "jwt", "session"];
+const SECRET_WORDS: [&str; 10] = [
+    "pass", "pw", "psw", "secret", "token", "auth", "cred", "sign", "jwt", "session",
+];
 
 /// These words count only at the end of a name, so that `keyframe` stays visible.
 const SECRET_ENDINGS: [&str; 7] = ["key", "pas", "psk", "pin", "sig", "hash", "code"];
 
 /// Replaces each secret in a URL with [`HIDDEN`]. Other text is returned unchanged.
 pub fn hide(text: &str) -> String {
-    replace(text, secrets(text).into_iter().map(|(_, range)| (range, HIDDEN)))
+    replace(
+        text,
+        secrets(text).into_iter().map(|(_, range)| (range, HIDDEN)),
+    )
 }
 
 pub fn has_placeholder(text: &str) -> bool {
     text.contains("://") && text.contains(HIDDEN)
 }
 
-/// Replaces each placeholder with the secret of the same name in `original`. Returns `None` if there is none.
+/// Replaces each placeholder with the secret of the same name in `original`. Returns `None` if
+/// there is none.
 pub fn restore(url: &str, original: &str) -> Option<String> {
     let mut known = secrets(original);
     let restored = secrets(url).into_iter().filter_map(|(name, range)| {
@@ -43,24 +50,37 @@ fn replace<'a>(text: &str, replacements: impl Iterator<Item = (Range<usize>, &'a
     result + &text[copied..]
 }
 
-/// Returns the name and position of each secret, in order. The password before the host has an empty name.
+/// Returns the name and position of each secret, in order. The password before the host has an
+/// empty name.
 fn secrets(url: &str) -> Vec<(&str, Range<usize>)> {
-    let Some(host) = url.find("://").map(|at| at + 3) else { return Vec::new() };
-    let mut offset = url[host..].find(['/', '?']).map_or(url.len(), |at| host + at);
+    let Some(host) = url.find("://").map(|at| at + 3) else {
+        return Vec::new();
+    };
+    let mut offset = url[host..]
+        .find(['/', '?'])
+        .map_or(url.len(), |at| host + at);
     let mut found = Vec::new();
     if let Some((credentials, _)) = url[host..offset].rsplit_once('@') {
         // A user name without a password is a token.
-        found.push(("", host + credentials.find(':').map_or(0, |at| at + 1)..host + credentials.len()));
+        found.push((
+            "",
+            host + credentials.find(':').map_or(0, |at| at + 1)..host + credentials.len(),
+        ));
     }
 
-    // Some cameras separate parameters with `_` or `;`. A password may contain those, so only `&` ends a secret.
+    // Some cameras separate parameters with `_` or `;`. A password may contain those, so only `&`
+    // ends a secret.
     for parameters in url[offset..].split('&') {
         found.extend(parameters.match_indices('=').find_map(|(at, _)| {
-            let name = parameters[..at].rsplit(['/', '?', ';', '=']).next().filter(|name| is_secret(name))?;
+            let name = parameters[..at]
+                .rsplit(['/', '?', ';', '='])
+                .next()
+                .filter(|name| is_secret(name))?;
             Some((name, offset + at + 1..offset + parameters.len()))
         }));
         offset += parameters.len() + 1;
     }
+
     found.retain(|(_, range)| !range.is_empty());
     found
 }
@@ -86,16 +106,29 @@ mod tests {
             "https://hook:(hidden)@example.org/?api_key=(hidden)",
             "rtsp://cam/bypass/live@1?channel=1",
         ] {
-            let url = shown.replacen(HIDDEN, "s3_c;r=t", 1).replace(HIDDEN, "other");
-            assert_eq!((&*hide(&url), restore(shown, &url)), (shown, Some(url.clone())));
+            let url = shown
+                .replacen(HIDDEN, "s3_c;r=t", 1)
+                .replace(HIDDEN, "other");
+            assert_eq!(
+                (&*hide(&url), restore(shown, &url)),
+                (shown, Some(url.clone()))
+            );
         }
     }
 
     #[test]
     fn edited_url_keeps_its_secret_unless_the_placeholder_has_no_counterpart() {
         let restore = |url| restore(url, "rtsp://a/?pwd=1&token=2");
-        assert_eq!(restore("rtsp://b/?token=(hidden)&pwd=3").unwrap(), "rtsp://b/?token=2&pwd=3");
-        for url in ["rtsp://a/?pass=(hidden)", "rtsp://a/?pwd=(hidden)x", "rtsp://a/(hidden)"] {
+        assert_eq!(
+            restore("rtsp://b/?token=(hidden)&pwd=3").unwrap(),
+            "rtsp://b/?token=2&pwd=3"
+        );
+
+        for url in [
+            "rtsp://a/?pass=(hidden)",
+            "rtsp://a/?pwd=(hidden)x",
+            "rtsp://a/(hidden)",
+        ] {
             assert_eq!(restore(url), None, "{url}");
         }
     }

@@ -1,9 +1,9 @@
-//! Measures how many distribution nodes pull the same stream when many readers connect through the real HAProxy. The
-//! baseline is `balance leastconn`.
+//! Measures how many distribution nodes pull the same stream when many readers connect through the
+//! real HAProxy. The baseline is `balance leastconn`.
 //!
-//! 2,000 readers choose among 200 cameras by Zipf's law with exponent 1. The 8 nodes are mocks that only record
-//! requests. The test runs 20 fleets with different node names, because the hash uses those names. First all readers
-//! use RTSP, and then every fourth uses HLS.
+//! 2,000 readers choose among 200 cameras by Zipf's law with exponent 1. The 8 nodes are mocks that
+//! only record requests. The test runs 20 fleets with different node names, because the hash uses
+//! those names. First all readers use RTSP, and then every fourth uses HLS.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -25,7 +25,8 @@ const NODES: usize = 8;
 const CAMERAS: usize = 200;
 const READERS: usize = 2_000;
 
-/// The open file limit to request. Each reader needs two sockets in this process and two in HAProxy.
+/// The open file limit to request. Each reader needs two sockets in this process and two in
+/// HAProxy.
 const FILES: u64 = 3 * READERS as u64;
 
 /// When the benchmark mixes RTSP and HLS readers, one in this many readers uses HLS.
@@ -36,8 +37,8 @@ pub(crate) type Asked = Arc<Mutex<Vec<String>>>;
 
 /// How readers were distributed in one fleet.
 struct Spread {
-    /// The mean number of nodes that pull each stream: the total number of pulls divided by the number of distinct
-    /// streams.
+    /// The mean number of nodes that pull each stream: the total number of pulls divided by the
+    /// number of distinct streams.
     amplification: f64,
     /// The busiest node's reader count divided by the mean.
     busiest: f64,
@@ -46,7 +47,9 @@ struct Spread {
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
 pub async fn run() -> Result<()> {
     open_many_files()?;
-    let (mut by_stream, mut by_load, mut mixed) = (Vec::new(), Vec::new(), Vec::new());
+    let mut by_stream = Vec::new();
+    let mut by_load = Vec::new();
+    let mut mixed = Vec::new();
     for fleet in 0..FLEETS {
         let [hashed, spread, with_hls] = measure(fleet).await?;
         eprintln!(
@@ -57,20 +60,38 @@ pub async fn run() -> Result<()> {
         by_load.push(spread);
         mixed.push(with_hls);
     }
-    let (hashed, least) = (sorted(&by_stream, |one| one.amplification), sorted(&by_load, |one| one.amplification));
-    let (busiest, even) = (sorted(&by_stream, |one| one.busiest), sorted(&by_load, |one| one.busiest));
+
+    let hashed = sorted(&by_stream, |one| one.amplification);
+    let least = sorted(&by_load, |one| one.amplification);
+    let busiest = sorted(&by_stream, |one| one.busiest);
+    let even = sorted(&by_load, |one| one.busiest);
     let what = format!("{READERS} readers of {CAMERAS} cameras at {NODES} nodes, {FLEETS} fleets");
-    let (median, worst, busiest) = (hashed[FLEETS / 2], hashed[FLEETS - 1], busiest[FLEETS - 1]);
-    Measurement::new(format!("streams pulled over the fewest possible, median: {what}"), median, "times", "1.25")
-        .with_baseline("balance leastconn", least[FLEETS / 2])
-        .print();
+    let median = hashed[FLEETS / 2];
+    let worst = hashed[FLEETS - 1];
+    let busiest = busiest[FLEETS - 1];
+    Measurement::new(
+        format!("streams pulled over the fewest possible, median: {what}"),
+        median,
+        "times",
+        "1.25",
+    )
+    .with_baseline("balance leastconn", least[FLEETS / 2])
+    .print();
+
     Measurement::new(format!("the same, worst: {what}"), worst, "times", "1.5")
         .with_baseline("balance leastconn", least[FLEETS - 1])
         .print();
-    Measurement::new(format!("readers of the busiest node over the mean, worst: {what}"), busiest, "times", "1.5")
-        .with_baseline("balance leastconn", even[FLEETS - 1])
-        .print();
-    let (pulled, here) = (sorted(&mixed, |one| one.amplification), sorted(&mixed, |one| one.busiest));
+    Measurement::new(
+        format!("readers of the busiest node over the mean, worst: {what}"),
+        busiest,
+        "times",
+        "1.5",
+    )
+    .with_baseline("balance leastconn", even[FLEETS - 1])
+    .print();
+
+    let pulled = sorted(&mixed, |one| one.amplification);
+    let here = sorted(&mixed, |one| one.busiest);
     Measurement::new(
         format!("streams pulled, one reader of {BY_HLS} by HLS, median: {what}"),
         pulled[FLEETS / 2],
@@ -87,14 +108,27 @@ pub async fn run() -> Result<()> {
     )
     .with_baseline("all by RTSP", busiest)
     .print();
-    ensure!(median <= 1.25 && worst <= 1.5, "streams are pulled {median:.2} times, {worst:.2} at worst");
-    ensure!(busiest <= 1.5, "one node has {busiest:.3} times the readers of the mean");
+
+    ensure!(
+        median <= 1.25 && worst <= 1.5,
+        "streams are pulled {median:.2} times, {worst:.2} at worst"
+    );
+    ensure!(
+        busiest <= 1.5,
+        "one node has {busiest:.3} times the readers of the mean"
+    );
     Ok(())
 }
 
 pub(crate) fn open_many_files() -> Result<()> {
     let limit = getrlimit(Resource::Nofile);
-    Ok(setrlimit(Resource::Nofile, Rlimit { current: limit.maximum.or(Some(FILES)), ..limit })?)
+    Ok(setrlimit(
+        Resource::Nofile,
+        Rlimit {
+            current: limit.maximum.or(Some(FILES)),
+            ..limit
+        },
+    )?)
 }
 
 fn sorted(spreads: &[Spread], metric: fn(&Spread) -> f64) -> Vec<f64> {
@@ -103,57 +137,94 @@ fn sorted(spreads: &[Spread], metric: fn(&Spread) -> f64) -> Vec<f64> {
     values
 }
 
-/// Measures how HAProxy spreads readers over nodes in three configurations: hashing by stream name, `leastconn` (used
-/// for cameras), and hashing with some HLS players.
+/// Measures how HAProxy spreads readers over nodes in three configurations: hashing by stream name,
+/// `leastconn` (used for cameras), and hashing with some HLS players.
 async fn measure(fleet: usize) -> Result<[Spread; 3]> {
     let folder = tempfile::tempdir()?;
     let mut tasks = JoinSet::new();
-    let (mut servers, mut players, mut nodes) = (Vec::new(), Vec::new(), Vec::new());
+    let mut servers = Vec::new();
+    let mut players = Vec::new();
+    let mut nodes = Vec::new();
     for node in 0..NODES {
         let name = format!("i-{:016x}", fnv1a(format!("{fleet}/{node}").as_bytes()));
         let listen = async || TcpListener::bind("127.0.0.1:0").await;
-        let (rtsp, hls, agent) = (listen().await?, listen().await?, listen().await?);
+        let rtsp = listen().await?;
+        let hls = listen().await?;
+        let agent = listen().await?;
         servers.push(Server::new(&name, rtsp.local_addr()?, agent.local_addr()?));
         players.push(Server::new(&name, hls.local_addr()?, agent.local_addr()?));
+
         let asked = Asked::default();
         nodes.push(Arc::clone(&asked));
-        tasks.spawn(serve(rtsp, Arc::clone(&asked), "RTSP/1.0 200 OK\r\nCSeq: 1\r\n\r\n"));
+        tasks.spawn(serve(
+            rtsp,
+            Arc::clone(&asked),
+            "RTSP/1.0 200 OK\r\nCSeq: 1\r\n\r\n",
+        ));
         tasks.spawn(serve(hls, asked, PLAYLIST));
         tasks.spawn(serve_agent_check(agent));
     }
+
     let mut loopback = Loopback::next();
-    let frontend = |bind| Frontend { bind, servers: players.clone() };
-    let (hls, whep) = (frontend(loopback.port()?), frontend(loopback.port()?));
+    let frontend = |bind| Frontend {
+        bind,
+        servers: players.clone(),
+    };
+    let hls = frontend(loopback.port()?);
+    let whep = frontend(loopback.port()?);
     let by_hls = hls.bind;
-    let (web, at) = (Some(Web { hls, whep }), folder.path());
-    let balancer = Balancer::start(&mut loopback, servers.clone(), servers, None, web, at, at).await?;
+    let web = Some(Web { hls, whep });
+    let at = folder.path();
+    let balancer =
+        Balancer::start(&mut loopback, servers.clone(), servers, None, web, at, at).await?;
     let mut spreads = Vec::new();
-    for (front, has_players) in [(balancer.live, false), (balancer.ingest, false), (balancer.live, true)] {
-        nodes.iter().for_each(|asked| asked.lock().expect("no panic").clear());
+
+    for (front, has_players) in [
+        (balancer.live, false),
+        (balancer.ingest, false),
+        (balancer.live, true),
+    ] {
+        nodes
+            .iter()
+            .for_each(|asked| asked.lock().expect("no panic").clear());
         let mut readers = Vec::new();
         for (number, stream) in streams(fleet, CAMERAS).into_iter().enumerate() {
             if has_players && number % BY_HLS == 0 {
                 let mut player = TcpStream::connect(by_hls).await?;
-                let request =
-                    format!("GET /cam{stream}/index.m3u8 HTTP/1.1\r\nHost: live\r\nConnection: close\r\n\r\n");
+                let request = format!(
+                    "GET /cam{stream}/index.m3u8 HTTP/1.1\r\nHost: live\r\n\
+                     Connection: close\r\n\r\n"
+                );
                 player.write_all(request.as_bytes()).await?;
+
                 let mut answer = String::new();
                 player.read_to_string(&mut answer).await?;
-                ensure!(answer.starts_with("HTTP/1.1 200 "), "a player was refused: {answer}");
+                ensure!(
+                    answer.starts_with("HTTP/1.1 200 "),
+                    "a player was refused: {answer}"
+                );
                 continue;
             }
+
             let mut reader = TcpStream::connect(front).await?;
-            reader.write_all(format!("OPTIONS rtsp://live/cam{stream} RTSP/1.0\r\nCSeq: 1\r\n\r\n").as_bytes()).await?;
+            reader
+                .write_all(
+                    format!("OPTIONS rtsp://live/cam{stream} RTSP/1.0\r\nCSeq: 1\r\n\r\n")
+                        .as_bytes(),
+                )
+                .await?;
             ensure!(reader.read(&mut [0; 64]).await? > 0, "a reader was refused");
             readers.push(reader);
         }
+
         spreads.push(spread(&nodes));
     }
+
     spreads.try_into().ok().context("three")
 }
 
-/// Returns the index of the camera that each reader watches. `fleet` numbers the simulated fleet, and each fleet gets a
-/// different shuffle.
+/// Returns the index of the camera that each reader watches. `fleet` numbers the simulated fleet,
+/// and each fleet gets a different shuffle.
 pub(crate) fn streams(fleet: usize, cameras: usize) -> Vec<usize> {
     let weights: Vec<f64> = (1..=cameras).map(|rank| 1.0 / rank as f64).collect();
     let all: f64 = weights.iter().sum();
@@ -166,11 +237,17 @@ pub(crate) fn streams(fleet: usize, cameras: usize) -> Vec<usize> {
     };
     let mut readers: Vec<usize> = (0..READERS).collect();
     readers.sort_by_key(|reader| fnv1a(format!("{fleet}/{reader}").as_bytes()));
-    readers.into_iter().map(|reader| stream(reader).unwrap_or(cameras - 1)).collect()
+    readers
+        .into_iter()
+        .map(|reader| stream(reader).unwrap_or(cameras - 1))
+        .collect()
 }
 
 fn spread(nodes: &[Asked]) -> Spread {
-    let nodes: Vec<Vec<String>> = nodes.iter().map(|asked| asked.lock().expect("no panic").clone()).collect();
+    let nodes: Vec<Vec<String>> = nodes
+        .iter()
+        .map(|asked| asked.lock().expect("no panic").clone())
+        .collect();
     let pulled: f64 = nodes.iter().map(different).sum();
     let most = nodes.iter().map(Vec::len).max().unwrap_or_default();
     Spread {
@@ -186,7 +263,8 @@ fn different<'a>(streams: impl IntoIterator<Item = &'a String>) -> f64 {
 /// The response to an HLS player, which also closes the connection.
 const PLAYLIST: &str = "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 0\r\n\r\n";
 
-/// Runs a mock node, which sends `answer` once on each connection and records the requested stream in `asked`.
+/// Runs a mock node, which sends `answer` once on each connection and records the requested stream
+/// in `asked`.
 ///
 /// RTSP connections stay open. HAProxy's health checks name no stream and are not recorded.
 pub(crate) async fn serve(listener: TcpListener, asked: Asked, answer: &'static str) {

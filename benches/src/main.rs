@@ -1,7 +1,9 @@
-//! The benchmark runner: `mtxfleet-bench NAME`. All benchmarks share one binary so that it is linked only once.
+//! The benchmark runner: `mtxfleet-bench NAME`. All benchmarks share one binary so that it is
+//! linked only once.
 //!
-//! Each benchmark prints its [`measurement::Measurement`]s to standard output, one JSON object per line, and its
-//! progress to standard error. `make bench` runs them all and collects the results in `target/bench.json`.
+//! Each benchmark prints its [`measurement::Measurement`]s to standard output, one JSON object per
+//! line, and its progress to standard error. `make bench` runs them all and collects the results in
+//! `target/bench.json`.
 
 mod agent_cost;
 mod amplification;
@@ -38,7 +40,9 @@ use anyhow::{Result, bail};
 
 fn main() -> Result<()> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let (name, rest) = arguments.split_first().map_or(("", &[][..]), |(name, rest)| (name.as_str(), rest));
+    let (name, rest) = arguments
+        .split_first()
+        .map_or(("", &[][..]), |(name, rest)| (name.as_str(), rest));
     match name {
         "agent_cost" => agent_cost::run(),
         "amplification" => amplification::run(),
@@ -72,6 +76,9 @@ fn main() -> Result<()> {
         "viewers" => viewers::run(),
         "worker_memory" => worker_memory::run(rest),
         "zones" => zones::run(),
-        _ => bail!("usage: mtxfleet-bench NAME, where NAME is a file in benches/src: agent_cost, crashes, ..."),
+        _ => bail!(
+            "usage: mtxfleet-bench NAME, where NAME is a file in benches/src: agent_cost, \
+             crashes, ..."
+        ),
     }
 }

@@ -22,8 +22,20 @@ pub struct Measurement {
 
 impl Measurement {
     #[must_use]
-    pub fn new(figure: impl Into<String>, value: f64, unit: &'static str, goal: impl Into<String>) -> Self {
-        Self { figure: figure.into(), value, unit, peer: None, peer_value: None, goal: goal.into() }
+    pub fn new(
+        figure: impl Into<String>,
+        value: f64,
+        unit: &'static str,
+        goal: impl Into<String>,
+    ) -> Self {
+        Self {
+            figure: figure.into(),
+            value,
+            unit,
+            peer: None,
+            peer_value: None,
+            goal: goal.into(),
+        }
     }
 
     #[must_use]
@@ -45,23 +57,29 @@ impl Measurement {
 /// Fails if the value is not a positive number.
 pub fn number(variable: &str, default: usize) -> Result<usize> {
     let number = match std::env::var(variable) {
-        Ok(text) => text.parse().with_context(|| format!("{variable} is not a number"))?,
+        Ok(text) => text
+            .parse()
+            .with_context(|| format!("{variable} is not a number"))?,
         Err(_) => default,
     };
     anyhow::ensure!(number > 0, "{variable} is 0: nothing to measure");
     Ok(number)
 }
 
-/// Returns this thread's CPU time, which is unaffected by other load on the machine. It reads the first field of
-/// Linux's schedstat, which is updated when the thread yields.
+/// Returns this thread's CPU time, which is unaffected by other load on the machine. It reads the
+/// first field of Linux's schedstat, which is updated when the thread yields.
 ///
 /// # Panics
 /// Panics on systems other than Linux.
 #[must_use]
 pub fn cpu_time() -> Duration {
     std::thread::yield_now();
-    let schedstat = std::fs::read_to_string("/proc/thread-self/schedstat").expect("Linux' /proc is mounted");
-    let nanos = schedstat.split_whitespace().next().and_then(|field| field.parse().ok());
+    let schedstat =
+        std::fs::read_to_string("/proc/thread-self/schedstat").expect("Linux' /proc is mounted");
+    let nanos = schedstat
+        .split_whitespace()
+        .next()
+        .and_then(|field| field.parse().ok());
     Duration::from_nanos(nanos.expect("schedstat begins with a number"))
 }
 
@@ -71,6 +89,12 @@ pub fn cpu_time() -> Duration {
 /// Fails if the process has exited.
 pub fn resident_kib(pid: u32) -> Result<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).context("no VmRSS")?;
-    line.split_whitespace().next().and_then(|kib| kib.parse().ok()).context("invalid VmRSS")
+    let line = status
+        .lines()
+        .find_map(|line| line.strip_prefix("VmRSS:"))
+        .context("no VmRSS")?;
+    line.split_whitespace()
+        .next()
+        .and_then(|kib| kib.parse().ok())
+        .context("invalid VmRSS")
 }

@@ -1,12 +1,14 @@
-//! Measures the per-frame overhead of the Python module compared with Rust. Both read the same stream in alternating
-//! runs.
+//! Measures the per-frame overhead of the Python module compared with Rust. Both read the same
+//! stream in alternating runs.
 //!
-//! A minimal camera in this process serves H.264 with a keyframe every 50 frames, and frames of 9 packets (10 kB). Each
-//! reader is a separate process that runs the worker library on two threads and reads each frame's data and timestamp.
+//! A minimal camera in this process serves H.264 with a keyframe every 50 frames, and frames of 9
+//! packets (10 kB). Each reader is a separate process that runs the worker library on two threads
+//! and reads each frame's data and timestamp.
 //!
-//! The paced test sends 1,000 frames per second and measures CPU time, because Python's overhead is in waking up and
-//! reacquiring the GIL. The unpaced test sends as fast as possible and measures elapsed time. `python/cameras.py`,
-//! which can also run alone, compares many cameras in one program with PyAV and OpenCV.
+//! The paced test sends 1,000 frames per second and measures CPU time, because Python's overhead is
+//! in waking up and reacquiring the GIL. The unpaced test sends as fast as possible and measures
+//! elapsed time. `python/cameras.py`, which can also run alone, compares many cameras in one
+//! program with PyAV and OpenCV.
 //!
 //! `$MTXFLEET_WHEEL` must name an optimized wheel (`make wheel`).
 
@@ -29,7 +31,8 @@ const ROUNDS: usize = 3;
 /// The maximum allowed cost of reading a frame in Python, as a multiple of the cost in Rust.
 const GOAL: f64 = 2.4;
 
-/// The number of warm-up frames, the number of measured frames, and the frame rate (`None` is unlimited).
+/// The number of warm-up frames, the number of measured frames, and the frame rate (`None` is
+/// unlimited).
 const PACED: (usize, usize, Option<f64>) = (500, 6_000, Some(1_000.0));
 const UNPACED: (usize, usize, Option<f64>) = (2_000, 40_000, None);
 
@@ -42,8 +45,8 @@ struct Watched {
     opened_s: f64,
     /// The CPU use per camera, in percent of a core.
     cpu_percent: f64,
-    /// The median age of a frame when it reaches the Python program's inference code. `oldest_ms` is the 99th
-    /// percentile.
+    /// The median age of a frame when it reaches the Python program's inference code. `oldest_ms`
+    /// is the 99th percentile.
     age_ms: f64,
     oldest_ms: f64,
 }
@@ -64,37 +67,69 @@ pub async fn run(arguments: &[String]) -> Result<()> {
         return read(url, first.parse()?, count.parse()?).await;
     }
     let Some(wheel) = std::env::var(WHEEL).ok() else {
-        mtxfleet_tests::notes::skipped("Python compared with Rust", &format!("run `make wheel` and set {WHEEL}"));
+        mtxfleet_tests::notes::skipped(
+            "Python compared with Rust",
+            &format!("run `make wheel` and set {WHEEL}"),
+        );
         return Ok(());
     };
+
     let folder = tempfile::tempdir()?;
-    let python = Python::install(&[&format!("{wheel}[av]"), "opencv-python-headless"], folder.path()).await?;
+    let python = Python::install(
+        &[&format!("{wheel}[av]"), "opencv-python-headless"],
+        folder.path(),
+    )
+    .await?;
     let mut missed = many_cameras(&python, folder.path()).await?;
-    for (kind, frames) in [("1,000 frames a second", PACED), ("as fast as it reads", UNPACED)] {
+    for (kind, frames) in [
+        ("1,000 frames a second", PACED),
+        ("as fast as it reads", UNPACED),
+    ] {
         let mut spent = [Vec::new(), Vec::new(), Vec::new()];
         for _ in 0..ROUNDS {
             for (spent, reader) in spent.iter_mut().zip(["Rust", "Python", "asyncio"]) {
                 let (first, count, rate) = frames;
                 let url = format!("rtsp://{}", camera(rate)?);
-                let (first, count) = (first.to_string(), count.to_string());
+                let first = first.to_string();
+                let count = count.to_string();
                 let stdout = if reader == "Rust" {
                     let own = std::env::current_exe()?;
-                    let output =
-                        tokio::process::Command::new(own).args(["python", &url, &first, &count]).output().await?;
-                    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+                    let output = tokio::process::Command::new(own)
+                        .args(["python", &url, &first, &count])
+                        .output()
+                        .await?;
+                    ensure!(
+                        output.status.success(),
+                        "{}",
+                        String::from_utf8_lossy(&output.stderr)
+                    );
                     String::from_utf8(output.stdout)?
                 } else {
                     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/python/reader.py");
                     python
-                        .run("python", &[&script.display().to_string(), reader, &url, &first, &count], folder.path())
+                        .run(
+                            "python",
+                            &[&script.display().to_string(), reader, &url, &first, &count],
+                            folder.path(),
+                        )
                         .await?
                 };
+
                 let measured: Spent = serde_json::from_str(&stdout)?;
                 eprintln!("{kind}: {reader} {measured:.2?} a frame");
-                spent.push(if rate.is_some() { measured.cpu_us } else { measured.wall_us });
+                spent.push(if rate.is_some() {
+                    measured.cpu_us
+                } else {
+                    measured.wall_us
+                });
             }
         }
-        let what = if frames.2.is_some() { "CPU time" } else { "time" };
+
+        let what = if frames.2.is_some() {
+            "CPU time"
+        } else {
+            "time"
+        };
         let [rust, sync, asyncio] = spent.map(|mut spent| {
             spent.sort_by(f64::total_cmp);
             spent[spent.len() / 2]
@@ -105,10 +140,13 @@ pub async fn run(arguments: &[String]) -> Result<()> {
                 .with_baseline("Rust, same run", rust)
                 .print();
             if here > GOAL * rust {
-                missed.push(format!("`{way}`, {kind}: {here:.0} us, and {rust:.0} us in Rust"));
+                missed.push(format!(
+                    "`{way}`, {kind}: {here:.0} us, and {rust:.0} us in Rust"
+                ));
             }
         }
     }
+
     // Fail only at the end, so that all results are printed.
     ensure!(missed.is_empty(), "{}", missed.join("\n"));
     Ok(())
@@ -117,21 +155,32 @@ pub async fn run(arguments: &[String]) -> Result<()> {
 /// Runs `python/cameras.py`, prints the results, and returns the missed goals.
 async fn many_cameras(python: &Python, folder: &Path) -> Result<Vec<String>> {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/python/cameras.py");
-    let stdout = python.run("python", &[&script.display().to_string()], folder).await?;
-    let measured: Vec<Watched> = stdout.lines().map(serde_json::from_str).collect::<Result<_, _>>()?;
+    let stdout = python
+        .run("python", &[&script.display().to_string()], folder)
+        .await?;
+    let measured: Vec<Watched> = stdout
+        .lines()
+        .map(serde_json::from_str)
+        .collect::<Result<_, _>>()?;
     let mut missed = Vec::new();
     for ours in measured.iter().filter(|one| one.way == "mtxfleet") {
         eprintln!("{ours:?}");
         let cameras = ours.cameras;
         let opened = format!("{cameras} cameras opened by a Python program");
         let spent = format!("CPU for each of {cameras} cameras in a Python program");
-        let age = format!("oldest of 100 pictures of {cameras} cameras when a Python program gets them");
-        for other in measured.iter().filter(|one| one.way != "mtxfleet" && one.cameras == cameras) {
+        let age =
+            format!("oldest of 100 pictures of {cameras} cameras when a Python program gets them");
+        for other in measured
+            .iter()
+            .filter(|one| one.way != "mtxfleet" && one.cameras == cameras)
+        {
             eprintln!("{other:?}");
             Measurement::new(&opened, ours.opened_s, "s", "as for one")
                 .with_baseline(&other.way, other.opened_s)
                 .print();
-            let cheaper = Measurement::new(&spent, ours.cpu_percent, "% of a core", "less than OpenCV");
+
+            let cheaper =
+                Measurement::new(&spent, ours.cpu_percent, "% of a core", "less than OpenCV");
             cheaper.with_baseline(&other.way, other.cpu_percent).print();
             Measurement::new(format!("{age}, median"), ours.age_ms, "ms", "newer")
                 .with_baseline(&other.way, other.age_ms)
@@ -139,19 +188,25 @@ async fn many_cameras(python: &Python, folder: &Path) -> Result<Vec<String>> {
             Measurement::new(&age, ours.oldest_ms, "ms", format!("at most {MAX_AGE_MS}"))
                 .with_baseline(&other.way, other.oldest_ms)
                 .print();
-            if other.way == "OpenCV" && ours.cpu_percent >= other.cpu_percent || ours.oldest_ms > MAX_AGE_MS {
+            if other.way == "OpenCV" && ours.cpu_percent >= other.cpu_percent
+                || ours.oldest_ms > MAX_AGE_MS
+            {
                 missed.push(format!("{ours:?} compared with {other:?}"));
             }
         }
     }
+
     Ok(missed)
 }
 
-/// Reads frames with the Rust worker library, as the baseline for the Python module. It skips `first` warm-up frames
-/// and measures the next `count`.
+/// Reads frames with the Rust worker library, as the baseline for the Python module. It skips
+/// `first` warm-up frames and measures the next `count`.
 async fn read(url: &str, first: usize, count: usize) -> Result<()> {
     let mut frames = Stream::open(StreamConfig::new("cam1", "rust", url, "bench")).await?;
-    let (mut seen, mut bytes, mut times, mut begun) = (0, 0, 0, None);
+    let mut seen = 0;
+    let mut bytes = 0;
+    let mut times = 0;
+    let mut begun = None;
     while let Some(item) = frames.next().await {
         let Item::Frame(frame) = item? else { continue };
         bytes += frame.data.len();
@@ -164,9 +219,12 @@ async fn read(url: &str, first: usize, count: usize) -> Result<()> {
             break;
         }
     }
+
     let (at, before) = begun.context("the stream ended")?;
-    let (cpu, wall) = (cpu()? - before, at.elapsed());
+    let cpu = cpu()? - before;
+    let wall = at.elapsed();
     eprintln!("{bytes} bytes, {times}");
+
     let each = |time: Duration| time.as_secs_f64() * 1e6 / count as f64;
     println!("{{\"cpu_us\": {}, \"wall_us\": {}}}", each(cpu), each(wall));
     Ok(())
@@ -177,7 +235,11 @@ fn cpu() -> Result<Duration> {
     let mut nanos = 0;
     for thread in std::fs::read_dir("/proc/self/task")? {
         let schedstat = std::fs::read_to_string(thread?.path().join("schedstat"))?;
-        nanos += schedstat.split_whitespace().next().context("schedstat is empty")?.parse::<u64>()?;
+        nanos += schedstat
+            .split_whitespace()
+            .next()
+            .context("schedstat is empty")?
+            .parse::<u64>()?;
     }
     Ok(Duration::from_nanos(nanos))
 }
@@ -199,23 +261,40 @@ fn serve(mut client: TcpStream, rate: Option<f64>) -> Result<()> {
     client.set_nodelay(true)?;
     let mut lines = BufReader::new(client.try_clone()?).lines();
     loop {
-        let request: Vec<String> = lines.by_ref().map_while(|line| line.ok().filter(|line| !line.is_empty())).collect();
-        let (method, rest) = request.first().and_then(|line| line.split_once(' ')).context("the reader left")?;
+        let request: Vec<String> = lines
+            .by_ref()
+            .map_while(|line| line.ok().filter(|line| !line.is_empty()))
+            .collect();
+        let (method, rest) = request
+            .first()
+            .and_then(|line| line.split_once(' '))
+            .context("the reader left")?;
         let url = rest.split_once(' ').map_or(rest, |(url, _)| url);
-        let cseq = request.iter().find(|line| line.to_lowercase().starts_with("cseq:")).context("no CSeq")?;
+        let cseq = request
+            .iter()
+            .find(|line| line.to_lowercase().starts_with("cseq:"))
+            .context("no CSeq")?;
         let base = format!("RTSP/1.0 200 OK\r\n{cseq}\r\nSession: 1\r\n");
+
         match method {
             "DESCRIBE" => write!(
                 client,
-                "{base}Content-Base: {url}/\r\nContent-Type: application/sdp\r\nContent-Length: {}\r\n\r\n{SDP}",
+                "{base}Content-Base: {url}/\r\nContent-Type: application/sdp\r\n\
+                 Content-Length: {}\r\n\r\n{SDP}",
                 SDP.len()
             )?,
-            "SETUP" => write!(client, "{base}Transport: RTP/AVP/TCP;unicast;interleaved=0-1\r\n\r\n")?,
+            "SETUP" => write!(
+                client,
+                "{base}Transport: RTP/AVP/TCP;unicast;interleaved=0-1\r\n\r\n"
+            )?,
             "PLAY" => {
                 write!(client, "{base}\r\n")?;
                 return send(&mut client, rate);
             }
-            _ => write!(client, "{base}Public: DESCRIBE, SETUP, PLAY, TEARDOWN\r\n\r\n")?,
+            _ => write!(
+                client,
+                "{base}Public: DESCRIBE, SETUP, PLAY, TEARDOWN\r\n\r\n"
+            )?,
         }
     }
 }
@@ -238,19 +317,22 @@ fn send(client: &mut TcpStream, rate: Option<f64>) -> Result<()> {
             frame.extend(sequence.to_be_bytes());
             frame.extend((number as u32).wrapping_mul(3_600).to_be_bytes());
             frame.extend(0x1234_5678_u32.to_be_bytes());
-            // Write the FU-A indicator and header (RFC 6184), then a first slice byte that encodes `first_mb_in_slice`
-            // = 0.
+
+            // Write the FU-A indicator and header (RFC 6184), then a first slice byte that encodes
+            // `first_mb_in_slice` = 0.
             let flags = if packet == 0 { 0x80 } else { 0 } | if last { 0x40 } else { 0 };
             frame.extend([0x7c, flags | nal_type, 0x88]);
             frame.extend((number as u32).to_be_bytes());
             frame.resize(frame.len() + PAYLOAD - 7, packet as u8 + 1);
             sequence = sequence.wrapping_add(1);
         }
+
         if let Some(rate) = rate {
             let due = began + Duration::from_secs_f64(number as f64 / rate);
             std::thread::sleep(due.saturating_duration_since(Instant::now()));
         }
         client.write_all(&frame)?;
     }
+
     Ok(())
 }

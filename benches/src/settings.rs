@@ -1,7 +1,7 @@
-//! Measures how quickly a change of fleet settings with 500 cameras and 200 users takes effect on 30 nodes. It also
-//! compares idle gossip traffic with and without those settings. The agents are real and use TLS, the servers are
-//! mocks, and the cameras are unreachable. [`many_cameras`] measures a large import on the real MediaMTX, and the
-//! argument `cameras` runs only that part.
+//! Measures how quickly a change of fleet settings with 500 cameras and 200 users takes effect on
+//! 30 nodes. It also compares idle gossip traffic with and without those settings. The agents are
+//! real and use TLS, the servers are mocks, and the cameras are unreachable. [`many_cameras`]
+//! measures a large import on the real MediaMTX, and the argument `cameras` runs only that part.
 
 mod many_cameras;
 
@@ -23,44 +23,87 @@ const AT_REST: Duration = Duration::from_secs(20);
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
 pub async fn run(arguments: &[String]) -> Result<()> {
     let only_cameras = arguments == ["cameras"];
-    ensure!(only_cameras || arguments.is_empty(), "usage: mtxfleet-bench settings [cameras]");
+    ensure!(
+        only_cameras || arguments.is_empty(),
+        "usage: mtxfleet-bench settings [cameras]"
+    );
+
     many_cameras::run().await?;
     if only_cameras {
         return Ok(());
     }
-    let settings = Settings { tls: Some("on"), ..Settings::default() };
-    let lab = TestCluster::builder().ingestion(0).distribution(NODES).redis(None).settings(settings);
+
+    let settings = Settings {
+        tls: Some("on"),
+        ..Settings::default()
+    };
+    let lab = TestCluster::builder()
+        .ingestion(0)
+        .distribution(NODES)
+        .redis(None)
+        .settings(settings);
     let lab = lab.server(server_binary::find_mock()?).start().await?;
     let without = sent_at_rest(&lab).await?;
     let mut text = "[access]\nopen = true\n".to_owned();
+
     for user in 0..200 {
         let hash = "sha256:6nHCWnpgIka0w5gkuFVniJSpb0O7m3ExnDlwCh4EUiI=";
-        writeln!(text, "[[access.user]]\nname = \"user{user}\"\npassword = \"{hash}\"\nwatch = [\"site{user}/*\"]")?;
+        writeln!(
+            text,
+            "[[access.user]]\nname = \"user{user}\"\npassword = \"{hash}\"\n\
+             watch = [\"site{user}/*\"]"
+        )?;
     }
+
     for camera in 0..500 {
         writeln!(
             text,
-            "[[camera]]\nname = \"site{camera}/gate\"\nurl = \"rtsp://127.0.0.1:1/{camera}\"\nuser = \"a\"\npassword = \"b\""
+            "[[camera]]\nname = \"site{camera}/gate\"\nurl = \"rtsp://127.0.0.1:1/{camera}\"\n\
+             user = \"a\"\npassword = \"b\""
         )?;
     }
+
     let file = lab.directory().join("settings.toml");
     let mut longest = Duration::ZERO;
     for (change, node) in lab.nodes.iter().take(CHANGES).enumerate() {
-        std::fs::write(&file, format!("{text}# {change}\n").replacen("user0", &format!("new{change}"), 1))?;
-        let (edit, began) =
-            (["settings", "edit", "--from", &file.display().to_string(), "--agent", &node.agent.url], Instant::now());
+        std::fs::write(
+            &file,
+            format!("{text}# {change}\n").replacen("user0", &format!("new{change}"), 1),
+        )?;
+
+        let edit = [
+            "settings",
+            "edit",
+            "--from",
+            &file.display().to_string(),
+            "--agent",
+            &node.agent.url,
+        ];
+        let began = Instant::now();
         let (_, output) = operator::mtxfleet(&lab.token, &edit).await?;
-        ensure!(output.contains(&format!("In effect on {NODES} nodes")), "{output}");
+        ensure!(
+            output.contains(&format!("In effect on {NODES} nodes")),
+            "{output}"
+        );
+
         longest = longest.max(began.elapsed());
     }
+
     let what = format!(
-        "a change of settings with 500 cameras and 200 users, until {NODES} nodes have it; longest of {CHANGES}"
+        "a change of settings with 500 cameras and 200 users, until {NODES} nodes have it; \
+         longest of {CHANGES}"
     );
     Measurement::new(what, longest.as_secs_f64(), "s", "5").print();
+
     let with = sent_at_rest(&lab).await?;
-    Measurement::new("gossip of a node at rest, with these", with, "kB/s", "as the peer")
-        .with_baseline("without settings", without)
-        .print();
+    Measurement::new(
+        "gossip of a node at rest, with these",
+        with,
+        "kB/s",
+        "as the peer",
+    )
+    .with_baseline("without settings", without)
+    .print();
     Ok(())
 }
 
@@ -69,18 +112,27 @@ async fn sent_at_rest(lab: &TestCluster) -> Result<f64> {
     let sent = async || -> Result<f64> {
         let mut all = 0.0;
         for node in &lab.nodes {
-            let page = client().get(node.agent.url() + "/metrics").send().await?.text().await?;
-            let line =
-                page.lines().find(|line| line.starts_with("mtxfleet_gossip_bytes_total") && line.contains("\"out\""));
+            let page = client()
+                .get(node.agent.url() + "/metrics")
+                .send()
+                .await?
+                .text()
+                .await?;
+            let line = page.lines().find(|line| {
+                line.starts_with("mtxfleet_gossip_bytes_total") && line.contains("\"out\"")
+            });
             all += line
                 .and_then(|line| line.rsplit(' ').next())
                 .context("the gossip metric is missing")?
                 .parse::<f64>()?;
         }
+
         Ok(all)
     };
+
     tokio::time::sleep(AT_REST / 4).await;
-    let (before, began) = (sent().await?, Instant::now());
+    let before = sent().await?;
+    let began = Instant::now();
     tokio::time::sleep(AT_REST).await;
     Ok((sent().await? - before) / began.elapsed().as_secs_f64() / NODES as f64 / 1e3)
 }

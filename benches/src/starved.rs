@@ -1,8 +1,8 @@
-//! Runs the agents of [`crate::detection`] on a deliberately overloaded machine. Crashes must still be detected, and no
-//! live node may be declared dead.
+//! Runs the agents of [`crate::detection`] on a deliberately overloaded machine. Crashes must still
+//! be detected, and no live node may be declared dead.
 //!
-//! `MTXFLEET_BENCH_CRASHES` sets the number of SIGKILLs and of stalls (default 5). `MTXFLEET_BENCH_NODES` sets the
-//! number of agents (30).
+//! `MTXFLEET_BENCH_CRASHES` sets the number of SIGKILLs and of stalls (default 5).
+//! `MTXFLEET_BENCH_NODES` sets the number of agents (30).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,7 +17,8 @@ use crate::measurement::number;
 const SUSPECTED_WITHIN: Duration = Duration::from_secs(60);
 
 pub fn run() -> Result<()> {
-    let (count, nodes) = (number("MTXFLEET_BENCH_CRASHES", 5)?, number("MTXFLEET_BENCH_NODES", NODES)?);
+    let count = number("MTXFLEET_BENCH_CRASHES", 5)?;
+    let nodes = number("MTXFLEET_BENCH_NODES", NODES)?;
     let mut missed = Vec::new();
     let mut run = Run::start(nodes, 0, "two busy threads a core beside it", &mut missed)?;
     let busy = Busy::start();

@@ -1,6 +1,7 @@
-//! Measures the CPU cost of `cluster.tls` by running two fleets concurrently, one with TLS and one without. In each, 20
-//! cameras publish and are watched through the balancer. Each stream therefore crosses TLS three times: to its
-//! ingestion node, to a distribution node, and back to the balancer.
+//! Measures the CPU cost of `cluster.tls` by running two fleets concurrently, one with TLS and one
+//! without. In each, 20 cameras publish and are watched through the balancer. Each stream therefore
+//! crosses TLS three times: to its ingestion node, to a distribution node, and back to the
+//! balancer.
 //!
 //! Requires the real MediaMTX. `MTXFLEET_BENCH_SECONDS` sets the measurement time (default 20).
 
@@ -19,7 +20,11 @@ use crate::relay::readers::Watching;
 use crate::viewers::{SETTLED, cameras, viewers};
 
 const CAMERAS: usize = 20;
-const PARTS: [&str; 3] = ["the ingestion node's MediaMTX", "the distribution node's MediaMTX", "the balancer"];
+const PARTS: [&str; 3] = [
+    "the ingestion node's MediaMTX",
+    "the distribution node's MediaMTX",
+    "the balancer",
+];
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
 pub async fn run() -> Result<()> {
@@ -28,9 +33,15 @@ pub async fn run() -> Result<()> {
         eprintln!("NOT MEASURED without MediaMTX");
         return Ok(());
     };
-    let (mut fleets, mut watching, mut pids) = (Vec::new(), Vec::new(), Vec::new());
+
+    let mut fleets = Vec::new();
+    let mut watching = Vec::new();
+    let mut pids = Vec::new();
     for tls in ["on", "off"] {
-        let settings = Settings { tls: Some(tls), ..Settings::default() };
+        let settings = Settings {
+            tls: Some(tls),
+            ..Settings::default()
+        };
         let lab = TestCluster::builder()
             .distribution(1)
             .redis(None)
@@ -41,21 +52,45 @@ pub async fn run() -> Result<()> {
         let nodes: Vec<NodeId> = lab.nodes.iter().map(|node| node.id.clone()).collect();
         let balancer = FleetBalancer::start("lb-1", &lab, &nodes).await?;
         let cameras = cameras(balancer.ingest, "cam", CAMERAS, Quirk::LargeFrames).await?;
+
         watching.extend(viewers(balancer.live, "cam", CAMERAS, 1).await?);
-        pids.extend(lab.nodes.iter().map(|node| node.server.process.pid()).chain([balancer.rtsp_pid()?]));
+        pids.extend(
+            lab.nodes
+                .iter()
+                .map(|node| node.server.process.pid())
+                .chain([balancer.rtsp_pid()?]),
+        );
         fleets.push((cameras, balancer, lab));
     }
+
     tokio::time::sleep(SETTLED).await;
-    let spent = || pids.iter().map(|pid| cpu_seconds(*pid)).collect::<Result<Vec<f64>>>();
-    let (before, had, began) = (spent()?, watching.iter().map(Watching::bytes).collect::<Vec<_>>(), Instant::now());
+    let spent = || {
+        pids.iter()
+            .map(|pid| cpu_seconds(*pid))
+            .collect::<Result<Vec<f64>>>()
+    };
+    let before = spent()?;
+    let had = watching.iter().map(Watching::bytes).collect::<Vec<_>>();
+    let began = Instant::now();
     tokio::time::sleep(measure_for).await;
-    let (after, took) = (spent()?, began.elapsed().as_secs_f64());
-    let got: Vec<u64> = watching.iter().zip(had).map(|(viewer, had)| viewer.bytes() - had).collect();
+
+    let after = spent()?;
+    let took = began.elapsed().as_secs_f64();
+    let got: Vec<u64> = watching
+        .iter()
+        .zip(had)
+        .map(|(viewer, had)| viewer.bytes() - had)
+        .collect();
     let most = got.iter().max().copied().unwrap_or_default();
-    ensure!(got.iter().all(|got| *got > most / 10 * 9), "some viewers received too little data: {got:?}");
+    ensure!(
+        got.iter().all(|got| *got > most / 10 * 9),
+        "some viewers received too little data: {got:?}"
+    );
+
     let percent = |at: usize| (after[at] - before[at]) / took * 100.0;
     for (at, part) in PARTS.into_iter().enumerate() {
-        let what = format!("CPU of {part} with TLS between machines, {CAMERAS} cameras of 2 Mbit/s");
+        let what =
+            format!("CPU of {part} with TLS between machines, {CAMERAS} cameras of 2 Mbit/s");
         Measurement::new(what, percent(at), "% of a core", "known")
             .with_baseline("without, same run", percent(at + PARTS.len()))
             .print();

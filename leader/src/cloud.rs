@@ -1,8 +1,9 @@
 //! The provider-independent requests and responses that orchestrators exchange with a cloud driver.
 //!
-//! The cloud keeps one *group* of instances for each role, like an autoscaling group. Given a desired count, the group
-//! launches the missing instances. It never chooses which instance to remove: every instance is protected from scale-in
-//! from launch, and a drained node terminates its own instance.
+//! The cloud keeps one *group* of instances for each role, like an autoscaling group. Given a
+//! desired count, the group launches the missing instances. It never chooses which instance to
+//! remove: every instance is protected from scale-in from launch, and a drained node terminates its
+//! own instance.
 
 use std::time::Duration;
 
@@ -17,7 +18,8 @@ pub const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 pub enum InstanceState {
     /// The instance has been requested but is not running yet.
     Launching,
-    /// The cloud reports that the instance is running. The state of its node is known only from gossip.
+    /// The cloud reports that the instance is running. The state of its node is known only from
+    /// gossip.
     InService,
     /// The instance is terminating and no longer counts towards the group's size.
     #[serde(rename = "ending")]
@@ -50,7 +52,8 @@ impl Instance {
     }
 }
 
-/// A *complete* listing of one role's group. A driver that can list only part of the group must return an error.
+/// A *complete* listing of one role's group. A driver that can list only part of the group must
+/// return an error.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Group {
     pub role: Role,
@@ -59,8 +62,8 @@ pub struct Group {
     pub min: u32,
     pub max: u32,
     pub instances: Vec<Instance>,
-    /// The reason why the cloud group would currently refuse to terminate any instance, such as a suspended autoscaling
-    /// process.
+    /// The reason why the cloud group would currently refuse to terminate any instance, such as a
+    /// suspended autoscaling process.
     #[serde(default)]
     #[serde(rename = "keeps")]
     pub termination_blocker: Option<String>,
@@ -84,10 +87,13 @@ pub enum CloudCall {
     Describe,
     /// Sets the group's desired size. The value is absolute, not an increment.
     SetDesired { desired: u32 },
-    /// Terminates an instance. With `decrement`, the group shrinks by one, and refuses if it is at its minimum. Without
-    /// it, the group launches a replacement. Terminating an instance that is already terminating or gone succeeds and
-    /// changes nothing.
-    End { instance: InstanceId, decrement: bool },
+    /// Terminates an instance. With `decrement`, the group shrinks by one, and refuses if it is at
+    /// its minimum. Without it, the group launches a replacement. Terminating an instance that is
+    /// already terminating or gone succeeds and changes nothing.
+    End {
+        instance: InstanceId,
+        decrement: bool,
+    },
 }
 
 /// A cloud call, with the number that matches it to its response.
@@ -96,8 +102,8 @@ pub struct CloudRequest {
     pub number: u64,
     pub role: Role,
     pub call: CloudCall,
-    /// The expiry of the lease that authorizes the call, or `None` if the call needs no lease. The cloud driver does
-    /// not start a call that could run past this time.
+    /// The expiry of the lease that authorizes the call, or `None` if the call needs no lease. The
+    /// cloud driver does not start a call that could run past this time.
     pub not_after: Option<Mono>,
 }
 
@@ -107,12 +113,12 @@ pub enum CloudResponse {
     Done,
 }
 
-/// A failed cloud call. After [`CloudError::Failed`] or [`CloudError::TimedOut`], the call may or may not have taken
-/// effect.
+/// A failed cloud call. After [`CloudError::Failed`] or [`CloudError::TimedOut`], the call may or
+/// may not have taken effect.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CloudError {
-    /// The cloud rejected the call, for example because the group is at its minimum size, an autoscaling process is
-    /// suspended, or the instance is protected.
+    /// The cloud rejected the call, for example because the group is at its minimum size, an
+    /// autoscaling process is suspended, or the instance is protected.
     #[error("the cloud rejected the request: {0}")]
     Refused(String),
     /// The call exceeded the cloud's rate limit and had no effect.
@@ -136,14 +142,20 @@ mod seconds {
 
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-    pub(super) fn serialize<S: Serializer>(age: &Option<Duration>, out: S) -> Result<S::Ok, S::Error> {
+    pub(super) fn serialize<S: Serializer>(
+        age: &Option<Duration>,
+        out: S,
+    ) -> Result<S::Ok, S::Error> {
         age.map(|age| age.as_secs_f64()).serialize(out)
     }
 
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(input: D) -> Result<Option<Duration>, D::Error> {
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
+        input: D,
+    ) -> Result<Option<Duration>, D::Error> {
         let seconds = Option::<f64>::deserialize(input)?;
         let age = seconds.map(|seconds| Duration::try_from_secs_f64(seconds.max(0.0)));
-        age.transpose().map_err(|_| serde::de::Error::custom("age_seconds must be a number of seconds"))
+        age.transpose()
+            .map_err(|_| serde::de::Error::custom("age_seconds must be a number of seconds"))
     }
 }
 
@@ -159,9 +171,22 @@ mod tests {
         let group: Group = serde_json::from_str(text).expect("readable");
         assert_eq!(group.instances[0].age, Some(Duration::from_millis(61_500)));
         assert_eq!((group.instances[1].age, group.present().count()), (None, 1));
-        assert_eq!(serde_json::from_str::<Group>(&serde_json::to_string(&group).expect("json")).expect("read"), group);
-        for (part, other) in [("\"desired\": 3, ", ""), ("61.5", "\"x\""), ("61.5", "1e300"), ("ending", "gone")] {
-            assert!(serde_json::from_str::<Group>(&text.replace(part, other)).is_err(), "{other}");
+        assert_eq!(
+            serde_json::from_str::<Group>(&serde_json::to_string(&group).expect("json"))
+                .expect("read"),
+            group
+        );
+
+        for (part, other) in [
+            ("\"desired\": 3, ", ""),
+            ("61.5", "\"x\""),
+            ("61.5", "1e300"),
+            ("ending", "gone"),
+        ] {
+            assert!(
+                serde_json::from_str::<Group>(&text.replace(part, other)).is_err(),
+                "{other}"
+            );
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Elects the orchestrator of a role, using a lease in Redis and numbered terms. This is a pure state machine: it
-//! returns lease requests, and the `registry` crate executes them.
+//! Elects the orchestrator of a role, using a lease in Redis and numbered terms. This is a pure
+//! state machine: it returns lease requests, and the `registry` crate executes them.
 //!
 //! ```text
 //!            take: granted                 term saved (and one TTL elapsed, if Redis lost data)
@@ -9,16 +9,16 @@
 //!    +------------------------+-------------------------------------------------------------------+
 //!         (the lease is released)      the lease expires on this node's clock, or Redis reports it lost
 //! ```
-//! - A node acts only while its lease is valid on its own monotonic clock. The lease is measured from *before* the
-//!   request was sent, minus a margin for clock drift.
-//! - Every plan carries a [`Token`]. Nodes follow the highest epoch that they know and, within one epoch, the run that
-//!   they saw first. A token takes effect only after it is saved to disk. As a result, nodes ignore an orchestrator
-//!   that was paused, partitioned or rolled back.
-//! - A lease holder that sees a later term, or another run with its own epoch, releases the lease. It then requests a
-//!   new lease with a higher epoch than any it has seen.
-//! - Redis can lose data in a failover or restart, which is detected by a change of its replication ID. Earlier leases
-//!   then become invalid and the epoch jumps ahead. No node acts for one TTL, so that a previous holder's lease has
-//!   expired.
+//! - A node acts only while its lease is valid on its own monotonic clock. The lease is measured
+//!   from *before* the request was sent, minus a margin for clock drift.
+//! - Every plan carries a [`Token`]. Nodes follow the highest epoch that they know and, within one
+//!   epoch, the run that they saw first. A token takes effect only after it is saved to disk. As a
+//!   result, nodes ignore an orchestrator that was paused, partitioned or rolled back.
+//! - A lease holder that sees a later term, or another run with its own epoch, releases the lease.
+//!   It then requests a new lease with a higher epoch than any it has seen.
+//! - Redis can lose data in a failover or restart, which is detected by a change of its replication
+//!   ID. Earlier leases then become invalid and the epoch jumps ahead. No node acts for one TTL, so
+//!   that a previous holder's lease has expired.
 //! - Without Redis there is no leader. The cluster can still grow, as [`grow_only`] describes.
 
 pub mod grow_only;
@@ -31,37 +31,39 @@ use mtxfleet_wire::{LeaseHolder, Mono, NodeId, NodeState, Role, RunId, Terms, Te
 use grow_only::{GrowOnlyBlocker, Quorum};
 pub use requests::{LeaseOperation, LeaseRequest, LeaseResponse};
 
-/// A follower requests the lease this long after the lease is due to expire, so that it has also expired in Redis.
+/// A follower requests the lease this long after the lease is due to expire, so that it has also
+/// expired in Redis.
 const AFTER_EXPIRY: Duration = Duration::from_millis(20);
 
-/// After failing to save the latest election terms to disk, the node waits this long before it retries the write or
-/// requests the leader lease.
+/// After failing to save the latest election terms to disk, the node waits this long before it
+/// retries the write or requests the leader lease.
 const DISK_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ElectionSettings {
-    /// Whether this node may become the orchestrator. If not, it still tracks election results and follows the
-    /// orchestrator's plans.
+    /// Whether this node may become the orchestrator. If not, it still tracks election results and
+    /// follows the orchestrator's plans.
     pub candidate: bool,
     /// The lifetime of a lease in Redis. The default is 6 s.
     pub ttl: Duration,
 }
 
 impl ElectionSettings {
-    /// The safety margin for the lease holder's clock running slower than the Redis clock. It is 2 % of the lease,
-    /// about a hundred times the drift of a quartz clock.
+    /// The safety margin for the lease holder's clock running slower than the Redis clock. It is 2
+    /// % of the lease, about a hundred times the drift of a quartz clock.
     fn margin(self) -> Duration {
         self.ttl / 50
     }
 
-    /// The interval between renewals. It is 1.5 s for a 6 s lease, so three consecutive renewals can fail.
+    /// The interval between renewals. It is 1.5 s for a 6 s lease, so three consecutive renewals
+    /// can fail.
     fn renew_interval(self) -> Duration {
         self.ttl / 4
     }
 
-    /// The interval at which a follower requests the lease. A follower also sends a request when the lease expires. A
-    /// released lease is taken over within this interval plus the successor's disk and Redis latency, about one second
-    /// in total.
+    /// The interval at which a follower requests the lease. A follower also sends a request when
+    /// the lease expires. A released lease is taken over within this interval plus the successor's
+    /// disk and Redis latency, about one second in total.
     fn poll_interval(self) -> Duration {
         self.ttl / 12
     }
@@ -79,21 +81,26 @@ impl ElectionSettings {
 
 impl Default for ElectionSettings {
     fn default() -> Self {
-        Self { candidate: true, ttl: Duration::from_secs(6) }
+        Self {
+            candidate: true,
+            ttl: Duration::from_secs(6),
+        }
     }
 }
 
 /// A node's current status in the election for its role.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ElectionStatus {
-    /// This node is the orchestrator. Its plans carry this fencing token, which identifies its election term.
+    /// This node is the orchestrator. Its plans carry this fencing token, which identifies its
+    /// election term.
     Acting {
         token: Token,
-        /// The time until the lease expires unless it is renewed. Cloud calls must finish within this time.
+        /// The time until the lease expires unless it is renewed. Cloud calls must finish within
+        /// this time.
         valid_for: Duration,
     },
-    /// Redis is unreachable, and this node is the only one that may still grow the cluster. It publishes no plan, so no
-    /// node is drained or replaced.
+    /// Redis is unreachable, and this node is the only one that may still grow the cluster. It
+    /// publishes no plan, so no node is drained or replaced.
     GrowOnly {
         token: Option<Token>,
     },
@@ -104,7 +111,8 @@ pub enum ElectionStatus {
     Idle(IdleReason),
 }
 
-/// The reason why a node takes no part in the election, so that it is neither the leader nor a follower.
+/// The reason why a node takes no part in the election, so that it is neither the leader nor a
+/// follower.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum IdleReason {
     #[error("the orchestrator is disabled in this node's configuration")]
@@ -114,7 +122,8 @@ pub enum IdleReason {
     #[error("this node holds the lease but has not saved its term to disk yet")]
     Saving,
     #[error(
-        "this node holds the lease and is waiting {left:?} for an earlier lease, which Redis may have lost, to expire"
+        "this node holds the lease and is waiting {left:?} for an earlier lease, which Redis \
+         may have lost, to expire"
     )]
     WaitingOut { left: Duration },
     #[error("Redis is unreachable, and this node may not add nodes: {0}")]
@@ -141,14 +150,17 @@ impl<'a> From<&'a crate::Member> for Neighbour<'a> {
             alive: member.liveness == mtxfleet_wire::Liveness::Alive,
             role: peer.facts.as_ref().map(|facts| facts.role),
             state: peer.load.as_ref().map(|load| load.state),
-            reaches_redis: peer.load.as_ref().is_some_and(|load| load.redis == Some(true)),
+            reaches_redis: peer
+                .load
+                .as_ref()
+                .is_some_and(|load| load.redis == Some(true)),
             terms: peer.terms.as_ref(),
         }
     }
 }
 
-/// One node's state in the leader election for its role. It also tracks the latest election term of both roles, in
-/// order to reject plans from former leaders.
+/// One node's state in the leader election for its role. It also tracks the latest election term of
+/// both roles, in order to reject plans from former leaders.
 #[derive(Debug)]
 pub struct Election {
     role: Role,
@@ -157,8 +169,8 @@ pub struct Election {
     settings: ElectionSettings,
     state: NodeState,
 
-    /// The highest fencing tokens that this node has seen. `saving` holds the tokens that are being written to disk,
-    /// and `persisted` holds those already written.
+    /// The highest fencing tokens that this node has seen. `saving` holds the tokens that are being
+    /// written to disk, and `persisted` holds those already written.
     observed: Terms,
     saving: Terms,
     persisted: Terms,
@@ -167,13 +179,14 @@ pub struct Election {
     holding: Option<Holding>,
     /// Another node's lease as Redis last reported it, and its expiry time.
     seen: Option<(LeaseHolder, Mono)>,
-    /// Whether the node that Redis last reported as the lease holder (`seen`) has confirmed through gossip that it
-    /// holds the lease.
+    /// Whether the node that Redis last reported as the lease holder (`seen`) has confirmed through
+    /// gossip that it holds the lease.
     holder_confirmed: bool,
     pending: Option<LeaseRequest>,
     requested_at: Mono,
     next_request: Mono,
-    /// The epochs (election term numbers) of the leases that this node must still ask Redis to release.
+    /// The epochs (election term numbers) of the leases that this node must still ask Redis to
+    /// release.
     releases: Vec<u64>,
     numbers: u64,
     quorum: Quorum,
@@ -187,8 +200,15 @@ struct Holding {
 }
 
 impl Election {
-    /// Creates the election state. `persisted` holds each role's latest fencing token, as read from disk at startup.
-    pub fn new(role: Role, node: NodeId, run: RunId, settings: ElectionSettings, persisted: Terms) -> Self {
+    /// Creates the election state. `persisted` holds each role's latest fencing token, as read from
+    /// disk at startup.
+    pub fn new(
+        role: Role,
+        node: NodeId,
+        run: RunId,
+        settings: ElectionSettings,
+        persisted: Terms,
+    ) -> Self {
         Self {
             role,
             node,
@@ -219,29 +239,48 @@ impl Election {
         if self.state != NodeState::Active {
             return ElectionStatus::Idle(IdleReason::NotInService(self.state));
         }
-        if let Some(holding) = self.holding.as_ref().filter(|holding| now < holding.valid_until) {
+        if let Some(holding) = self
+            .holding
+            .as_ref()
+            .filter(|holding| now < holding.valid_until)
+        {
             let token = holding.token;
             if !self.persisted.accepts(self.role, token) {
                 return ElectionStatus::Idle(IdleReason::Saving);
             }
             if now < holding.acts_from {
-                return ElectionStatus::Idle(IdleReason::WaitingOut { left: holding.acts_from.since(now) });
+                return ElectionStatus::Idle(IdleReason::WaitingOut {
+                    left: holding.acts_from.since(now),
+                });
             }
-            return ElectionStatus::Acting { token, valid_for: holding.valid_until.since(now) };
+
+            return ElectionStatus::Acting {
+                token,
+                valid_for: holding.valid_until.since(now),
+            };
         }
+
         if self.quorum.redis_answers(now, self.settings.ttl) {
-            return ElectionStatus::Following { leader: self.leader(now).cloned() };
+            return ElectionStatus::Following {
+                leader: self.leader(now).cloned(),
+            };
         }
-        match self.quorum.may_grow(now, self.settings.ttl, self.leader(now).is_some()) {
-            Ok(()) => ElectionStatus::GrowOnly { token: self.persisted.of(self.role) },
+
+        match self
+            .quorum
+            .may_grow(now, self.settings.ttl, self.leader(now).is_some())
+        {
+            Ok(()) => ElectionStatus::GrowOnly {
+                token: self.persisted.of(self.role),
+            },
             Err(not) => ElectionStatus::Idle(IdleReason::NoRedis(not)),
         }
     }
 
     /// Whether to execute a plan that carries this fencing token.
     ///
-    /// The token must have the highest known epoch (election term number) and be saved on disk. It must also come from
-    /// the first agent process (`RunId`) that this node saw with that epoch.
+    /// The token must have the highest known epoch (election term number) and be saved on disk. It
+    /// must also come from the first agent process (`RunId`) that this node saw with that epoch.
     pub fn accepts(&self, role: Role, token: Token) -> bool {
         self.observed.accepts(role, token) && self.persisted.accepts(role, token)
     }
@@ -253,38 +292,60 @@ impl Election {
 
     /// Returns the report that this node publishes through gossip.
     pub fn report(&self, now: Mono) -> TermsReport {
-        let held = self.holding.as_ref().filter(|holding| now < holding.valid_until);
-        let own = held.map(|holding| LeaseHolder { node: self.node.clone(), token: holding.token });
+        let held = self
+            .holding
+            .as_ref()
+            .filter(|holding| now < holding.valid_until);
+        let own = held.map(|holding| LeaseHolder {
+            node: self.node.clone(),
+            token: holding.token,
+        });
         let cannot_grow = !self.settings.candidate || !self.quorum.knows_the_fleet();
         let lease = own.or_else(|| self.leader(now).cloned());
-        TermsReport { known: self.persisted, lease, cannot_grow, candidate: self.settings.candidate }
+        TermsReport {
+            known: self.persisted,
+            lease,
+            cannot_grow,
+            candidate: self.settings.candidate,
+        }
     }
 
-    /// Advances the time and updates the node's state. Returns the requests to send to Redis, in order. The caller must
-    /// pass exactly one response for each request to [`Election::answered`].
+    /// Advances the time and updates the node's state. Returns the requests to send to Redis, in
+    /// order. The caller must pass exactly one response for each request to [`Election::answered`].
     #[must_use]
     pub fn tick(&mut self, now: Mono, state: NodeState) -> Vec<LeaseRequest> {
         self.state = state;
-        if self.holding.as_ref().is_some_and(|holding| now >= holding.valid_until) {
+        if self
+            .holding
+            .as_ref()
+            .is_some_and(|holding| now >= holding.valid_until)
+        {
             self.holding = None;
         }
+
         let eligible = self.settings.candidate && state == NodeState::Active;
         if !eligible {
             self.step_down();
             self.quorum.not_asked();
         }
+
         let mut requests: Vec<LeaseRequest> = Vec::new();
         for epoch in std::mem::take(&mut self.releases) {
             requests.push(self.request(LeaseOperation::Release { epoch }));
         }
-        if self.pending.is_some() && now.since(self.requested_at) >= self.settings.response_timeout() {
+
+        if self.pending.is_some()
+            && now.since(self.requested_at) >= self.settings.response_timeout()
+        {
             self.pending = None;
             self.quorum.not_reached(now);
         }
         if eligible && self.pending.is_none() && now >= self.next_request() {
             let floor = self.observed.of(self.role).map_or(0, |token| token.epoch);
             let ask = match &self.holding {
-                Some(holding) => LeaseOperation::Renew { epoch: holding.token.epoch },
+                Some(holding) => LeaseOperation::Renew {
+                    epoch: holding.token.epoch,
+                },
                 None => LeaseOperation::Take { floor },
             };
             let request = self.request(ask);
@@ -293,6 +354,7 @@ impl Election {
             self.next_request = now + self.settings.renew_interval();
             requests.push(request);
         }
+
         requests
     }
 
@@ -309,8 +371,8 @@ impl Election {
         Some(expiry.map_or(ask, |expiry| expiry.min(ask)))
     }
 
-    /// Sets whether this node may lead. A node that is no longer a candidate releases its lease on the next
-    /// [`Election::tick`].
+    /// Sets whether this node may lead. A node that is no longer a candidate releases its lease on
+    /// the next [`Election::tick`].
     pub const fn set_candidate(&mut self, candidate: bool) {
         self.settings.candidate = candidate;
     }
@@ -322,27 +384,36 @@ impl Election {
         self.tick(now, self.state)
     }
 
-    /// Handles the response to request `number`, or the failure to reach Redis. A late response never grants
-    /// leadership.
+    /// Handles the response to request `number`, or the failure to reach Redis. A late response
+    /// never grants leadership.
     pub fn answered(&mut self, now: Mono, number: u64, answer: LeaseResponse) {
         match answer {
             LeaseResponse::Unreachable(_) => self.quorum.not_reached(now),
             _ => self.quorum.reached(now),
         }
+
         let Some(request) = self.pending.take_if(|asked| asked.number == number) else {
-            // This response belongs to a request that this node has abandoned. If Redis granted a lease, release it
-            // unused. Also record the lease's epoch (term number), so that the next request gets a higher one.
+            // This response belongs to a request that this node has abandoned. If Redis granted a
+            // lease, release it unused. Also record the lease's epoch (term number), so that the
+            // next request gets a higher one.
             if let LeaseResponse::Granted { epoch, .. } = answer
-                && self.holding.as_ref().is_none_or(|holding| holding.token.epoch != epoch)
+                && self
+                    .holding
+                    .as_ref()
+                    .is_none_or(|holding| holding.token.epoch != epoch)
             {
                 self.observed.observe(self.role, self.token(epoch));
                 self.releases.push(epoch);
             }
+
             return;
         };
+
         self.next_request = now + self.settings.retry_delay();
         match (request.operation, answer) {
-            (LeaseOperation::Take { .. }, LeaseResponse::Granted { epoch, wait }) => self.on_granted(now, epoch, wait),
+            (LeaseOperation::Take { .. }, LeaseResponse::Granted { epoch, wait }) => {
+                self.on_granted(now, epoch, wait)
+            }
             (LeaseOperation::Renew { .. }, LeaseResponse::Granted { .. }) => {
                 let valid_until = self.valid_until();
                 if let Some(holding) = &mut self.holding {
@@ -364,8 +435,9 @@ impl Election {
                 self.holding = None;
                 self.next_request = now;
             }
-            // The lease did not reach enough Redis replicas, so it is released below. Never reuse its epoch (term
-            // number), or that release could arrive late and end a later lease with the same epoch.
+            // The lease did not reach enough Redis replicas, so it is released below. Never reuse
+            // its epoch (term number), or that release could arrive late and end a later lease with
+            // the same epoch.
             (LeaseOperation::Take { .. }, LeaseResponse::NotReplicated { epoch }) => {
                 self.observed.observe(self.role, self.token(epoch));
                 self.releases.push(epoch);
@@ -384,7 +456,8 @@ impl Election {
             }
         }
         self.detect_release(now, neighbours);
-        self.quorum.observe(now, self.settings.ttl, self.role, &self.node, neighbours);
+        self.quorum
+            .observe(now, self.settings.ttl, self.role, &self.node, neighbours);
     }
 
     /// Records the members that the registry lists as in service.
@@ -392,20 +465,21 @@ impl Election {
         self.quorum.registered(&self.node, members);
     }
 
-    /// Records an orchestrator's fencing token that was seen in a plan or in gossip. Plans with that token are not
-    /// accepted until it has been saved to disk.
+    /// Records an orchestrator's fencing token that was seen in a plan or in gossip. Plans with
+    /// that token are not accepted until it has been saved to disk.
     pub fn observe_token(&mut self, role: Role, token: Token) {
         self.observed.observe(role, token);
         let supersedes = |holding: &Holding| {
-            token.epoch > holding.token.epoch || (token.epoch == holding.token.epoch && token.run != holding.token.run)
+            token.epoch > holding.token.epoch
+                || (token.epoch == holding.token.epoch && token.run != holding.token.run)
         };
         if role == self.role && self.holding.as_ref().is_some_and(supersedes) {
             self.step_down();
         }
     }
 
-    /// Returns the latest fencing tokens if they must be written to disk now. Report the result of the write with
-    /// [`Election::saved`].
+    /// Returns the latest fencing tokens if they must be written to disk now. Report the result of
+    /// the write with [`Election::saved`].
     #[must_use]
     pub fn to_save(&mut self, now: Mono) -> Option<Terms> {
         if self.observed == self.saving || now < self.retry_save_at {
@@ -421,7 +495,9 @@ impl Election {
             self.persisted = terms;
             return;
         }
-        // A node must not lead with a fencing token that it could not save. Leave the lease to a node whose disk works.
+
+        // A node must not lead with a fencing token that it could not save. Leave the lease to a
+        // node whose disk works.
         self.saving = self.persisted;
         self.retry_save_at = now + DISK_RETRY_DELAY;
         if self.holding.is_some() {
@@ -432,9 +508,10 @@ impl Election {
 
     /// Returns when to send the next lease request.
     ///
-    /// An isolated node that became the leader would mistake itself for the whole cluster and launch more nodes. If the
-    /// registry lists other nodes and none of them is reachable, this node therefore waits an extra half TTL after the
-    /// lease expires. Any other node can take the lease first.
+    /// An isolated node that became the leader would mistake itself for the whole cluster and
+    /// launch more nodes. If the registry lists other nodes and none of them is reachable, this
+    /// node therefore waits an extra half TTL after the lease expires. Any other node can take the
+    /// lease first.
     fn next_request(&self) -> Mono {
         match &self.seen {
             Some((_, ends)) if self.holding.is_none() && self.quorum.is_alone() => {
@@ -447,13 +524,18 @@ impl Election {
     fn on_granted(&mut self, now: Mono, epoch: u64, wait: Duration) {
         let token = self.token(epoch);
         let valid_until = self.valid_until();
-        // Release the lease unused if a later election term was seen while the request was in flight, or if the
-        // response arrived after the lease had expired.
+        // Release the lease unused if a later election term was seen while the request was in
+        // flight, or if the response arrived after the lease had expired.
         if !self.observed.observe(self.role, token) || now >= valid_until {
             self.releases.push(epoch);
             return;
         }
-        self.holding = Some(Holding { token, valid_until, acts_from: now + wait });
+
+        self.holding = Some(Holding {
+            token,
+            valid_until,
+            acts_from: now + wait,
+        });
         self.seen = None;
         self.next_request = self.requested_at + self.settings.renew_interval();
     }
@@ -467,20 +549,32 @@ impl Election {
         }
     }
 
-    /// Detects from gossip that the holder has released its lease, so that this node can request it immediately.
+    /// Detects from gossip that the holder has released its lease, so that this node can request it
+    /// immediately.
     fn detect_release(&mut self, now: Mono, neighbours: &[Neighbour<'_>]) {
-        let Some((holder, _)) = &self.seen else { return };
-        let report = neighbours.iter().find(|neighbour| *neighbour.node == holder.node).and_then(|holder| holder.terms);
-        let confirms = report.and_then(|report| report.lease.as_ref()).is_some_and(|lease| lease == holder);
+        let Some((holder, _)) = &self.seen else {
+            return;
+        };
+        let report = neighbours
+            .iter()
+            .find(|neighbour| *neighbour.node == holder.node)
+            .and_then(|holder| holder.terms);
+        let confirms = report
+            .and_then(|report| report.lease.as_ref())
+            .is_some_and(|lease| lease == holder);
         if self.holder_confirmed && !confirms {
             self.seen = None;
             self.next_request = now;
         }
+
         self.holder_confirmed = confirms;
     }
 
     fn leader(&self, now: Mono) -> Option<&LeaseHolder> {
-        self.seen.as_ref().filter(|(_, until)| now < *until).map(|(holder, _)| holder)
+        self.seen
+            .as_ref()
+            .filter(|(_, until)| now < *until)
+            .map(|(holder, _)| holder)
     }
 
     fn valid_until(&self) -> Mono {
@@ -488,7 +582,10 @@ impl Election {
     }
 
     const fn token(&self, epoch: u64) -> Token {
-        Token { epoch, run: self.run }
+        Token {
+            epoch,
+            run: self.run,
+        }
     }
 
     fn request(&mut self, ask: LeaseOperation) -> LeaseRequest {

@@ -1,5 +1,6 @@
-//! The default scaling policy of the ingestion cluster, which its [`Orchestrator`](crate::Orchestrator) uses. The
-//! cluster is sized by the number of cameras and by inbound bandwidth.
+//! The default scaling policy of the ingestion cluster, which its
+//! [`Orchestrator`](crate::Orchestrator) uses. The cluster is sized by the number of cameras and by
+//! inbound bandwidth.
 
 use std::time::Duration;
 
@@ -11,8 +12,14 @@ pub fn policy() -> Policy {
         min: 1,
         max: 10,
         metrics: vec![
-            MetricRule { metric: Metric::Cameras, per_node: 50.0 },
-            MetricRule { metric: Metric::Inbound, per_node: 400e6 },
+            MetricRule {
+                metric: Metric::Cameras,
+                per_node: 50.0,
+            },
+            MetricRule {
+                metric: Metric::Inbound,
+                per_node: 400e6,
+            },
         ],
         headroom: 0.2,
         tolerance: 0.0,

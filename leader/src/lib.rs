@@ -1,5 +1,6 @@
-//! Fleet membership, leader election, camera placement and autoscaling for both roles. This crate does no I/O and reads
-//! no clock. The `node` crate passes in the time and the observations, and executes the returned requests.
+//! Fleet membership, leader election, camera placement and autoscaling for both roles. This crate
+//! does no I/O and reads no clock. The `node` crate passes in the time and the observations, and
+//! executes the returned requests.
 //!
 //! - [`fleet_view`] derives from gossip which nodes are alive and which node owns each stream.
 //! - [`election`] chooses the orchestrator of each role.
@@ -47,9 +48,16 @@ pub use note::Note;
 pub use orchestrator::{Evaluation, Orchestrator, PlanMode};
 pub use own_report::OwnReport;
 
-/// Returns a proptest configuration that runs `usual` cases, unless `PROPTEST_CASES` overrides the number.
+/// Returns a proptest configuration that runs `usual` cases, unless `PROPTEST_CASES` overrides the
+/// number.
 #[cfg(test)]
 fn cases(usual: u32) -> proptest::prelude::ProptestConfig {
-    let cases = std::env::var("PROPTEST_CASES").ok().and_then(|cases| cases.parse().ok()).unwrap_or(usual);
-    proptest::prelude::ProptestConfig { cases, ..Default::default() }
+    let cases = std::env::var("PROPTEST_CASES")
+        .ok()
+        .and_then(|cases| cases.parse().ok())
+        .unwrap_or(usual);
+    proptest::prelude::ProptestConfig {
+        cases,
+        ..Default::default()
+    }
 }

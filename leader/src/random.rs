@@ -1,7 +1,8 @@
-//! A seeded pseudorandom generator for simulations and tests. Its output is identical on every machine and in every
-//! version.
+//! A seeded pseudorandom generator for simulations and tests. Its output is identical on every
+//! machine and in every version.
 
-/// The SplitMix64 generator (Steele, Lea and Flood, "Fast splittable pseudorandom number generators", 2014).
+/// The SplitMix64 generator (Steele, Lea and Flood, "Fast splittable pseudorandom number
+/// generators", 2014).
 #[derive(Debug, Clone)]
 pub struct Random(u64);
 
@@ -15,13 +16,17 @@ impl Random {
         Self(Self(seed).next() ^ u64::from(purpose).wrapping_mul(0x9e37_79b9_7f4a_7c15))
     }
 
-    /// Splits off an independent generator, whose sequence is unaffected by later draws from this one.
+    /// Splits off an independent generator, whose sequence is unaffected by later draws from this
+    /// one.
     #[must_use]
     pub fn child(&mut self) -> Self {
         Self(self.next())
     }
 
-    #[expect(clippy::should_implement_trait, reason = "the sequence is infinite and is never iterated over")]
+    #[expect(
+        clippy::should_implement_trait,
+        reason = "the sequence is infinite and is never iterated over"
+    )]
     pub fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut x = self.0;

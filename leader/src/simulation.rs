@@ -1,10 +1,11 @@
-//! Runs the scaling engine and competing autoscalers over a load trace in virtual time. `mtxfleet simulate` and the
-//! benchmarks use it to compare policies.
+//! Runs the scaling engine and competing autoscalers over a load trace in virtual time.
+//! `mtxfleet simulate` and the benchmarks use it to compare policies.
 //!
-//! The model is simple and identical for every autoscaler. Each node has a fixed capacity for readers, and for
-//! bandwidth and CPU if the trace has them. Readers are spread evenly over the serving nodes. A launched node is paid
-//! for immediately and serves after the lead time. A draining node is paid for until its drain ends, but provides no
-//! capacity. Metrics are delayed by the lag.
+//! The model is simple and identical for every autoscaler. Each node has a fixed capacity for
+//! readers, and for bandwidth and CPU if the trace has them. Readers are spread evenly over the
+//! serving nodes. A launched node is paid for immediately and serves after the lead time. A
+//! draining node is paid for until its drain ends, but provides no capacity. Metrics are delayed by
+//! the lag.
 
 pub mod chart;
 pub mod clairvoyant;
@@ -38,25 +39,38 @@ pub struct World {
 }
 
 impl World {
-    /// Returns the number of nodes needed for a load that is given in nodes, limited to `min..=max`.
+    /// Returns the number of nodes needed for a load that is given in nodes, limited to
+    /// `min..=max`.
     pub fn nodes_for(&self, load_in_nodes: f64) -> u32 {
         (load_in_nodes.ceil() as u32).clamp(self.min, self.max)
     }
 
-    /// Converts the metrics of one simulation step to the number of nodes that they would fill. The known metric that
-    /// needs the most nodes determines the result.
+    /// Converts the metrics of one simulation step to the number of nodes that they would fill. The
+    /// known metric that needs the most nodes determines the result.
     fn load_in_nodes(&self, readers: Option<f64>, bandwidth: Option<f64>, cpu: Option<f64>) -> f64 {
         let readers = readers.map(|readers| readers / self.per_node);
         let bandwidth = bandwidth.map(|bandwidth| bandwidth / self.bandwidth_per_node);
-        [readers, bandwidth, cpu].into_iter().flatten().fold(0.0, f64::max)
+        [readers, bandwidth, cpu]
+            .into_iter()
+            .flatten()
+            .fold(0.0, f64::max)
     }
 
-    /// Returns the true load in nodes at each step of `trace`, including steps where metrics were not reported.
+    /// Returns the true load in nodes at each step of `trace`, including steps where metrics were
+    /// not reported.
     pub fn needed(&self, trace: &Trace) -> Vec<f64> {
-        let at = |series: &Option<trace::Series>, at: usize| series.as_ref().map(|series| series.values[at]);
+        let at = |series: &Option<trace::Series>, at: usize| {
+            series.as_ref().map(|series| series.values[at])
+        };
         let readers = trace.readers.values.iter().enumerate();
         readers
-            .map(|(step, readers)| self.load_in_nodes(Some(*readers), at(&trace.bandwidth, step), at(&trace.cpu, step)))
+            .map(|(step, readers)| {
+                self.load_in_nodes(
+                    Some(*readers),
+                    at(&trace.bandwidth, step),
+                    at(&trace.cpu, step),
+                )
+            })
             .collect()
     }
 }
@@ -69,7 +83,8 @@ pub struct Sample {
     pub bandwidth: Option<f64>,
     /// The total CPU usage, in units of one node.
     pub cpu: Option<f64>,
-    /// The load as a number of fully used nodes, according to the reported metric that needs the most.
+    /// The load as a number of fully used nodes, according to the reported metric that needs the
+    /// most.
     pub load_in_nodes: f64,
     /// Whether one of the load trace's metrics is missing at this simulation step.
     pub incomplete: bool,
@@ -98,7 +113,8 @@ pub trait Rule {
 pub struct Outcome {
     pub node_hours: f64,
     pub viewer_seconds: f64,
-    /// The total viewing time, in seconds summed over all viewers, that exceeded the capacity of the serving nodes.
+    /// The total viewing time, in seconds summed over all viewers, that exceeded the capacity of
+    /// the serving nodes.
     pub over_viewer_seconds: f64,
     /// The number of seconds during which the cluster was over capacity.
     pub over_seconds: f64,
@@ -116,13 +132,21 @@ pub struct Outcome {
 impl Outcome {
     /// Returns the fraction of all viewing time that exceeded the cluster's capacity.
     pub fn over_share(&self) -> f64 {
-        if self.viewer_seconds > 0.0 { self.over_viewer_seconds / self.viewer_seconds } else { 0.0 }
+        if self.viewer_seconds > 0.0 {
+            self.over_viewer_seconds / self.viewer_seconds
+        } else {
+            0.0
+        }
     }
 
-    /// Accounts for one step of length `seconds`. `needed` is the load in nodes, and the part that exceeds `serving`
-    /// counts as over capacity.
+    /// Accounts for one step of length `seconds`. `needed` is the load in nodes, and the part that
+    /// exceeds `serving` counts as over capacity.
     fn serve(&mut self, readers: f64, needed: f64, serving: u32, seconds: f64) {
-        let over = if needed > 0.0 { readers * (1.0 - f64::from(serving) / needed).max(0.0) } else { 0.0 };
+        let over = if needed > 0.0 {
+            readers * (1.0 - f64::from(serving) / needed).max(0.0)
+        } else {
+            0.0
+        };
         self.viewer_seconds += readers * seconds;
         self.over_viewer_seconds += over * seconds;
         self.over_seconds += if over > 0.0 { seconds } else { 0.0 };
@@ -134,8 +158,8 @@ impl Outcome {
 pub struct Comparison<'a> {
     pub trace: &'a Trace,
     pub world: &'a World,
-    /// The results in display order: mtxfleet's policy, the competing autoscalers, a cluster of fixed size, and an
-    /// ideal autoscaler that knows the future load.
+    /// The results in display order: mtxfleet's policy, the competing autoscalers, a cluster of
+    /// fixed size, and an ideal autoscaler that knows the future load.
     pub rows: &'a [(String, Outcome)],
     pub frontiers: &'a [Frontier],
     /// A description of the trace.
@@ -147,7 +171,10 @@ pub struct Comparison<'a> {
 impl Comparison<'_> {
     /// Returns the result of the autoscaler whose name starts with `named`.
     pub fn outcome(&self, named: &str) -> Option<&Outcome> {
-        self.rows.iter().find(|(name, _)| name.starts_with(named)).map(|(_, outcome)| outcome)
+        self.rows
+            .iter()
+            .find(|(name, _)| name.starts_with(named))
+            .map(|(_, outcome)| outcome)
     }
 }
 
@@ -162,12 +189,15 @@ pub fn run_from(start: u32, trace: &Trace, world: &World, rule: &mut dyn Rule) -
     let step = trace.step.as_secs_f64();
     let lag = (world.lag.as_secs_f64() / step).round() as usize;
     let mut serving = start;
+
     // The times at which launches and drains complete, earliest first.
-    let (mut launching, mut draining) = (Vec::<Mono>::new(), Vec::<Mono>::new());
+    let mut launching = Vec::<Mono>::new();
+    let mut draining = Vec::<Mono>::new();
     let needed = world.needed(trace);
     let reported = |series: &Option<trace::Series>| series.as_ref().map(trace::Series::reported);
-    let (readers_reported, bandwidth, cpu) =
-        (trace.readers.reported(), reported(&trace.bandwidth), reported(&trace.cpu));
+    let readers_reported = trace.readers.reported();
+    let bandwidth = reported(&trace.bandwidth);
+    let cpu = reported(&trace.cpu);
     let mut outcome = Outcome::default();
     for (at, readers) in trace.readers.values.iter().copied().enumerate() {
         let since = trace.step * u32::try_from(at).unwrap_or(u32::MAX);
@@ -175,30 +205,45 @@ pub fn run_from(start: u32, trace: &Trace, world: &World, rule: &mut dyn Rule) -
         let ready = launching.partition_point(|ready| *ready <= now);
         serving += launching.drain(..ready).len() as u32;
         draining.retain(|over| *over > now);
+
         let then = at.saturating_sub(lag);
-        let value = |reported: &Option<Vec<Option<f64>>>| reported.as_ref().and_then(|reported| reported[then]);
-        let is_missing =
-            |reported: &Option<Vec<Option<f64>>>| reported.as_ref().is_some_and(|reported| reported[then].is_none());
+        let value = |reported: &Option<Vec<Option<f64>>>| {
+            reported.as_ref().and_then(|reported| reported[then])
+        };
+        let is_missing = |reported: &Option<Vec<Option<f64>>>| {
+            reported
+                .as_ref()
+                .is_some_and(|reported| reported[then].is_none())
+        };
         let seen = Sample {
             wall: UnixMillis(trace.start.0 + since.as_millis() as u64),
             readers: readers_reported[then],
             bandwidth: value(&bandwidth),
             cpu: value(&cpu),
-            load_in_nodes: world.load_in_nodes(readers_reported[then], value(&bandwidth), value(&cpu)),
-            incomplete: readers_reported[then].is_none() || is_missing(&bandwidth) || is_missing(&cpu),
+            load_in_nodes: world.load_in_nodes(
+                readers_reported[then],
+                value(&bandwidth),
+                value(&cpu),
+            ),
+            incomplete: readers_reported[then].is_none()
+                || is_missing(&bandwidth)
+                || is_missing(&cpu),
             serving,
             launching: launching.len() as u32,
             draining: draining.len() as u32,
         };
+
         let resize = rule.decide(now, seen);
         let cancel = resize.cancel.min(seen.draining);
         draining.truncate(draining.len() - cancel as usize);
         serving += cancel;
         outcome.cancelled += cancel;
+
         let below_max = world.max.saturating_sub(serving + launching.len() as u32);
         let launch = resize.launch.min(below_max);
         launching.extend((0..launch).map(|_| now + world.lead));
         outcome.launches += launch;
+
         let stop = resize.drain.min(launching.len() as u32);
         launching.truncate(launching.len() - stop as usize);
         let drain = (resize.drain - stop).min(serving.saturating_sub(world.min));
@@ -213,6 +258,7 @@ pub fn run_from(start: u32, trace: &Trace, world: &World, rule: &mut dyn Rule) -
         outcome.paid.push(paid);
         outcome.serving.push(serving);
     }
+
     outcome
 }
 

@@ -1,5 +1,5 @@
-//! Small helpers for tracking state over time: change detection, rate limiting and the start times of conditions. The
-//! `node` crate uses them too.
+//! Small helpers for tracking state over time: change detection, rate limiting and the start times
+//! of conditions. The `node` crate uses them too.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,8 +15,8 @@ pub fn update_if_changed<T: PartialEq + Clone>(last: &mut Option<T>, new: &T) ->
     true
 }
 
-/// Returns true on the first call, and whenever `pause` has elapsed since it last returned true. In those cases it sets
-/// `last` to `now`.
+/// Returns true on the first call, and whenever `pause` has elapsed since it last returned true. In
+/// those cases it sets `last` to `now`.
 pub fn is_due(last: &mut Option<Mono>, now: Mono, pause: Duration) -> bool {
     let is_due = last.is_none_or(|last| now.since(last) >= pause);
     if is_due {
@@ -25,8 +25,8 @@ pub fn is_due(last: &mut Option<Mono>, now: Mono, pause: Duration) -> bool {
     is_due
 }
 
-/// Maps each key in `present` to the time since which it has been continuously present. Keys that are not in `before`
-/// start at `now`.
+/// Maps each key in `present` to the time since which it has been continuously present. Keys that
+/// are not in `before` start at `now`.
 pub fn present_since<K: Ord>(
     before: &BTreeMap<K, Mono>,
     now: Mono,

@@ -1,5 +1,5 @@
-//! A complete `mediamtx.yml` as a tree of settings. This module merges the operator's settings into a rendered file,
-//! and determines which changes between two files would disconnect clients.
+//! A complete `mediamtx.yml` as a tree of settings. This module merges the operator's settings into
+//! a rendered file, and determines which changes between two files would disconnect clients.
 
 use crate::retention::overridden_stream;
 use crate::yaml::{self, Map, Yaml};
@@ -9,14 +9,17 @@ mod recording;
 
 pub use needs::Need;
 
-/// Settings that the fleet depends on, each with the reason why it cannot be overridden. A `*` matches any prefix or
-/// suffix. Deprecated names are listed too.
+/// Settings that the fleet depends on, each with the reason why it cannot be overridden. A `*`
+/// matches any prefix or suffix. Deprecated names are listed too.
 const RESERVED_SETTINGS: [(&str, &str); 20] = [
     ("api*", "set mediamtx.api in agent.toml instead"),
     ("metrics*", "set mediamtx.metrics in agent.toml instead"),
     ("playback*", "set mediamtx.playback in agent.toml instead"),
     ("auth*", "use [access] in agent.toml instead"),
-    ("externalAuthenticationURL", "use [access] in agent.toml instead"),
+    (
+        "externalAuthenticationURL",
+        "use [access] in agent.toml instead",
+    ),
     ("rtsp", "nodes pull from each other over RTSP"),
     ("rtspDisable", "nodes pull from each other over RTSP"),
     ("rtspAddress", "set mediamtx.rtsp in agent.toml instead"),
@@ -27,28 +30,45 @@ const RESERVED_SETTINGS: [(&str, &str); 20] = [
     ("protocols", "UDP cannot cross a load balancer"),
     ("rtspAuthMethods", "agents use `basic` authentication"),
     // A trusted proxy can claim any client address, so this setting affects access control.
-    ("*TrustedProxies", "set access.balancers in agent.toml instead"),
+    (
+        "*TrustedProxies",
+        "set access.balancers in agent.toml instead",
+    ),
     ("writeQueueSize", "it must be the same on every node"),
     ("readBufferCount", "it must be the same on every node"),
     ("udpMaxPayloadSize", "it must be the same on every node"),
-    ("*recordPath", "set mediamtx.recording_dir in agent.toml instead"),
-    ("*recordFormat", "workers need this format to recover missed frames"),
+    (
+        "*recordPath",
+        "set mediamtx.recording_dir in agent.toml instead",
+    ),
+    (
+        "*recordFormat",
+        "workers need this format to recover missed frames",
+    ),
 ];
 
-/// The operator cannot override a setting whose name ends with one of these suffixes if mtxfleet has generated a value
-/// for it. Many operators start from MediaMTX's stock file, whose defaults would otherwise undo the agent's
-/// configuration.
-const PROTECTED_SUFFIXES: [&str; 7] =
-    ["Address", "AdditionalHosts", "AllowOrigins", "Encryption", "Fingerprint", "ServerKey", "ServerCert"];
+/// The operator cannot override a setting whose name ends with one of these suffixes if mtxfleet
+/// has generated a value for it. Many operators start from MediaMTX's stock file, whose defaults
+/// would otherwise undo the agent's configuration.
+const PROTECTED_SUFFIXES: [&str; 7] = [
+    "Address",
+    "AdditionalHosts",
+    "AllowOrigins",
+    "Encryption",
+    "Fingerprint",
+    "ServerKey",
+    "ServerCert",
+];
 
 /// The value of `readTimeout` in MediaMTX's stock file.
 const STOCK_TIMEOUT: &str = "10s";
 
-/// Prefixes of path settings that MediaMTX can change without closing the path (`pathConfCanBeUpdated` in
-/// `internal/core/path_manager.go`, v1.20.1).
+/// Prefixes of path settings that MediaMTX can change without closing the path
+/// (`pathConfCanBeUpdated` in `internal/core/path_manager.go`, v1.20.1).
 const CHANGED_IN_PLACE: [&str; 2] = ["record", "forward"];
 
-/// Raspberry Pi camera settings that MediaMTX can change without closing the path. Each key has the prefix `rpiCamera`.
+/// Raspberry Pi camera settings that MediaMTX can change without closing the path. Each key has the
+/// prefix `rpiCamera`.
 #[rustfmt::skip]
 const RPI_CAMERA_CHANGED_IN_PLACE: [&str; 18] = [
     "Brightness", "Contrast", "Saturation", "Sharpness", "Exposure", "FlickerPeriod", "AWB", "AWBGains", "Denoise",
@@ -83,9 +103,15 @@ impl Document {
     #[must_use]
     pub fn without_paths_of(&self, other: &Self) -> Self {
         let (mut paths, known) = (Map::default(), other.settings.map("paths"));
-        for (name, path) in self.settings.map("paths").entries().filter(|(name, path)| known.get(name) != Some(path)) {
+        for (name, path) in self
+            .settings
+            .map("paths")
+            .entries()
+            .filter(|(name, path)| known.get(name) != Some(path))
+        {
             paths.put(name, path.clone());
         }
+
         let mut rest = self.clone();
         rest.settings.set("paths", Yaml::Map(paths));
         rest
@@ -93,11 +119,13 @@ impl Document {
 
     /// Whether `text` was generated by any release of mtxfleet, rather than written by hand.
     pub fn is_rendered(text: &str) -> bool {
-        text.lines().next().is_some_and(|line| line.starts_with("# ") && line.contains(" node of mtxfleet, "))
+        text.lines()
+            .next()
+            .is_some_and(|line| line.starts_with("# ") && line.contains(" node of mtxfleet, "))
     }
 
-    /// Merges the operator's settings over the rendered ones. Settings that the fleet depends on are not overridden,
-    /// and one warning is returned for each.
+    /// Merges the operator's settings over the rendered ones. Settings that the fleet depends on
+    /// are not overridden, and one warning is returned for each.
     pub fn merge(&mut self, own: &Self) -> Vec<String> {
         let mut warnings = Vec::new();
         merge(&mut self.settings, &own.settings, "", &mut warnings);
@@ -113,7 +141,10 @@ impl Document {
     ///
     /// # Errors
     /// Fails if a path's settings cannot be parsed as a map.
-    pub fn add_paths(&mut self, new: impl IntoIterator<Item = (String, String)>) -> Result<(), String> {
+    pub fn add_paths(
+        &mut self,
+        new: impl IntoIterator<Item = (String, String)>,
+    ) -> Result<(), String> {
         let mut paths = self.settings.map("paths").clone();
         for (name, settings) in new {
             // Never replace one of the operator's own paths.
@@ -132,65 +163,93 @@ impl Document {
         self.settings == other.settings
     }
 
-    /// Returns the paths whose setting `key` starts with `mark`, in the form that [`Self::add_paths`] takes.
+    /// Returns the paths whose setting `key` starts with `mark`, in the form that
+    /// [`Self::add_paths`] takes.
     pub fn marked(&self, key: &str, mark: &str) -> Vec<(String, String)> {
         let paths = self.settings.map("paths");
-        let marked = paths.entries().filter(|(_, path)| is_marked(path, key, mark));
-        marked.map(|(name, _)| (name.to_owned(), paths.map(name).document())).collect()
+        let marked = paths
+            .entries()
+            .filter(|(_, path)| is_marked(path, key, mark));
+        marked
+            .map(|(name, _)| (name.to_owned(), paths.map(name).document()))
+            .collect()
     }
 
-    /// Returns a copy without the paths whose setting `key` starts with `mark`. Those are the paths that
-    /// [`Self::marked`] returns.
+    /// Returns a copy without the paths whose setting `key` starts with `mark`. Those are the paths
+    /// that [`Self::marked`] returns.
     #[must_use]
     pub fn without_marked(&self, key: &str, mark: &str) -> Self {
         let mut paths = Map::default();
-        for (name, path) in self.settings.map("paths").entries().filter(|(_, path)| !is_marked(path, key, mark)) {
+        for (name, path) in self
+            .settings
+            .map("paths")
+            .entries()
+            .filter(|(_, path)| !is_marked(path, key, mark))
+        {
             paths.put(name, path.clone());
         }
+
         let mut rest = self.clone();
         rest.settings.set("paths", Yaml::Map(paths));
         rest
     }
 
-    /// Returns a copy whose `authInternalUsers` list is taken from `new`, or `None` if either document lacks that list.
+    /// Returns a copy whose `authInternalUsers` list is taken from `new`, or `None` if either
+    /// document lacks that list.
     pub fn with_users_of(&self, new: &Self) -> Option<Self> {
         const USERS: &str = "authInternalUsers";
         let mut settings = self.settings.clone();
         settings.get(USERS)?;
         settings.set(USERS, new.settings.get(USERS)?.clone());
-        Some(Self { heading: new.heading, settings })
+        Some(Self {
+            heading: new.heading,
+            settings,
+        })
     }
 
-    /// Returns a copy of this document that keeps the values from `old` wherever a change would make MediaMTX close
-    /// connections. Also returns the names of those deferred settings.
+    /// Returns a copy of this document that keeps the values from `old` wherever a change would
+    /// make MediaMTX close connections. Also returns the names of those deferred settings.
     ///
-    /// Adding or removing a path closes only the stream of that name, so such a change is deferred only if `is_live`
-    /// returns true for the name.
-    pub fn without_disruptive_changes(&self, old: &Self, is_live: impl Fn(&str) -> bool) -> (Self, Vec<String>) {
+    /// Adding or removing a path closes only the stream of that name, so such a change is deferred
+    /// only if `is_live` returns true for the name.
+    pub fn without_disruptive_changes(
+        &self,
+        old: &Self,
+        is_live: impl Fn(&str) -> bool,
+    ) -> (Self, Vec<String>) {
         let mut spared = self.clone();
         let mut kept = Vec::new();
         for key in changed(&old.settings, &self.settings) {
-            let (before, after) = (old.settings.map(key), self.settings.map(key));
+            let before = old.settings.map(key);
+            let after = self.settings.map(key);
             let is_there = |map: &Map, path: &str| map.get(path).is_some();
             let closes = |path: &str| {
                 let stays = is_there(before, path) && is_there(after, path);
                 let is_of_many = path.starts_with('~') || matches!(path, "all" | "all_others");
-                // This path may hold one camera's recording settings. If one of the two documents lacks it, the camera
-                // uses the catch-all path in that document, so compare with that path instead.
+                // This path may hold one camera's recording settings. If one of the two documents
+                // lacks it, the camera uses the catch-all path in that document, so compare with
+                // that path instead.
                 let [old, new] = [before, after].map(|paths| {
                     let falls_back = !is_there(paths, path) && overridden_stream(path).is_some();
-                    paths.map(if falls_back { recording::CATCH_ALL } else { path })
+                    paths.map(if falls_back {
+                        recording::CATCH_ALL
+                    } else {
+                        path
+                    })
                 });
+
                 closing(old, new).next().is_some() && (stays || is_of_many || is_live(path))
             };
+
             let within: Vec<&str> = match key {
-                // Changing the users does not disconnect clients. Removing the list is deferred, because MediaMTX's
-                // default allows everyone.
+                // Changing the users does not disconnect clients. Removing the list is deferred,
+                // because MediaMTX's default allows everyone.
                 "authInternalUsers" if self.settings.get(key).is_some() => continue,
-                // The old file trusts every proxy, so any client can forge its address. Apply the new value
-                // immediately, although that closes the HLS sessions once.
+                // The old file trusts every proxy, so any client can forge its address. Apply the
+                // new value immediately, although that closes the HLS sessions once.
                 "hlsTrustedProxies"
-                    if self.settings.get(key).is_some() && format!("{:?}", old.settings.get(key)).contains("::/0") =>
+                    if self.settings.get(key).is_some()
+                        && format!("{:?}", old.settings.get(key)).contains("::/0") =>
                 {
                     continue;
                 }
@@ -202,6 +261,7 @@ impl Document {
                     continue;
                 }
             };
+
             let mut section = after.clone();
             for name in within {
                 section.set_or_remove(name, before.get(name));
@@ -209,6 +269,7 @@ impl Document {
             }
             spared.settings.set(key, Yaml::Map(section));
         }
+
         (spared, kept)
     }
 }
@@ -231,17 +292,21 @@ fn merge(rendered: &mut Map, own: &Map, inside: &str, warnings: &mut Vec<String>
             (Some(there), value) if there == value => {}
             (Some(Yaml::Map(_)), Yaml::Null) => {}
             (Some(_), Yaml::Text(value)) if name == "readTimeout" && value == STOCK_TIMEOUT => {
-                warnings.push(format!("{name} is not overridden: some cameras send only one frame every 20 s"));
+                warnings.push(format!(
+                    "{name} is not overridden: some cameras send only one frame every 20 s"
+                ));
             }
             (None | Some(Yaml::Map(_)), Yaml::Map(value)) => {
                 let mut section = rendered.map(key).clone();
                 merge(&mut section, value, &format!("{name}."), warnings);
                 rendered.set(key, Yaml::Map(section));
             }
-            (there, _) => match reason(&name, there.is_some_and(|there| is_significant(key, there))) {
-                Some(why) => warnings.push(format!("{name} is not overridden: {why}")),
-                None => rendered.set(key, value.clone()),
-            },
+            (there, _) => {
+                match reason(&name, there.is_some_and(|there| is_significant(key, there))) {
+                    Some(why) => warnings.push(format!("{name} is not overridden: {why}")),
+                    None => rendered.set(key, value.clone()),
+                }
+            }
         }
     }
 }
@@ -255,39 +320,49 @@ fn is_significant(key: &str, value: &Yaml) -> bool {
     }
 }
 
-/// Returns the reason why a setting cannot be overridden, if there is one. `is_rendered` means that the fleet has set a
-/// value for it.
+/// Returns the reason why a setting cannot be overridden, if there is one. `is_rendered` means that
+/// the fleet has set a value for it.
 fn reason(name: &str, is_rendered: bool) -> Option<&'static str> {
     // This is the wildcard path through which a distribution node pulls every stream.
     if is_rendered && name.starts_with("paths.") && name.ends_with(".source") {
         return Some("streams must be pulled through the agent");
     }
+
     let is = |pattern: &str| match (pattern.strip_suffix('*'), pattern.strip_prefix('*')) {
         (Some(start), _) => name.starts_with(start),
         (_, Some(end)) => name.ends_with(end),
         (None, None) => name == pattern,
     };
     let by_key = is_rendered && PROTECTED_SUFFIXES.iter().any(|end| name.ends_with(end));
-    let always = RESERVED_SETTINGS.iter().find(|(pattern, _)| is(pattern)).map(|(_, why)| *why);
+    let always = RESERVED_SETTINGS
+        .iter()
+        .find(|(pattern, _)| is(pattern))
+        .map(|(_, why)| *why);
     let section = if name.ends_with("AllowOrigins") {
         "set access.origins instead"
     } else {
         "use [mediamtx] in agent.toml instead"
     };
+
     always.or(by_key.then_some(section))
 }
 
 /// Returns the keys whose values differ.
 fn changed<'a>(old: &'a Map, new: &'a Map) -> impl Iterator<Item = &'a str> {
     let gone = old.entries().filter(|(key, _)| new.get(key).is_none());
-    new.entries().filter(|(key, value)| old.get(key) != Some(value)).chain(gone).map(|(key, _)| key)
+    new.entries()
+        .filter(|(key, value)| old.get(key) != Some(value))
+        .chain(gone)
+        .map(|(key, _)| key)
 }
 
 /// Returns the changed settings that make MediaMTX close a path.
 fn closing<'a>(old: &'a Map, new: &'a Map) -> impl Iterator<Item = &'a str> {
     let in_place = |key: &str| match key.strip_prefix("rpiCamera") {
         Some(key) => RPI_CAMERA_CHANGED_IN_PLACE.contains(&key),
-        None => CHANGED_IN_PLACE.iter().any(|prefix| key.starts_with(prefix)),
+        None => CHANGED_IN_PLACE
+            .iter()
+            .any(|prefix| key.starts_with(prefix)),
     };
     changed(old, new).filter(move |key| !in_place(key))
 }
@@ -302,7 +377,9 @@ mod tests {
     }
 
     fn ingestion() -> Document {
-        IngestionServer::new(Credential::new("fleet", "a")).document().unwrap()
+        IngestionServer::new(Credential::new("fleet", "a"))
+            .document()
+            .unwrap()
     }
 
     #[test]
@@ -311,22 +388,42 @@ mod tests {
         let own = "pathDefaults:\n  recordDeleteAfter: 30d\n  runOnReady: notify\npaths:\n  all_others:\n  old: {source: \"rtsp://a/b\"}\n\
                    hls: yes\nrtsp: yes\n";
         assert_eq!(file.merge(&document(own)), Vec::<String>::new());
+
         let text = file.to_string();
-        for line in
-            ["  recordDeleteAfter: \"30d\"", "  runOnReady: \"notify\"", "    source: \"rtsp://a/b\"", "hls: true"]
-        {
-            assert!(text.lines().any(|found| found == line), "{line} is not in:\n{text}");
+        for line in [
+            "  recordDeleteAfter: \"30d\"",
+            "  runOnReady: \"notify\"",
+            "    source: \"rtsp://a/b\"",
+            "hls: true",
+        ] {
+            assert!(
+                text.lines().any(|found| found == line),
+                "{line} is not in:\n{text}"
+            );
         }
-        assert!(text.contains("all_others: {}") && !text.contains("300s"), "{text}");
+
+        assert!(
+            text.contains("all_others: {}") && !text.contains("300s"),
+            "{text}"
+        );
     }
 
     #[test]
     fn rendered_file_is_distinguished_from_a_hand_written_one() {
-        let distribution = DistributionServer::new(Credential::new("fleet", "a"), "d1", ([127, 0, 0, 1], 8700).into());
+        let distribution = DistributionServer::new(
+            Credential::new("fleet", "a"),
+            "d1",
+            ([127, 0, 0, 1], 8700).into(),
+        );
         for rendered in [ingestion(), distribution.document().unwrap()] {
             assert!(Document::is_rendered(&rendered.to_string()), "{rendered}");
         }
-        for by_hand in ["", "rtspAddress: :8554\n", "# Camera server of the gate\nrtsp: yes\n"] {
+
+        for by_hand in [
+            "",
+            "rtspAddress: :8554\n",
+            "# Camera server of the gate\nrtsp: yes\n",
+        ] {
             assert!(!Document::is_rendered(by_hand), "{by_hand}");
         }
     }
@@ -340,48 +437,93 @@ mod tests {
         let warnings = file.merge(&document(own));
         assert!(file.has_settings_of(&before), "{file}");
         assert_eq!(warnings.len(), 9, "{warnings:?}");
-        assert_eq!(warnings[0], "apiAddress is not overridden: set mediamtx.api in agent.toml instead");
+        assert_eq!(
+            warnings[0],
+            "apiAddress is not overridden: set mediamtx.api in agent.toml instead"
+        );
 
         let warnings = file.merge(&document(
-            "paths:\n  lobby: {source: \"rtsp://a/b\", recordPath: /srv/%path, recordFormat: mpegts}\n",
+            "paths:\n  lobby: {source: \"rtsp://a/b\", recordPath: /srv/%path, recordFormat: \
+             mpegts}\n",
         ));
-        assert_eq!(warnings.len(), 2, "settings of a single path are reserved too: {warnings:?}");
+        assert_eq!(
+            warnings.len(),
+            2,
+            "settings of a single path are reserved too: {warnings:?}"
+        );
         assert!(
-            file.to_string().contains("  lobby:\n    source: \"rtsp://a/b\"\n") && !file.to_string().contains("/srv"),
+            file.to_string()
+                .contains("  lobby:\n    source: \"rtsp://a/b\"\n")
+                && !file.to_string().contains("/srv"),
             "{file}"
         );
 
         let resolver = "127.0.0.1:8700".parse().unwrap();
-        let mut file = DistributionServer::new(Credential::new("fleet", "a"), "d", resolver).document().unwrap();
-        let warnings =
-            file.merge(&document("paths:\n  \"~^(.+)$\": {source: publisher, sourceOnDemandCloseAfter: 1m}\n"));
-        assert_eq!(warnings, ["paths.~^(.+)$.source is not overridden: streams must be pulled through the agent"]);
-        assert!(file.to_string().contains("sourceOnDemandCloseAfter: \"1m\""), "{file}");
+        let mut file = DistributionServer::new(Credential::new("fleet", "a"), "d", resolver)
+            .document()
+            .unwrap();
+        let warnings = file.merge(&document(
+            "paths:\n  \"~^(.+)$\": {source: publisher, sourceOnDemandCloseAfter: 1m}\n",
+        ));
+        assert_eq!(
+            warnings,
+            ["paths.~^(.+)$.source is not overridden: streams must be pulled through the agent"]
+        );
+        assert!(
+            file.to_string()
+                .contains("sourceOnDemandCloseAfter: \"1m\""),
+            "{file}"
+        );
     }
 
     #[test]
     fn stock_defaults_do_not_override_the_agents_configuration() {
         let address = ([127, 0, 0, 1], 8322).into();
-        let (key, certificate) = ("/tls.key".to_owned(), "/tls.crt".to_owned());
+        let key = "/tls.key".to_owned();
+        let certificate = "/tls.crt".to_owned();
         let fleet = FleetWide {
-            rtsp_encryption: RtspEncryption::Optional { address, key, certificate },
+            rtsp_encryption: RtspEncryption::Optional {
+                address,
+                key,
+                certificate,
+            },
             ..FleetWide::new(Credential::new("fleet", "a"))
         };
         let hls = Some(Hls::new(([127, 0, 0, 1], 8888).into()));
         let resolver = ([127, 0, 0, 1], 8700).into();
-        let distribution = DistributionServer { hls, ..DistributionServer::new(fleet.clone(), "d", resolver) };
+        let distribution = DistributionServer {
+            hls,
+            ..DistributionServer::new(fleet.clone(), "d", resolver)
+        };
         let stock = "readTimeout: 10s\nrtspServerCert: server.crt\nhlsAddress: :8888\n";
         let rtsp = ["readTimeout", "rtspServerCert"];
+
         for (mut file, kept) in [
-            (IngestionServer::new(fleet).document().unwrap(), rtsp.to_vec()),
-            (distribution.document().unwrap(), [&rtsp[..], &["hlsAddress"]].concat()),
+            (
+                IngestionServer::new(fleet).document().unwrap(),
+                rtsp.to_vec(),
+            ),
+            (
+                distribution.document().unwrap(),
+                [&rtsp[..], &["hlsAddress"]].concat(),
+            ),
         ] {
             let before = file.to_string();
             let warnings = file.merge(&document(stock));
-            assert_eq!(warnings.iter().filter_map(|line| line.split(' ').next()).collect::<Vec<_>>(), kept);
+            assert_eq!(
+                warnings
+                    .iter()
+                    .filter_map(|line| line.split(' ').next())
+                    .collect::<Vec<_>>(),
+                kept
+            );
+
             let after = file.to_string();
             for line in before.lines() {
-                assert!(after.lines().any(|after| after == line), "{line} is gone:\n{after}");
+                assert!(
+                    after.lines().any(|after| after == line),
+                    "{line} is gone:\n{after}"
+                );
             }
         }
     }
@@ -389,42 +531,75 @@ mod tests {
     #[test]
     fn disruptive_changes_are_deferred_and_listed() {
         let old = document(
-            "hls: no\nauthInternalUsers: []\npathDefaults: {recordDeleteAfter: 5m}\npaths: {all_others: {}, a: {source: x}}\n",
+            "hls: no\nauthInternalUsers: []\npathDefaults: {recordDeleteAfter: 5m}\n\
+             paths: {all_others: {}, a: {source: x}}\n",
         );
         let cuts = |own: &str| {
             let mut new = old.clone();
             new.merge(&document(own));
             let (spared, kept) = new.without_disruptive_changes(&old, |path| path == "live");
             assert!(
-                spared.without_disruptive_changes(&old, |path| path == "live").1.is_empty(),
+                spared
+                    .without_disruptive_changes(&old, |path| path == "live")
+                    .1
+                    .is_empty(),
                 "the remaining changes should disconnect no client"
             );
             assert_eq!(kept.is_empty(), spared.has_settings_of(&new));
             kept
         };
+
         assert!(
-            cuts("pathDefaults: {recordDeleteAfter: 30d}\npaths: {new: {source: y}, live: {record: no}}\n").is_empty()
+            cuts(
+                "pathDefaults: {recordDeleteAfter: 30d}\npaths: {new: {source: y}, live: \
+                 {record: no}}\n"
+            )
+            .is_empty()
         );
         assert!(cuts("paths: {live: {rpiCameraBrightness: 0.2}}\n").is_empty());
-        assert_eq!(cuts("paths: {live: {rpiCameraWidth: 640}}\n"), ["paths.live"]);
-        assert_eq!(cuts("hls: yes\npathDefaults: {runOnReady: x}\n"), ["hls", "pathDefaults.runOnReady"]);
-        assert_eq!(cuts("paths: {a: {sourceOnDemand: yes}, live: {source: z}}\n"), ["paths.a", "paths.live"]);
+        assert_eq!(
+            cuts("paths: {live: {rpiCameraWidth: 640}}\n"),
+            ["paths.live"]
+        );
+        assert_eq!(
+            cuts("hls: yes\npathDefaults: {runOnReady: x}\n"),
+            ["hls", "pathDefaults.runOnReady"]
+        );
+        assert_eq!(
+            cuts("paths: {a: {sourceOnDemand: yes}, live: {source: z}}\n"),
+            ["paths.a", "paths.live"]
+        );
+
         let users = document(
-            "hls: no\nauthInternalUsers: [{user: any}]\npathDefaults: {recordDeleteAfter: 5m}\npaths: {all_others: {}, a: {source: x}}\n",
+            "hls: no\nauthInternalUsers: [{user: any}]\npathDefaults: {recordDeleteAfter: 5m}\n\
+             paths: {all_others: {}, a: {source: x}}\n",
         );
         let (spared, kept) = users.without_disruptive_changes(&old, |_| true);
-        assert!(kept.is_empty() && spared.has_settings_of(&users), "{kept:?}");
-        let by_server = document(
-            "hls: no\nauthMethod: http\npathDefaults: {recordDeleteAfter: 5m}\npaths: {all_others: {}, a: {source: x}}\n",
+        assert!(
+            kept.is_empty() && spared.has_settings_of(&users),
+            "{kept:?}"
         );
-        let spared = by_server.without_disruptive_changes(&users, |_| true).0.to_string();
+
+        let by_server = document(
+            "hls: no\nauthMethod: http\npathDefaults: {recordDeleteAfter: 5m}\n\
+             paths: {all_others: {}, a: {source: x}}\n",
+        );
+        let spared = by_server
+            .without_disruptive_changes(&users, |_| true)
+            .0
+            .to_string();
         assert!(
             spared.contains("user: \"any\"") && !spared.contains("http"),
             "without users, MediaMTX would allow everyone: {spared}"
         );
-        // A change that is deferred because it would disconnect clients does not block the other changes.
+
+        // A change that is deferred because it would disconnect clients does not block the other
+        // changes.
         let mut both = users.clone();
-        both.merge(&document("hls: yes\npathDefaults: {runOnReady: x, recordDeleteAfter: 30d}\n"));
+        both.merge(&document(
+            "hls: yes\npathDefaults: {runOnReady: x, recordDeleteAfter: 30d}\n",
+        ));
+
         let (spared, kept) = both.without_disruptive_changes(&old, |_| true);
         assert_eq!(kept, ["hls", "pathDefaults.runOnReady"]);
         let text = spared.to_string();
@@ -442,14 +617,31 @@ mod tests {
         let mut file = ingestion();
         let before = file.clone();
         let settings = r#"{"source":"rtsp://u:p%40@10.0.0.9/a","mark":"mtxfleet camera 1f"}"#;
-        file.add_paths([("site/gate", settings), ("all_others", "{}")].map(|(a, b)| (a.to_owned(), b.to_owned())))
-            .unwrap();
-        assert_eq!(file.paths().collect::<Vec<_>>(), ["all_others", "site/gate"], "the operator's path should be kept");
-        assert!(file.to_string().contains("  \"site/gate\":\n    source: \"rtsp://u:p%40@10.0.0.9/a\""), "{file}");
+        file.add_paths(
+            [("site/gate", settings), ("all_others", "{}")]
+                .map(|(a, b)| (a.to_owned(), b.to_owned())),
+        )
+        .unwrap();
+        assert_eq!(
+            file.paths().collect::<Vec<_>>(),
+            ["all_others", "site/gate"],
+            "the operator's path should be kept"
+        );
+        assert!(
+            file.to_string()
+                .contains("  \"site/gate\":\n    source: \"rtsp://u:p%40@10.0.0.9/a\""),
+            "{file}"
+        );
+
         let read = document(&file.to_string());
         let mut rest = read.without_marked("mark", "mtxfleet camera ");
         assert!(rest.has_settings_of(&before));
-        rest.add_paths(read.marked("mark", "mtxfleet camera ")).unwrap();
-        assert!(rest.has_settings_of(&file), "extracted paths should round-trip: {rest}");
+
+        rest.add_paths(read.marked("mark", "mtxfleet camera "))
+            .unwrap();
+        assert!(
+            rest.has_settings_of(&file),
+            "extracted paths should round-trip: {rest}"
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Renders `mediamtx.yml` for an ingestion node. Cameras publish to it, and distribution nodes pull from it.
+//! Renders `mediamtx.yml` for an ingestion node. Cameras publish to it, and distribution nodes pull
+//! from it.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -10,10 +11,11 @@ use crate::retention::{DEFAULT_RETENTION, DEFAULT_SEGMENT, RecordingRule, Retent
 use crate::setting::{self, InvalidSetting, invalid};
 use crate::yaml::Map;
 
-const HEADING: &str = "# Ingestion node of mtxfleet, for MediaMTX 1.20. Generated file, do not edit.\n";
+const HEADING: &str =
+    "# Ingestion node of mtxfleet, for MediaMTX 1.20. Generated file, do not edit.\n";
 
-/// A camera that sends nothing for this long is considered gone. Some cameras send one frame every 20 s and no RTCP
-/// reports in between.
+/// A camera that sends nothing for this long is considered gone. Some cameras send one frame every
+/// 20 s and no RTCP reports in between.
 const READ_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// The duration of one fMP4 part, which is the delay before recorded data becomes readable.
@@ -30,24 +32,34 @@ pub struct IngestionServer {
 /// A rolling recording on disk. Files older than `delete_after` are deleted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Recording {
-    /// The directory that contains one subdirectory per path. Default: /var/lib/mtxfleet/recordings.
+    /// The directory that contains one subdirectory per path. Default:
+    /// /var/lib/mtxfleet/recordings.
     pub dir: String,
     /// The playback server's address, which must be on loopback. Default: 127.0.0.1:9996.
     pub playback: SocketAddr,
-    /// The age at which a file is deleted, or zero to keep files forever. MediaMTX cleans up every `delete_after` / 2
-    /// and at least every 30 minutes, so the disk may hold somewhat more. Default: 5 minutes.
+    /// The age at which a file is deleted, or zero to keep files forever. MediaMTX cleans up every
+    /// `delete_after` / 2 and at least every 30 minutes, so the disk may hold somewhat more.
+    /// Default: 5 minutes.
     pub delete_after: Duration,
     /// The duration of one file, at most half of `delete_after`. Default: 30 seconds.
     pub segment_duration: Duration,
 }
 
 impl Recording {
-    /// Returns these settings with the retention and segment duration replaced by those of `rule`, where it sets them.
+    /// Returns these settings with the retention and segment duration replaced by those of `rule`,
+    /// where it sets them.
     #[must_use]
     pub fn with(self, rule: RecordingRule) -> Self {
-        let retention = rule.retention.unwrap_or(Retention::of_delete_after(self.delete_after));
-        let segment_duration = retention.limit(rule.segment_duration.unwrap_or(self.segment_duration));
-        Self { delete_after: retention.delete_after(), segment_duration, ..self }
+        let retention = rule
+            .retention
+            .unwrap_or(Retention::of_delete_after(self.delete_after));
+        let segment_duration =
+            retention.limit(rule.segment_duration.unwrap_or(self.segment_duration));
+        Self {
+            delete_after: retention.delete_after(),
+            segment_duration,
+            ..self
+        }
     }
 }
 
@@ -65,16 +77,20 @@ impl Default for Recording {
 impl IngestionServer {
     /// Creates settings with defaults. `fleet` is the credential that nodes use with each other.
     pub fn new(fleet: impl Into<FleetWide>) -> Self {
-        // Allow reading, because workers read directly from an ingestion node for a few seconds while a camera moves.
+        // Allow reading, because workers read directly from an ingestion node for a few seconds
+        // while a camera moves.
         let auth = Auth::anyone([Action::Publish, Action::Read]);
-        Self { common: Common::new(fleet.into(), auth), recording: Some(Recording::default()) }
+        Self {
+            common: Common::new(fleet.into(), auth),
+            recording: Some(Recording::default()),
+        }
     }
 
     /// Returns the text of `mediamtx.yml`.
     ///
     /// # Errors
-    /// Returns [`InvalidSetting`] for the first setting that MediaMTX would reject or that would expose an internal
-    /// port.
+    /// Returns [`InvalidSetting`] for the first setting that MediaMTX would reject or that would
+    /// expose an internal port.
     pub fn render(&self) -> Result<String, InvalidSetting> {
         Ok(self.document()?.to_string())
     }
@@ -94,12 +110,15 @@ impl IngestionServer {
         defaults
             .put("source", "publisher")
             .put("overridePublisher", true)
-            // Use this machine's clock, not the camera's. Otherwise a camera without RTCP sender reports would deliver
-            // nothing, and one with a wrong clock would shift its recording.
+            // Use this machine's clock, not the camera's. Otherwise a camera without RTCP sender
+            // reports would deliver nothing, and one with a wrong clock would shift its recording.
             .put("useAbsoluteTimestamp", false)
             .put("record", self.recording.is_some());
         if let Some(recording) = &self.recording {
-            let pattern = format!("{}/%path/%Y-%m-%d_%H-%M-%S-%f", recording.dir.trim_end_matches('/'));
+            let pattern = format!(
+                "{}/%path/%Y-%m-%d_%H-%M-%S-%f",
+                recording.dir.trim_end_matches('/')
+            );
             defaults
                 .put("recordPath", pattern)
                 .put("recordFormat", "fmp4")
@@ -107,6 +126,7 @@ impl IngestionServer {
                 .put("recordSegmentDuration", recording.segment_duration)
                 .put("recordDeleteAfter", recording.delete_after);
         }
+
         let mut paths = Map::default();
         paths.put("all_others", Map::default());
         file.put("pathDefaults", defaults).put("paths", paths);
@@ -114,7 +134,13 @@ impl IngestionServer {
     }
 
     fn check(&self) -> Result<(), InvalidSetting> {
-        let Common { rtsp, api, metrics, protocols, .. } = self.common;
+        let Common {
+            rtsp,
+            api,
+            metrics,
+            protocols,
+            ..
+        } = self.common;
         let mut listeners = vec![("rtsp", rtsp), ("api", api), ("metrics", metrics)];
         if let Some(recording) = &self.recording {
             listeners.push(("recording.playback", recording.playback));
@@ -127,9 +153,13 @@ impl IngestionServer {
                 );
             }
             if recording.dir.is_empty() || recording.dir.contains('%') {
-                return invalid("recording.dir", "must be a directory path that does not contain %");
+                return invalid(
+                    "recording.dir",
+                    "must be a directory path that does not contain %",
+                );
             }
         }
+
         protocols.check(&listeners)
     }
 }

@@ -1,7 +1,8 @@
-//! Renders `mediamtx.yml` and `haproxy.cfg` from typed settings. The agent and the balancer use it to generate their
-//! configuration files.
+//! Renders `mediamtx.yml` and `haproxy.cfg` from typed settings. The agent and the balancer use it
+//! to generate their configuration files.
 //!
-//! This crate does no I/O. Settings are validated before rendering, so the real programs accept the output.
+//! This crate does no I/O. Settings are validated before rendering, so the real programs accept the
+//! output.
 //!
 //! ```
 //! use mediamtx_config::{Credential, DistributionServer, IngestionServer};
@@ -13,8 +14,8 @@
 //! # assert!(ingestion.contains("all_others:") && distribution.contains("pull=dist-1"));
 //! ```
 //!
-//! Protocols that a server does not need are disabled explicitly, because MediaMTX enables RTMP, HLS, WebRTC, SRT and
-//! MoQ on every interface by default.
+//! Protocols that a server does not need are disabled explicitly, because MediaMTX enables RTMP,
+//! HLS, WebRTC, SRT and MoQ on every interface by default.
 
 pub mod auth;
 pub mod common;
@@ -38,6 +39,8 @@ pub use haproxy::{DistributionFrontends, Frontend, Haproxy, RtmpFrontends, Serve
 pub use ingestion::{IngestionServer, Recording};
 pub use network::Network;
 pub use protocols::Protocols;
-pub use retention::{ARCHIVE_BUFFER, RecordingPolicy, RecordingRule, Retention, overridden_stream, override_path};
+pub use retention::{
+    ARCHIVE_BUFFER, RecordingPolicy, RecordingRule, Retention, overridden_stream, override_path,
+};
 pub use setting::InvalidSetting;
 pub use yaml::{Map, Yaml};

@@ -1,11 +1,13 @@
-//! IP networks for access rules, in MediaMTX's notation: either CIDR, such as `10.1.0.0/16`, or a single address.
+//! IP networks for access rules, in MediaMTX's notation: either CIDR, such as `10.1.0.0/16`, or a
+//! single address.
 
 use std::net::IpAddr;
 use std::str::FromStr;
 
 use ipnet::IpNet;
 
-/// An IP network. An IPv4-mapped IPv6 address such as `::ffff:10.0.0.1` is treated as its IPv4 address.
+/// An IP network. An IPv4-mapped IPv6 address such as `::ffff:10.0.0.1` is treated as its IPv4
+/// address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Network(IpNet);
 
@@ -22,7 +24,12 @@ impl Network {
         if !self.0.contains(&hole.0) {
             return vec![*self];
         }
-        let halves = self.0.subnets(self.0.prefix_len() + 1).into_iter().flatten();
+
+        let halves = self
+            .0
+            .subnets(self.0.prefix_len() + 1)
+            .into_iter()
+            .flatten();
         halves.flat_map(|half| Self(half).without(hole)).collect()
     }
 }
@@ -40,13 +47,23 @@ impl FromStr for Network {
         let network = || match text.split_once('/') {
             None => text.parse::<IpAddr>().ok().map(Self::from),
             Some((address, prefix)) => {
-                // Reject IPv4-mapped addresses here, because their prefix length would refer to the IPv6 form.
-                let address = address.parse().ok().filter(|address: &IpAddr| *address == address.to_canonical())?;
-                Some(Self(IpNet::new(address, prefix.parse().ok()?).ok()?.trunc()))
+                // Reject IPv4-mapped addresses here, because their prefix length would refer to the
+                // IPv6 form.
+                let address = address
+                    .parse()
+                    .ok()
+                    .filter(|address: &IpAddr| *address == address.to_canonical())?;
+                Some(Self(
+                    IpNet::new(address, prefix.parse().ok()?).ok()?.trunc(),
+                ))
             }
         };
+
         network().ok_or_else(|| {
-            format!("{text:?} is not a valid network; use CIDR notation such as \"10.1.0.0/16\", or a single address")
+            format!(
+                "{text:?} is not a valid network; use CIDR notation such as \"10.1.0.0/16\", or \
+                 a single address"
+            )
         })
     }
 }
@@ -66,7 +83,11 @@ mod tests {
     }
 
     fn without(text: &str, hole: &str) -> Vec<String> {
-        network(text).without(&network(hole)).iter().map(ToString::to_string).collect()
+        network(text)
+            .without(&network(hole))
+            .iter()
+            .map(ToString::to_string)
+            .collect()
     }
 
     #[test]
@@ -75,15 +96,31 @@ mod tests {
         assert!(inside("10.1.0.0/16", "10.1.255.255") && !inside("10.1.0.0/16", "10.2.0.0"));
         assert!(inside("0.0.0.0/0", "203.0.113.7") && !inside("0.0.0.0/0", "fd00::1"));
         assert!(inside("10.1.2.3", "::ffff:10.1.2.3") && !inside("10.1.2.3", "10.1.2.4"));
-        assert!(inside("fd00::/8", "fd12::1") && inside("::/0", "fe80::1") && !inside("fd00::/8", "fe80::1"));
-        for wrong in ["", "10.0.0.0/33", "10.0.0/8", "fd00::/129", "::ffff:10.0.0.0/8", "10.0.0.1/-1", "host"] {
+        assert!(
+            inside("fd00::/8", "fd12::1")
+                && inside("::/0", "fe80::1")
+                && !inside("fd00::/8", "fe80::1")
+        );
+
+        for wrong in [
+            "",
+            "10.0.0.0/33",
+            "10.0.0/8",
+            "fd00::/129",
+            "::ffff:10.0.0.0/8",
+            "10.0.0.1/-1",
+            "host",
+        ] {
             assert!(wrong.parse::<Network>().is_err(), "{wrong}");
         }
     }
 
     #[test]
     fn subtracting_a_network_removes_only_its_addresses() {
-        assert_eq!(without("10.0.0.0/30", "10.0.0.1"), ["10.0.0.0/32", "10.0.0.2/31"]);
+        assert_eq!(
+            without("10.0.0.0/30", "10.0.0.1"),
+            ["10.0.0.0/32", "10.0.0.2/31"]
+        );
         assert_eq!(without("10.0.0.0/8", "10.0.0.3").len(), 24);
         assert_eq!(without("10.0.0.0/8", "192.168.0.0/16"), ["10.0.0.0/8"]);
         assert_eq!(without("10.0.0.0/8", "fd00::1"), ["10.0.0.0/8"]);

@@ -2,7 +2,8 @@
 //!
 //! - Block mappings and sequences, indented by two spaces. Empty ones are written as `{}` and `[]`.
 //! - Keys are bare if they match `[A-Za-z0-9_]+`, and double-quoted otherwise.
-//! - Scalars are written as in JSON. Strings are **always** quoted, so `"no"` is never read as a boolean.
+//! - Scalars are written as in JSON. Strings are **always** quoted, so `"no"` is never read as a
+//!   boolean.
 //! - Comments are on their own lines.
 //!
 //! Files written by operators may use more of YAML. [`read`] parses them into the same tree.
@@ -13,8 +14,8 @@ use std::collections::BTreeMap;
 
 pub(crate) use read::parse;
 
-/// A YAML mapping with more entries than this gets an index for key lookups. MediaMTX's `paths` mapping can have
-/// thousands.
+/// A YAML mapping with more entries than this gets an index for key lookups. MediaMTX's `paths`
+/// mapping can have thousands.
 const MAX_UNINDEXED: usize = 16;
 
 /// A YAML value.
@@ -29,19 +30,23 @@ pub enum Yaml {
     Map(Map),
 }
 
-/// A mapping that preserves insertion order. Each entry may have a comment, which is written above it.
+/// A mapping that preserves insertion order. Each entry may have a comment, which is written above
+/// it.
 #[derive(Debug, Clone, Default)]
 pub struct Map {
     entries: Vec<(Option<&'static str>, String, Yaml)>,
-    /// The position of each key in `entries`, for fast lookups. It is empty for a small mapping, which is searched
-    /// linearly.
+    /// The position of each key in `entries`, for fast lookups. It is empty for a small mapping,
+    /// which is searched linearly.
     index: BTreeMap<String, usize>,
 }
 
 /// Compares keys and values, ignoring order and comments.
 impl PartialEq for Map {
     fn eq(&self, other: &Self) -> bool {
-        self.entries.len() == other.entries.len() && self.entries().all(|(key, value)| other.get(key) == Some(value))
+        self.entries.len() == other.entries.len()
+            && self
+                .entries()
+                .all(|(key, value)| other.get(key) == Some(value))
     }
 }
 
@@ -73,12 +78,21 @@ impl Map {
 
     /// Returns the mapping under `key`, or an empty one if there is none.
     pub fn map(&self, key: &str) -> &Self {
-        static NONE: Map = Map { entries: Vec::new(), index: BTreeMap::new() };
-        if let Some(Yaml::Map(map)) = self.get(key) { map } else { &NONE }
+        static NONE: Map = Map {
+            entries: Vec::new(),
+            index: BTreeMap::new(),
+        };
+        if let Some(Yaml::Map(map)) = self.get(key) {
+            map
+        } else {
+            &NONE
+        }
     }
 
     pub fn entries(&self) -> impl Iterator<Item = (&str, &Yaml)> {
-        self.entries.iter().map(|(_, key, value)| (key.as_str(), value))
+        self.entries
+            .iter()
+            .map(|(_, key, value)| (key.as_str(), value))
     }
 
     /// Sets a key, replacing any existing value.
@@ -106,7 +120,12 @@ impl Map {
     }
 
     /// Appends an entry with a comment, which may span several lines.
-    pub(crate) fn put_explained(&mut self, comment: &'static str, key: &str, value: impl Into<Yaml>) -> &mut Self {
+    pub(crate) fn put_explained(
+        &mut self,
+        comment: &'static str,
+        key: &str,
+        value: impl Into<Yaml>,
+    ) -> &mut Self {
         self.push(Some(comment), key, value.into())
     }
 
@@ -118,20 +137,32 @@ impl Map {
     fn lines(&self, indent: &str) -> String {
         let mut out = String::new();
         for (comment, key, value) in &self.entries {
-            out.extend(comment.iter().flat_map(|text| text.lines()).map(|line| format!("{indent}# {line}\n")));
+            out.extend(
+                comment
+                    .iter()
+                    .flat_map(|text| text.lines())
+                    .map(|line| format!("{indent}# {line}\n")),
+            );
+
             let is_word = key.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_')
                 && key.starts_with(|c: char| c.is_ascii_alphabetic());
-            // Quote any key that is not a plain word, because MediaMTX would read an unquoted `01` as 1 and `on` as
-            // true.
-            let key = if is_word && matches!(read::plain(key), Yaml::Text(_)) { key } else { &quoted(key) };
+            // Quote any key that is not a plain word, because MediaMTX would read an unquoted `01`
+            // as 1 and `on` as true.
+            let key = if is_word && matches!(read::plain(key), Yaml::Text(_)) {
+                key
+            } else {
+                &quoted(key)
+            };
             out += &format!("{indent}{key}:{}", value.after_key(indent));
         }
+
         out
     }
 }
 
 impl Yaml {
-    /// Renders the value that follows a key on a line with the given `indent`, including any nested lines.
+    /// Renders the value that follows a key on a line with the given `indent`, including any nested
+    /// lines.
     fn after_key(&self, indent: &str) -> String {
         let deeper = format!("{indent}  ");
         match self {
@@ -140,13 +171,20 @@ impl Yaml {
             Self::Number(value) => format!(" {value}\n"),
             Self::Text(text) => format!(" {}\n", quoted(text)),
             Self::List(items) if items.is_empty() => " []\n".to_owned(),
-            Self::List(items) => format!("\n{}", items.iter().map(|item| item.item(&deeper)).collect::<String>()),
+            Self::List(items) => format!(
+                "\n{}",
+                items
+                    .iter()
+                    .map(|item| item.item(&deeper))
+                    .collect::<String>()
+            ),
             Self::Map(map) if map.entries.is_empty() => " {}\n".to_owned(),
             Self::Map(map) => format!("\n{}", map.lines(&deeper)),
         }
     }
 
-    /// Renders a sequence item. A mapping starts on the same line as the `-`, with its other keys aligned below.
+    /// Renders a sequence item. A mapping starts on the same line as the `-`, with its other keys
+    /// aligned below.
     fn item(&self, indent: &str) -> String {
         match self {
             Self::Map(_) => format!("{indent}- {}", self.after_key(indent).trim_start()),
@@ -155,7 +193,8 @@ impl Yaml {
     }
 }
 
-/// Formats a JSON string, which is also a valid double-quoted YAML scalar (YAML 1.2, section 7.3.1).
+/// Formats a JSON string, which is also a valid double-quoted YAML scalar (YAML 1.2, section
+/// 7.3.1).
 fn quoted(text: &str) -> String {
     let escaped = |c: char| match c {
         '"' | '\\' | '\n' | '\t' => c.escape_default().to_string(),
@@ -223,21 +262,31 @@ mod tests {
         (0..40).for_each(|n| _ = map.put(&n.to_string(), n));
         map.set_or_remove("3", None);
         map.set("new", Yaml::Null);
-        assert_eq!([map.get("3"), map.get("39"), map.get("new")], [None, Some(&39.into()), Some(&Yaml::Null)]);
+        assert_eq!(
+            [map.get("3"), map.get("39"), map.get("new")],
+            [None, Some(&39.into()), Some(&Yaml::Null)]
+        );
     }
 
     #[test]
     fn every_text_is_quoted_and_escaped() {
         let mut map = Map::default();
-        map.put("rtspEncryption", "no").put("~^(.+)$", "a \"b\" \\ c\n").put("n", 7).put("empty", Vec::<Yaml>::new());
-        let expected = "rtspEncryption: \"no\"\n\"~^(.+)$\": \"a \\\"b\\\" \\\\ c\\n\"\nn: 7\nempty: []\n";
+        map.put("rtspEncryption", "no")
+            .put("~^(.+)$", "a \"b\" \\ c\n")
+            .put("n", 7)
+            .put("empty", Vec::<Yaml>::new());
+        let expected =
+            "rtspEncryption: \"no\"\n\"~^(.+)$\": \"a \\\"b\\\" \\\\ c\\n\"\nn: 7\nempty: []\n";
         assert_eq!(map.document(), expected);
     }
 
     #[test]
     fn a_list_of_mappings_keeps_its_keys_in_one_column() {
         let mut inner = Map::default();
-        inner.put("user", "any").put("ips", vec!["127.0.0.1", "::1"]);
+        inner
+            .put("user", "any")
+            .put("ips", vec!["127.0.0.1", "::1"]);
+
         let mut map = Map::default();
         map.put_explained("who may\nread", "users", vec![inner]);
         let expected = concat!(

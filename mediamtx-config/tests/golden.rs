@@ -1,21 +1,25 @@
 //! Compares the rendered files byte for byte with those in `tests/golden/`.
 //!
-//! After an intended change, run `UPDATE_GOLDEN=1 cargo test -p mediamtx-config --test golden` and review the diff.
+//! After an intended change, run `UPDATE_GOLDEN=1 cargo test -p mediamtx-config --test golden` and
+//! review the diff.
 
 use std::net::SocketAddr;
 use std::path::Path;
 
 use mediamtx_config::{
-    Action, Auth, Credential, DistributionFrontends, DistributionServer, FleetWide, Frontend, Haproxy, Hls,
-    IngestionServer, Protocols, RtmpFrontends, RtspEncryption, Server, User, WebRtc,
+    Action, Auth, Credential, DistributionFrontends, DistributionServer, FleetWide, Frontend,
+    Haproxy, Hls, IngestionServer, Protocols, RtmpFrontends, RtspEncryption, Server, User, WebRtc,
 };
 
 fn golden(name: &str, rendered: &str) {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name);
+    let path = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("tests/golden")
+        .join(name);
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
         std::fs::write(&path, rendered).unwrap();
         return;
     }
+
     let kept = std::fs::read_to_string(&path).unwrap_or_default();
     assert_eq!(
         rendered, kept,
@@ -41,34 +45,58 @@ fn servers(names: &[&str], port: u16) -> Vec<Server> {
 
 #[test]
 fn default_ingestion_node() {
-    golden("ingestion.yml", &IngestionServer::new(fleet()).render().unwrap());
+    golden(
+        "ingestion.yml",
+        &IngestionServer::new(fleet()).render().unwrap(),
+    );
 }
 
 #[test]
 fn ingestion_node_with_all_options() {
     let mut server = IngestionServer::new(fleet());
-    server.common.fleet.rtsp_encryption =
-        RtspEncryption::Optional { address: at("0.0.0.0:8322"), key: "tls.key".into(), certificate: "tls.crt".into() };
-    server.common.auth = Auth::Internal {
-        users: vec![User::named("camera", "sha256:BdSWkrdV+ZxFBLUQQY7+7uv9RmiSVA8nrPmjGjJtZQQ=", [Action::Publish])],
+    server.common.fleet.rtsp_encryption = RtspEncryption::Optional {
+        address: at("0.0.0.0:8322"),
+        key: "tls.key".into(),
+        certificate: "tls.crt".into(),
     };
+    server.common.auth = Auth::Internal {
+        users: vec![User::named(
+            "camera",
+            "sha256:BdSWkrdV+ZxFBLUQQY7+7uv9RmiSVA8nrPmjGjJtZQQ=",
+            [Action::Publish],
+        )],
+    };
+
     server.common.trusted_proxies = vec!["10.0.0.0/24".into()];
-    server.common.protocols =
-        Protocols { rtmp: Some(at("0.0.0.0:1935")), srt: Some(at("0.0.0.0:8890")), moq: Some(at("0.0.0.0:8892")) };
+    server.common.protocols = Protocols {
+        rtmp: Some(at("0.0.0.0:1935")),
+        srt: Some(at("0.0.0.0:8890")),
+        moq: Some(at("0.0.0.0:8892")),
+    };
     golden("ingestion_full.yml", &server.render().unwrap());
 }
 
 #[test]
 fn default_distribution_node() {
-    golden("distribution.yml", &DistributionServer::new(fleet(), "dist-1", at("127.0.0.1:8700")).render().unwrap());
+    golden(
+        "distribution.yml",
+        &DistributionServer::new(fleet(), "dist-1", at("127.0.0.1:8700"))
+            .render()
+            .unwrap(),
+    );
 }
 
 #[test]
 fn distribution_node_with_all_options() {
     let mut server = DistributionServer::new(fleet(), "dist-1", at("127.0.0.1:8700"));
-    server.common.auth = Auth::Agent { address: at("127.0.0.1:8710") };
+    server.common.auth = Auth::Agent {
+        address: at("127.0.0.1:8710"),
+    };
     server.common.trusted_proxies = vec!["10.0.0.3/32".into()];
-    server.hls = Some(Hls { trusts_all_proxies: true, ..Hls::new(at("0.0.0.0:8888")) });
+    server.hls = Some(Hls {
+        trusts_all_proxies: true,
+        ..Hls::new(at("0.0.0.0:8888"))
+    });
     server.webrtc = Some(WebRtc {
         address: at("0.0.0.0:8889"),
         udp: at("0.0.0.0:8189"),
@@ -83,13 +111,26 @@ fn balancer_with_static_server_lists() {
     let dist = ["dist-1", "dist-2", "dist-3"];
     let mut balancer = Haproxy::new("lb-1");
     balancer.stats_socket = Some("/run/haproxy/mtxfleet.sock".into());
-    balancer.ingestion = Some(Frontend { bind: at("0.0.0.0:8554"), servers: servers(&["ing-1", "ing-2"], 8554) });
+    balancer.ingestion = Some(Frontend {
+        bind: at("0.0.0.0:8554"),
+        servers: servers(&["ing-1", "ing-2"], 8554),
+    });
     balancer.distribution = Some(DistributionFrontends {
-        rtsp: Frontend { bind: at("0.0.0.0:9554"), servers: servers(&dist, 8554) },
-        hls: Some(Frontend { bind: at("0.0.0.0:8888"), servers: servers(&dist, 8888) }),
-        whep: Some(Frontend { bind: at("0.0.0.0:8889"), servers: servers(&dist, 8889) }),
+        rtsp: Frontend {
+            bind: at("0.0.0.0:9554"),
+            servers: servers(&dist, 8554),
+        },
+        hls: Some(Frontend {
+            bind: at("0.0.0.0:8888"),
+            servers: servers(&dist, 8888),
+        }),
+        whep: Some(Frontend {
+            bind: at("0.0.0.0:8889"),
+            servers: servers(&dist, 8889),
+        }),
         balance_factor: 150,
     });
+
     golden("haproxy.cfg", &balancer.render().unwrap());
 }
 
@@ -98,15 +139,35 @@ fn balancer_for_rtmp_and_workers() {
     let mut balancer = Haproxy::new("lb-1");
     balancer.send_proxy = true;
     balancer.rtmp = RtmpFrontends {
-        ingestion: Some(Frontend { bind: at("0.0.0.0:1935"), servers: servers(&["ing-1", "ing-2"], 1935) }),
-        distribution: Some(Frontend { bind: at("0.0.0.0:2935"), servers: servers(&["dist-1"], 1935) }),
+        ingestion: Some(Frontend {
+            bind: at("0.0.0.0:1935"),
+            servers: servers(&["ing-1", "ing-2"], 1935),
+        }),
+        distribution: Some(Frontend {
+            bind: at("0.0.0.0:2935"),
+            servers: servers(&["dist-1"], 1935),
+        }),
     };
-    balancer.agents = Some(Frontend { bind: at("0.0.0.0:8780"), servers: servers(&["dist-1"], 8780) });
+
+    balancer.agents = Some(Frontend {
+        bind: at("0.0.0.0:8780"),
+        servers: servers(&["dist-1"], 8780),
+    });
     golden("haproxy_rtmp.cfg", &balancer.render().unwrap());
-    let live: Vec<String> = balancer.live_servers().into_iter().map(|server| server.backend.to_owned()).collect();
+
+    let live: Vec<String> = balancer
+        .live_servers()
+        .into_iter()
+        .map(|server| server.backend.to_owned())
+        .collect();
     assert_eq!(
         live,
-        ["ingestion_rtmp", "ingestion_rtmp", "distribution_rtmp", "agents"],
+        [
+            "ingestion_rtmp",
+            "ingestion_rtmp",
+            "distribution_rtmp",
+            "agents"
+        ],
         "these servers should be manageable at runtime"
     );
 }
@@ -114,15 +175,24 @@ fn balancer_for_rtmp_and_workers() {
 #[test]
 fn next_credential_has_the_same_permissions() {
     let next = Credential::new("fleet", "next");
-    let server = IngestionServer::new(FleetWide { next_credential: Some(next), ..FleetWide::new(fleet()) });
+    let server = IngestionServer::new(FleetWide {
+        next_credential: Some(next),
+        ..FleetWide::new(fleet())
+    });
     let text = server.render().unwrap();
     let permitted = |password: &str| text.matches(&format!("pass: \"{password}\"")).count();
-    assert_eq!((permitted("next"), permitted(&fleet().password)), (2, 2), "{text}");
+    assert_eq!(
+        (permitted("next"), permitted(&fleet().password)),
+        (2, 2),
+        "{text}"
+    );
 }
 
 #[test]
 fn distribution_node_accepts_all_node_id_characters() {
-    let text = DistributionServer::new(fleet(), "Dist_1.a-b~c", at("127.0.0.1:8700")).render().unwrap();
+    let text = DistributionServer::new(fleet(), "Dist_1.a-b~c", at("127.0.0.1:8700"))
+        .render()
+        .unwrap();
     assert!(text.contains("?pull=Dist_1.a-b~c\""), "{text}");
 }
 
@@ -136,36 +206,65 @@ fn validation_error_names_the_setting() {
     };
     assert_eq!(ingestion(|s| s.common.api = at("0.0.0.0:9997")), "api");
     assert_eq!(ingestion(|s| s.common.metrics = s.common.api), "metrics");
-    assert_eq!(ingestion(|s| s.common.fleet.write_queue_size = 1000), "fleet.write_queue_size");
-    assert_eq!(ingestion(|s| s.common.fleet.udp_max_payload_size = 1500), "fleet.udp_max_payload_size");
-    assert_eq!(ingestion(|s| s.common.fleet.credential.password = "a b".into()), "fleet.credential.password");
     assert_eq!(
-        ingestion(
-            |s| s.common.auth = Auth::Internal { users: vec![User::named("cam", "pass word", [Action::Publish])] }
-        ),
+        ingestion(|s| s.common.fleet.write_queue_size = 1000),
+        "fleet.write_queue_size"
+    );
+    assert_eq!(
+        ingestion(|s| s.common.fleet.udp_max_payload_size = 1500),
+        "fleet.udp_max_payload_size"
+    );
+    assert_eq!(
+        ingestion(|s| s.common.fleet.credential.password = "a b".into()),
+        "fleet.credential.password"
+    );
+    assert_eq!(
+        ingestion(|s| s.common.auth = Auth::Internal {
+            users: vec![User::named("cam", "pass word", [Action::Publish])]
+        }),
         "auth.users[0].password"
     );
     assert_eq!(
-        ingestion(|s| s.recording.as_mut().unwrap().delete_after = std::time::Duration::from_secs(30)),
+        ingestion(
+            |s| s.recording.as_mut().unwrap().delete_after = std::time::Duration::from_secs(30)
+        ),
         "recording.delete_after"
     );
+
     let node = DistributionServer::new(fleet(), "dist 1", at("127.0.0.1:8700"));
     assert_eq!(node.render().unwrap_err().setting, "node");
     let balancer = |servers: Vec<Server>| {
         let mut balancer = Haproxy::new("lb-1");
-        balancer.ingestion = Some(Frontend { bind: at("127.0.0.1:8554"), servers });
+        balancer.ingestion = Some(Frontend {
+            bind: at("127.0.0.1:8554"),
+            servers,
+        });
         balancer.render().unwrap_err().setting
     };
     let agent = at("10.0.0.1:8790");
-    let twice = vec![Server::new("a", "10.0.0.1:1", agent), Server::new("a", "10.0.0.2:1", agent)];
+    let twice = vec![
+        Server::new("a", "10.0.0.1:1", agent),
+        Server::new("a", "10.0.0.2:1", agent),
+    ];
+
     assert_eq!(balancer(twice), "ingestion.servers[1]");
     let injected = vec![Server::new("a", "10.0.0.1:1 backup", agent)];
     assert_eq!(balancer(injected), "ingestion.servers[0].address");
-    assert_eq!(Haproxy::new("lb-1").render().unwrap_err().setting, "ingestion, distribution");
+    assert_eq!(
+        Haproxy::new("lb-1").render().unwrap_err().setting,
+        "ingestion, distribution"
+    );
 }
 
 #[test]
 fn debug_output_hides_passwords() {
-    let shown = format!("{:?} {:?}", IngestionServer::new(fleet()), User::named("u", "secret", [Action::Read]));
-    assert!(!shown.contains("0123456789") && !shown.contains("secret"), "{shown}");
+    let shown = format!(
+        "{:?} {:?}",
+        IngestionServer::new(fleet()),
+        User::named("u", "secret", [Action::Read])
+    );
+    assert!(
+        !shown.contains("0123456789") && !shown.contains("secret"),
+        "{shown}"
+    );
 }

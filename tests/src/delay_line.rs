@@ -1,4 +1,5 @@
-//! A TCP proxy that delays the server's data by a fixed time. Tests use it to make one server lag behind another.
+//! A TCP proxy that delays the server's data by a fixed time. Tests use it to make one server lag
+//! behind another.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -19,7 +20,8 @@ pub struct DelayLine {
 }
 
 impl DelayLine {
-    /// Forwards connections from `address` to `target`, and delays the data from `target` by `delay`.
+    /// Forwards connections from `address` to `target`, and delays the data from `target` by
+    /// `delay`.
     ///
     /// # Errors
     /// Fails if the address is in use.
@@ -36,6 +38,7 @@ impl DelayLine {
                 while connections.try_join_next().is_some() {}
             }
         });
+
         Ok(Self { address, task })
     }
 }
@@ -49,8 +52,8 @@ impl Drop for DelayLine {
 /// Forwards data until either side closes its connection.
 async fn forward(client: TcpStream, server: TcpStream, delay: Duration) {
     let (_, _) = (client.set_nodelay(true), server.set_nodelay(true));
-    let ((mut from_client, mut to_client), (mut from_server, mut to_server)) =
-        (client.into_split(), server.into_split());
+    let (mut from_client, mut to_client) = client.into_split();
+    let (mut from_server, mut to_server) = server.into_split();
     let (late, mut due) = mpsc::unbounded_channel::<(Instant, Bytes)>();
     let read = async {
         loop {
@@ -63,6 +66,7 @@ async fn forward(client: TcpStream, server: TcpStream, delay: Duration) {
             }
         }
     };
+
     let write = async {
         while let Some((at, bytes)) = due.recv().await {
             tokio::time::sleep_until(at).await;

@@ -7,12 +7,13 @@ use std::path::Path;
 pub struct Line {
     pub page: String,
     pub text: String,
-    /// Whether `tests/guides/run.py` executes this command, which it does if a marker comment precedes the code block.
+    /// Whether `tests/guides/run.py` executes this command, which it does if a marker comment
+    /// precedes the code block.
     pub is_run: bool,
 }
 
-/// Returns the commands in all code blocks, and indented `mtxfleet` commands, without their comments. Continuation
-/// lines and `for` loops are joined into one command.
+/// Returns the commands in all code blocks, and indented `mtxfleet` commands, without their
+/// comments. Continuation lines and `for` loops are joined into one command.
 ///
 /// # Panics
 /// Panics if a page cannot be read.
@@ -21,14 +22,21 @@ pub fn commands(root: &Path) -> Vec<Line> {
     let mut found = Vec::new();
     for page in pages(root) {
         let text = std::fs::read_to_string(root.join(&page)).expect("readable");
-        let (mut block, mut begun, mut is_run) = (None, String::new(), false);
+        let mut block = None;
+        let mut begun = String::new();
+        let mut is_run = false;
         for whole in text.lines() {
             let line = whole.trim();
             if let Some(language) = line.strip_prefix("```") {
-                block = if block.is_none() { Some(language) } else { None };
+                block = if block.is_none() {
+                    Some(language)
+                } else {
+                    None
+                };
                 is_run &= block.is_some();
                 continue;
             }
+
             if block.is_none() {
                 is_run = line.starts_with("<!-- run on ") || line.starts_with("<!-- start on ");
             }
@@ -41,13 +49,19 @@ pub fn commands(root: &Path) -> Vec<Line> {
             });
             if begun.ends_with('\\') {
                 begun.pop();
-            } else if begun.ends_with('|') || begun.starts_with("for ") && !begun.ends_with("done") {
+            } else if begun.ends_with('|') || begun.starts_with("for ") && !begun.ends_with("done")
+            {
                 begun.push('\n');
             } else if !begun.is_empty() {
-                found.push(Line { page: page.clone(), text: std::mem::take(&mut begun), is_run });
+                found.push(Line {
+                    page: page.clone(),
+                    text: std::mem::take(&mut begun),
+                    is_run,
+                });
             }
         }
     }
+
     found
 }
 
@@ -68,17 +82,26 @@ pub fn mentioned(root: &Path) -> Vec<Line> {
         });
         let prose = prose.collect::<Vec<_>>().join(" ");
         let spans = prose.split('`').skip(1).step_by(2);
-        found.extend(spans.map(|text| Line { page: page.clone(), text: text.to_owned(), is_run: false }));
+        found.extend(spans.map(|text| Line {
+            page: page.clone(),
+            text: text.to_owned(),
+            is_run: false,
+        }));
     }
+
     found
 }
 
 /// Returns the paths of all pages, relative to the repository root.
 fn pages(root: &Path) -> Vec<String> {
-    let (mut pages, mut directories) = (vec!["README.md".to_owned()], vec!["docs".to_owned()]);
+    let mut pages = vec!["README.md".to_owned()];
+    let mut directories = vec!["docs".to_owned()];
     while let Some(directory) = directories.pop() {
         for entry in std::fs::read_dir(root.join(&directory)).expect("it exists") {
-            let path = format!("{directory}/{}", entry.expect("readable").file_name().to_string_lossy());
+            let path = format!(
+                "{directory}/{}",
+                entry.expect("readable").file_name().to_string_lossy()
+            );
             if root.join(&path).is_dir() {
                 directories.push(path);
             } else if path.ends_with(".md") {
@@ -86,12 +109,14 @@ fn pages(root: &Path) -> Vec<String> {
             }
         }
     }
+
     pages.sort();
     pages
 }
 
 fn without_comment(line: &str) -> &str {
-    let (mut quote, mut before) = (None, ' ');
+    let mut quote = None;
+    let mut before = ' ';
     for (at, character) in line.char_indices() {
         match (quote, character) {
             (None, '#') if before == ' ' => return line[..at].trim_end(),

@@ -1,4 +1,5 @@
-//! A minimal RTSP publisher (ANNOUNCE, SETUP and RECORD over TCP) that sends packets built by the test.
+//! A minimal RTSP publisher (ANNOUNCE, SETUP and RECORD over TCP) that sends packets built by the
+//! test.
 
 use std::net::SocketAddr;
 
@@ -23,13 +24,25 @@ pub struct Media {
 /// Builds an SDP for these tracks. Track `n` has the control attribute `streamid=n`.
 #[must_use]
 pub fn sdp(medias: &[Media]) -> String {
-    let mut text = String::from("v=0\r\no=- 0 0 IN IP4 127.0.0.1\r\ns=a test\r\nc=IN IP4 0.0.0.0\r\nt=0 0\r\n");
-    for (index, Media { media, payload_type, rtpmap, fmtp }) in medias.iter().enumerate() {
+    let mut text = String::from(
+        "v=0\r\no=- 0 0 IN IP4 127.0.0.1\r\ns=a test\r\nc=IN IP4 0.0.0.0\r\nt=0 0\r\n",
+    );
+    for (
+        index,
+        Media {
+            media,
+            payload_type,
+            rtpmap,
+            fmtp,
+        },
+    ) in medias.iter().enumerate()
+    {
         text += &format!("m={media} 0 RTP/AVP {payload_type}\r\n");
         text.extend(rtpmap.map(|map| format!("a=rtpmap:{payload_type} {map}\r\n")));
         text.extend(fmtp.map(|fmtp| format!("a=fmtp:{payload_type} {fmtp}\r\n")));
         text += &format!("a=control:streamid={index}\r\n");
     }
+
     text
 }
 
@@ -69,20 +82,52 @@ impl Publisher {
     /// # Errors
     /// Fails if the server is unreachable or rejects the stream.
     pub async fn start(server: SocketAddr, path: &str, medias: &[Media]) -> Result<Self> {
-        let mut socket = TcpStream::connect(server).await.context("the server cannot be reached")?;
+        let mut socket = TcpStream::connect(server)
+            .await
+            .context("the server cannot be reached")?;
         socket.set_nodelay(true)?;
-        let (url, sdp) = (format!("rtsp://{server}/{path}"), sdp(medias));
-        let announce = format!("Content-Type: application/sdp\r\nContent-Length: {}\r\n\r\n{sdp}", sdp.len());
+
+        let url = format!("rtsp://{server}/{path}");
+        let sdp = sdp(medias);
+        let announce = format!(
+            "Content-Type: application/sdp\r\nContent-Length: {}\r\n\r\n{sdp}",
+            sdp.len()
+        );
         call(&mut socket, 1, "ANNOUNCE", &url, &announce).await?;
+
         let mut session = String::new();
         for track in 0..medias.len() {
-            let (rtp, rtcp) = (2 * track, 2 * track + 1);
-            let rest = format!("Transport: RTP/AVP/TCP;unicast;interleaved={rtp}-{rtcp};mode=record\r\n{session}\r\n");
-            let answer = call(&mut socket, 2 + track, "SETUP", &format!("{url}/streamid={track}"), &rest).await?;
-            let given = answer.lines().find_map(|line| line.strip_prefix("Session: ")).context("no session")?;
+            let rtp = 2 * track;
+            let rtcp = 2 * track + 1;
+            let rest = format!(
+                "Transport: \
+                 RTP/AVP/TCP;unicast;interleaved={rtp}-{rtcp};mode=record\r\n{session}\r\n"
+            );
+            let answer = call(
+                &mut socket,
+                2 + track,
+                "SETUP",
+                &format!("{url}/streamid={track}"),
+                &rest,
+            )
+            .await?;
+
+            let given = answer
+                .lines()
+                .find_map(|line| line.strip_prefix("Session: "))
+                .context("no session")?;
             session = format!("Session: {}\r\n", given.split(';').next().unwrap_or(given));
         }
-        call(&mut socket, 2 + medias.len(), "RECORD", &url, &format!("{session}\r\n")).await?;
+
+        call(
+            &mut socket,
+            2 + medias.len(),
+            "RECORD",
+            &url,
+            &format!("{session}\r\n"),
+        )
+        .await?;
+
         let (mut reader, writer) = socket.into_split();
         let reading = tokio::spawn(async move {
             let mut bytes = [0; 4096];
@@ -95,7 +140,11 @@ impl Publisher {
     ///
     /// # Errors
     /// Fails if the connection is closed.
-    pub async fn send<'a>(&mut self, track: usize, packets: impl IntoIterator<Item = &'a Bytes>) -> Result<()> {
+    pub async fn send<'a>(
+        &mut self,
+        track: usize,
+        packets: impl IntoIterator<Item = &'a Bytes>,
+    ) -> Result<()> {
         let mut out = BytesMut::new();
         for packet in packets {
             out.put_slice(&[b'$', u8::try_from(2 * track)?]);
@@ -113,15 +162,33 @@ impl Drop for Publisher {
 }
 
 /// Sends a request and returns the response header. Any status other than 200 is an error.
-async fn call(socket: &mut TcpStream, sequence: usize, method: &str, url: &str, rest: &str) -> Result<String> {
+async fn call(
+    socket: &mut TcpStream,
+    sequence: usize,
+    method: &str,
+    url: &str,
+    rest: &str,
+) -> Result<String> {
     let request = format!("{method} {url} RTSP/1.0\r\nCSeq: {sequence}\r\n{rest}");
     socket.write_all(request.as_bytes()).await?;
     let mut answer = Vec::new();
     while !answer.ends_with(b"\r\n\r\n") {
-        ensure!(answer.len() < 10_000, "{method}: the response header is too long");
-        answer.push(socket.read_u8().await.with_context(|| format!("{method}: no response"))?);
+        ensure!(
+            answer.len() < 10_000,
+            "{method}: the response header is too long"
+        );
+        answer.push(
+            socket
+                .read_u8()
+                .await
+                .with_context(|| format!("{method}: no response"))?,
+        );
     }
+
     let answer = String::from_utf8_lossy(&answer).into_owned();
-    ensure!(answer.starts_with("RTSP/1.0 200 "), "{method} {url}: {answer}");
+    ensure!(
+        answer.starts_with("RTSP/1.0 200 "),
+        "{method} {url}: {answer}"
+    );
     Ok(answer)
 }

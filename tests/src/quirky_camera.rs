@@ -1,5 +1,5 @@
-//! Synthetic cameras with the quirks of real ones. Each frame contains its own number, so tests can tell which frames a
-//! reader or a recording has.
+//! Synthetic cameras with the quirks of real ones. Each frame contains its own number, so tests can
+//! tell which frames a reader or a recording has.
 
 use std::collections::HashSet;
 use std::net::SocketAddr;
@@ -41,8 +41,8 @@ pub enum Quirk {
     StillScene,
     /// Packets are larger than an Ethernet frame.
     LongPackets,
-    /// Frames are five times the usual size, which gives 2 Mbit/s. [`numbered`], which scans recordings for this
-    /// camera's frames, cannot find such large ones.
+    /// Frames are five times the usual size, which gives 2 Mbit/s. [`numbered`], which scans
+    /// recordings for this camera's frames, cannot find such large ones.
     LargeFrames,
     /// The camera sends five frames per second, so that hundreds of cameras fit on one machine.
     LowFrameRate,
@@ -66,22 +66,31 @@ impl QuirkyCamera {
     /// Fails if the server rejects the stream.
     pub async fn start(server: SocketAddr, path: &str, quirk: Quirk) -> Result<Self> {
         let first = connect(server, path).await?;
-        let (sent, restarts) = (Arc::<Sent>::default(), Arc::<AtomicU64>::default());
-        let (noting, asked, path) = (Arc::clone(&sent), Arc::clone(&restarts), path.to_owned());
+        let sent = Arc::<Sent>::default();
+        let restarts = Arc::<AtomicU64>::default();
+        let noting = Arc::clone(&sent);
+        let asked = Arc::clone(&restarts);
+        let path = path.to_owned();
         let ends = Arc::<AtomicU64>::default();
         let counting = Arc::clone(&ends);
         let task = tokio::spawn(async move {
-            let (mut publisher, mut restarted) = (Some(first), 0);
+            let mut publisher = Some(first);
+            let mut restarted = 0;
             let mut source = FrameSource::begin(quirk);
             loop {
                 let (content, packets) = source.next().await;
                 let wanted = asked.load(Ordering::Relaxed);
                 let sent = match &mut publisher {
-                    Some(publisher) if wanted == restarted => publisher.send(0, &packets).await.is_ok(),
+                    Some(publisher) if wanted == restarted => {
+                        publisher.send(0, &packets).await.is_ok()
+                    }
                     _ => false,
                 };
                 if sent {
-                    noting.note(Arrival { hash: content, at: Instant::now() });
+                    noting.note(Arrival {
+                        hash: content,
+                        at: Instant::now(),
+                    });
                 } else {
                     restarted = wanted;
                     counting.fetch_add(u64::from(publisher.take().is_some()), Ordering::Relaxed);
@@ -91,7 +100,13 @@ impl QuirkyCamera {
                 }
             }
         });
-        Ok(Self { sent, restarts, ends, task })
+
+        Ok(Self {
+            sent,
+            restarts,
+            ends,
+            task,
+        })
     }
 
     /// Returns how often the camera has been disconnected.
@@ -113,7 +128,12 @@ impl Drop for QuirkyCamera {
 }
 
 async fn connect(server: SocketAddr, path: &str) -> Result<Publisher> {
-    let kind = Kind { codec: VideoCodec::H264, b_frames: false, audio: false, metadata: false };
+    let kind = Kind {
+        codec: VideoCodec::H264,
+        b_frames: false,
+        audio: false,
+        metadata: false,
+    };
     Publisher::start(server, path, &kind.medias()).await
 }
 
@@ -127,7 +147,12 @@ struct FrameSource {
 
 impl FrameSource {
     fn begin(quirk: Quirk) -> Self {
-        Self { quirk, began: Instant::now(), number: 0, packetiser: packetiser(0) }
+        Self {
+            quirk,
+            began: Instant::now(),
+            number: 0,
+            packetiser: packetiser(0),
+        }
     }
 
     /// Waits until the next frame is due, and returns its hash and packets.
@@ -137,39 +162,78 @@ impl FrameSource {
             due = pause * (due.as_millis() / pause.as_millis() + 1) as u32;
         }
         tokio::time::sleep_until((self.began + due).into()).await;
-        let ticks = if let Quirk::Clock(ticks) = self.quirk { ticks } else { TICKS };
+
+        let ticks = if let Quirk::Clock(ticks) = self.quirk {
+            ticks
+        } else {
+            TICKS
+        };
         let is_odd = self.quirk == Quirk::TimestampJumps && self.number % 50 == 49;
-        let timestamp = (self.number as u32).wrapping_mul(ticks).wrapping_add(if is_odd { THREE_HOURS } else { 0 });
+        let timestamp = (self.number as u32)
+            .wrapping_mul(ticks)
+            .wrapping_add(if is_odd { THREE_HOURS } else { 0 });
         let content = match self.quirk {
             Quirk::StillScene => static_scene(self.number),
             Quirk::Gop(frames) => 25 * self.number + u64::from(!self.number.is_multiple_of(frames)),
             _ => self.number,
         };
-        let nal = frame(VideoCodec::H264, content).repeat(if self.quirk == Quirk::LargeFrames { 5 } else { 1 });
-        let max_payload = if self.quirk == Quirk::LongPackets { LONG } else { SHORT };
+        let nal = frame(VideoCodec::H264, content).repeat(if self.quirk == Quirk::LargeFrames {
+            5
+        } else {
+            1
+        });
+        let max_payload = if self.quirk == Quirk::LongPackets {
+            LONG
+        } else {
+            SHORT
+        };
         let packets = if nal.len() <= max_payload {
             vec![self.packetiser.packet(timestamp, true, &nal)]
         } else {
-            fragments(VideoCodec::H264, &nal, timestamp, max_payload, &mut self.packetiser)
+            fragments(
+                VideoCodec::H264,
+                &nal,
+                timestamp,
+                max_payload,
+                &mut self.packetiser,
+            )
         };
-        self.number += if self.quirk == Quirk::LowFrameRate { 5 } else { 1 };
+
+        self.number += if self.quirk == Quirk::LowFrameRate {
+            5
+        } else {
+            1
+        };
         (hash(&nal), packets)
     }
 
     /// Resumes immediately with a keyframe and a new SSRC, like a camera that has restarted.
     fn restart(&mut self) {
-        self.number = self.number.next_multiple_of(if let Quirk::Gop(frames) = self.quirk { frames } else { 25 });
-        self.began = Instant::now().checked_sub(INTERVAL * self.number as u32).unwrap_or(self.began);
+        self.number = self
+            .number
+            .next_multiple_of(if let Quirk::Gop(frames) = self.quirk {
+                frames
+            } else {
+                25
+            });
+        self.began = Instant::now()
+            .checked_sub(INTERVAL * self.number as u32)
+            .unwrap_or(self.began);
         self.packetiser = packetiser(self.packetiser.ssrc + 1);
     }
 }
 
 fn packetiser(ssrc: u32) -> Packetiser {
-    Packetiser { payload_type: 96, sequence: 65_000, ssrc }
+    Packetiser {
+        payload_type: 96,
+        sequence: 65_000,
+        ssrc,
+    }
 }
 
-/// Maps a frame number to a number that identifies the frame's content in a static scene. In such a scene, an encoder's
-/// frames differ only in `frame_num`, which wraps around, and its keyframes differ only in `idr_pic_id`.
+/// Maps a frame number to a number that identifies the frame's content in a static scene. In such a
+/// scene, an encoder's frames differ only in `frame_num`, which wraps around, and its keyframes
+/// differ only in `idr_pic_id`.
 const fn static_scene(number: u64) -> u64 {
     match number % 25 {
         0 => 25 * (number / 25 % 2),
@@ -181,8 +245,8 @@ fn hash(nal: &[u8]) -> u64 {
     vcl_hash_annex_b(VideoCodec::H264, &[&[0, 0, 1][..], nal].concat()).unwrap_or_default()
 }
 
-/// Adds to `found` the hashes of the frames in a directory of recordings, using `read` to parse each file. Files last
-/// modified before `after` are skipped.
+/// Adds to `found` the hashes of the frames in a directory of recordings, using `read` to parse
+/// each file. Files last modified before `after` are skipped.
 ///
 /// # Errors
 /// Fails if the directory or a file cannot be read, or no frames are found.
@@ -194,7 +258,11 @@ pub fn recorded(
 ) -> Result<()> {
     for entry in std::fs::read_dir(directory)? {
         let entry = entry?;
-        if entry.metadata().and_then(|metadata| metadata.modified()).is_ok_and(|changed| changed >= after) {
+        if entry
+            .metadata()
+            .and_then(|metadata| metadata.modified())
+            .is_ok_and(|changed| changed >= after)
+        {
             match read(&entry.path()) {
                 Ok(frames) => found.extend(frames),
                 // MediaMTX may delete old segments at any time.
@@ -203,12 +271,17 @@ pub fn recorded(
             }
         }
     }
-    ensure!(!found.is_empty(), "{} contains no frames", directory.display());
+
+    ensure!(
+        !found.is_empty(),
+        "{} contains no frames",
+        directory.display()
+    );
     Ok(())
 }
 
-/// Returns the hashes of a [`QuirkyCamera`]'s frames in a file. It scans the raw bytes, so the result does not depend
-/// on an MP4 parser.
+/// Returns the hashes of a [`QuirkyCamera`]'s frames in a file. It scans the raw bytes, so the
+/// result does not depend on an MP4 parser.
 ///
 /// # Errors
 /// Fails if the file cannot be read.
@@ -223,13 +296,30 @@ pub fn numbered(file: &Path) -> Result<Vec<u64>> {
 pub fn encoded(file: &Path) -> Result<Vec<u64>> {
     let mut ffmpeg = std::process::Command::new(programs::find("ffmpeg")?);
     ffmpeg.args(["-v", "error", "-nostdin", "-i"]).arg(file);
-    ffmpeg.args(["-map", "0:v", "-c", "copy", "-bsf:v", "h264_mp4toannexb", "-f", "h264", "-"]);
-    Ok(vcl_hashes_annex_b(VideoCodec::H264, &ffmpeg.output()?.stdout))
+    ffmpeg.args([
+        "-map",
+        "0:v",
+        "-c",
+        "copy",
+        "-bsf:v",
+        "h264_mp4toannexb",
+        "-f",
+        "h264",
+        "-",
+    ]);
+
+    Ok(vcl_hashes_annex_b(
+        VideoCodec::H264,
+        &ffmpeg.output()?.stdout,
+    ))
 }
 
 /// Finds the length-prefixed NAL units in MP4 data that are complete frames of a [`QuirkyCamera`].
 fn frames_in(file: &[u8]) -> impl Iterator<Item = u64> {
-    let slices = file.windows(6).enumerate().filter(|(_, bytes)| matches!(bytes[4], 0x41 | 0x65) && bytes[5] == SLICE);
+    let slices = file
+        .windows(6)
+        .enumerate()
+        .filter(|(_, bytes)| matches!(bytes[4], 0x41 | 0x65) && bytes[5] == SLICE);
     slices.filter_map(|(at, bytes)| {
         let length = u32::from_be_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]) as usize;
         let nal = file.get(at + 4..)?.get(..length)?;
@@ -244,7 +334,8 @@ mod tests {
     #[test]
     fn finds_complete_frames_but_not_truncated_ones() {
         let nal = frame(VideoCodec::H264, 7);
-        let in_file = |nal: &[u8]| [b"moof", &(nal.len() as u32).to_be_bytes()[..], nal, b"x"].concat();
+        let in_file =
+            |nal: &[u8]| [b"moof", &(nal.len() as u32).to_be_bytes()[..], nal, b"x"].concat();
         assert_eq!(frames_in(&in_file(&nal)).collect::<Vec<_>>(), [hash(&nal)]);
         let mut half = in_file(&nal);
         half.truncate(half.len() / 2);
@@ -255,6 +346,8 @@ mod tests {
     fn static_scene_repeats_frames_and_keeps_keyframes() {
         let all: HashSet<u64> = (0..500).map(static_scene).collect();
         assert_eq!(all.len(), 18);
-        assert!((0..500).all(|number: u64| number.is_multiple_of(25) == static_scene(number).is_multiple_of(25)));
+        assert!((0..500).all(
+            |number: u64| number.is_multiple_of(25) == static_scene(number).is_multiple_of(25)
+        ));
     }
 }

@@ -1,5 +1,5 @@
-//! A mock of the agent's HTTP API for worker tests. It sends the events that the test supplies, and collects the
-//! workers' reports.
+//! A mock of the agent's HTTP API for worker tests. It sends the events that the test supplies, and
+//! collects the workers' reports.
 
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -15,8 +15,8 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use futures::StreamExt as _;
 use mtxfleet_wire::{
-    DrainNotice, EventId, EventKind, FleetEvent, FleetView, Liveness, MemberView, MoveCommand, NodeFacts, NodeId,
-    NodeState, Role, SCHEMA, UnixMillis, WorkerReport,
+    DrainNotice, EventId, EventKind, FleetEvent, FleetView, Liveness, MemberView, MoveCommand,
+    NodeFacts, NodeId, NodeState, Role, SCHEMA, UnixMillis, WorkerReport,
 };
 use tokio::net::TcpListener;
 use tokio::sync::{broadcast, mpsc, watch};
@@ -31,19 +31,35 @@ pub const TOKEN: &str = "a-worker-token";
 /// Returns the drain notice that precedes this move command.
 pub fn notice(command: &MoveCommand) -> EventKind {
     let MoveCommand { drain, node, legs } = command.clone();
-    EventKind::DrainNotice(DrainNotice { drain, node, deadline: UnixMillis(u64::MAX), legs })
+    EventKind::DrainNotice(DrainNotice {
+        drain,
+        node,
+        deadline: UnixMillis(u64::MAX),
+        legs,
+    })
 }
 
 /// Returns the event for a draining node that is back in service.
 pub fn back_in_service() -> EventKind {
-    EventKind::NodeStateChanged { from: NodeState::Draining, to: NodeState::Active, why: "drained in a test".into() }
+    EventKind::NodeStateChanged {
+        from: NodeState::Draining,
+        to: NodeState::Active,
+        why: "drained in a test".into(),
+    }
 }
 
 /// Wraps `what` in an event with a unique ID.
 pub fn event(node: &str, what: EventKind) -> FleetEvent {
     static LAST: AtomicU64 = AtomicU64::new(0);
-    let id = EventId::new(format!("event-{}", LAST.fetch_add(1, Ordering::Relaxed))).expect("valid");
-    FleetEvent { schema: SCHEMA, id, at: UnixMillis(0), node: NodeId::new(node).expect("valid"), what }
+    let id =
+        EventId::new(format!("event-{}", LAST.fetch_add(1, Ordering::Relaxed))).expect("valid");
+    FleetEvent {
+        schema: SCHEMA,
+        id,
+        at: UnixMillis(0),
+        node: NodeId::new(node).expect("valid"),
+        what,
+    }
 }
 
 /// A mock agent that sends events to workers and receives their reports.
@@ -83,7 +99,9 @@ impl Agent {
         let address = addresses.port()?;
         let listener = TcpListener::bind(address).await?;
         let (to_worker, reports) = mpsc::unbounded_channel();
-        let (events, listeners, refused) = (broadcast::Sender::new(64), Arc::<AtomicU32>::default(), Arc::default());
+        let events = broadcast::Sender::new(64);
+        let listeners = Arc::<AtomicU32>::default();
+        let refused = Arc::default();
         let members = Members::default();
         let (is_full, full) = watch::channel(false);
         let state = AgentState {
@@ -94,17 +112,32 @@ impl Agent {
             members: Arc::clone(&members),
             is_full: full,
         };
-        let routes = Router::new().route("/v1/fleet", get(show_fleet)).route("/v1/events", get(serve_events));
-        let app = routes.route("/v1/worker-reports", post(take_report)).with_state(state);
+
+        let routes = Router::new()
+            .route("/v1/fleet", get(show_fleet))
+            .route("/v1/events", get(serve_events));
+        let app = routes
+            .route("/v1/worker-reports", post(take_report))
+            .with_state(state);
         let task = tokio::spawn(async move {
             let _ = axum::serve(listener, app).await;
         });
         let url = format!("http://{address}");
-        Ok(Self { url, events, reports, listeners, refused, members, is_full, last: None, task })
+        Ok(Self {
+            url,
+            events,
+            reports,
+            listeners,
+            refused,
+            members,
+            is_full,
+            last: None,
+            task,
+        })
     }
 
-    /// If `accept` is false, closes all event streams and rejects new ones, like an agent with too many listeners.
-    /// Other routes keep working.
+    /// If `accept` is false, closes all event streams and rejects new ones, like an agent with too
+    /// many listeners. Other routes keep working.
     pub fn accept_listeners(&self, accept: bool) {
         self.is_full.send_replace(!accept);
     }
@@ -120,10 +153,18 @@ impl Agent {
     ///
     /// Fails if that does not happen within [`TIMEOUT`].
     pub async fn wait_for_listeners(&self, count: u32) -> Result<()> {
-        wait_for("workers to subscribe to the agent's events", TIMEOUT, async || {
-            let now = self.listeners.load(Ordering::Relaxed);
-            if now >= count { Ok(()) } else { Err(format!("{now} of {count}")) }
-        })
+        wait_for(
+            "workers to subscribe to the agent's events",
+            TIMEOUT,
+            async || {
+                let now = self.listeners.load(Ordering::Relaxed);
+                if now >= count {
+                    Ok(())
+                } else {
+                    Err(format!("{now} of {count}"))
+                }
+            },
+        )
         .await
     }
 
@@ -136,8 +177,8 @@ impl Agent {
         let _ = self.events.send(event(node, what));
     }
 
-    /// Returns the next report. A repeat of the previous report, which a worker sends after a slow response, is
-    /// skipped.
+    /// Returns the next report. A repeat of the previous report, which a worker sends after a slow
+    /// response, is skipped.
     ///
     /// # Errors
     /// Fails if no report arrives within [`TIMEOUT`].
@@ -163,16 +204,31 @@ async fn show_fleet(State(state): State<AgentState>) -> Json<FleetView> {
     let member = |rtsp: &String| MemberView {
         node: NodeId::new(rtsp.replace(':', "-")).expect("valid"),
         liveness: Liveness::Alive,
-        facts: Some(NodeFacts { rtsp: rtsp.clone(), ..NodeFacts::of(Role::Distribution) }),
+        facts: Some(NodeFacts {
+            rtsp: rtsp.clone(),
+            ..NodeFacts::of(Role::Distribution)
+        }),
         load: None,
         drain: None,
         moves: None,
         cameras: None,
         settings: None,
     };
-    let members = state.members.lock().unwrap_or_else(PoisonError::into_inner).iter().map(member).collect();
+
+    let members = state
+        .members
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner)
+        .iter()
+        .map(member)
+        .collect();
     let seen_by = NodeId::new("scripted").expect("valid");
-    Json(FleetView { cluster: "lab".to_owned(), seen_by, at: UnixMillis(0), members })
+    Json(FleetView {
+        cluster: "lab".to_owned(),
+        seen_by,
+        at: UnixMillis(0),
+        members,
+    })
 }
 
 async fn serve_events(State(state): State<AgentState>) -> Response {
@@ -180,6 +236,7 @@ async fn serve_events(State(state): State<AgentState>) -> Response {
     if *is_full.borrow() {
         return StatusCode::SERVICE_UNAVAILABLE.into_response();
     }
+
     let receiver = state.events.subscribe();
     state.listeners.fetch_add(1, Ordering::Relaxed);
     let events = futures::stream::unfold(receiver, async |mut receiver| {
@@ -189,9 +246,17 @@ async fn serve_events(State(state): State<AgentState>) -> Response {
     let events = events.take_until(async move { drop(is_full.wait_for(|is_full| *is_full).await) });
     let events = events.map(|event: FleetEvent| {
         let data = serde_json::to_string(&event).expect("JSON");
-        Ok::<_, Infallible>(Event::default().event(event.what.name()).id(event.id.as_str()).data(data))
+        Ok::<_, Infallible>(
+            Event::default()
+                .event(event.what.name())
+                .id(event.id.as_str())
+                .data(data),
+        )
     });
-    Sse::new(events).keep_alive(KeepAlive::new().interval(Duration::from_secs(5))).into_response()
+
+    Sse::new(events)
+        .keep_alive(KeepAlive::new().interval(Duration::from_secs(5)))
+        .into_response()
 }
 
 async fn take_report(
@@ -199,7 +264,10 @@ async fn take_report(
     headers: HeaderMap,
     Json(report): Json<WorkerReport>,
 ) -> StatusCode {
-    if headers.get("authorization").is_none_or(|found| found != &format!("Bearer {TOKEN}")[..]) {
+    if headers
+        .get("authorization")
+        .is_none_or(|found| found != &format!("Bearer {TOKEN}")[..])
+    {
         state.refused.fetch_add(1, Ordering::Relaxed);
         return StatusCode::UNAUTHORIZED;
     }

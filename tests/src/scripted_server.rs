@@ -1,5 +1,5 @@
-//! An RTSP server over TCP that sends packets supplied by the test. It simulates a camera that misbehaves or never
-//! responds.
+//! An RTSP server over TCP that sends packets supplied by the test. It simulates a camera that
+//! misbehaves or never responds.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -45,7 +45,8 @@ impl ScriptedServer {
         let task = tokio::spawn(async move {
             let mut connections = JoinSet::new();
             while let Ok((socket, _)) = listener.accept().await {
-                let (script, packets) = (script.clone(), to_readers.clone());
+                let script = script.clone();
+                let packets = to_readers.clone();
                 connections.spawn(async move {
                     let served = match script {
                         Script::Mute => mute(socket).await,
@@ -56,7 +57,12 @@ impl ScriptedServer {
                 while connections.try_join_next().is_some() {}
             }
         });
-        Ok(Self { address, packets, task })
+
+        Ok(Self {
+            address,
+            packets,
+            task,
+        })
     }
 
     /// Sends an RTP packet on a track to every client that is playing.
@@ -77,38 +83,61 @@ async fn mute(mut socket: TcpStream) -> Result<()> {
     Ok(())
 }
 
-async fn play(socket: TcpStream, medias: &[Media], packets: &broadcast::Sender<(usize, Bytes)>) -> Result<()> {
+async fn play(
+    socket: TcpStream,
+    medias: &[Media],
+    packets: &broadcast::Sender<(usize, Bytes)>,
+) -> Result<()> {
     socket.set_nodelay(true)?;
     let (reader, writer) = socket.into_split();
-    let (mut reader, writer) = (BufReader::new(reader), Arc::new(Mutex::new(writer)));
+    let mut reader = BufReader::new(reader);
+    let writer = Arc::new(Mutex::new(writer));
     let mut playing = JoinSet::new();
     while let Some(request) = request(&mut reader).await? {
-        let header = |name: &str| request.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
+        let header = |name: &str| {
+            request
+                .lines()
+                .find_map(|line| line.strip_prefix(name))
+                .map(str::trim)
+        };
         let sequence = header("CSeq:").context("no CSeq")?;
         let method = request.split(' ').next().unwrap_or_default();
         let (more, body) = match method {
             "DESCRIBE" => ("Content-Type: application/sdp\r\n".to_owned(), sdp(medias)),
-            "SETUP" => (format!("Transport: {}\r\n", header("Transport:").context("no Transport")?), String::new()),
+            "SETUP" => (
+                format!(
+                    "Transport: {}\r\n",
+                    header("Transport:").context("no Transport")?
+                ),
+                String::new(),
+            ),
             _ => (String::new(), String::new()),
         };
+
         // Subscribe before responding, so that no packet sent after the response is missed.
         let mut subscribed = (method == "PLAY").then(|| packets.subscribe());
         let length = body.len();
         let answer = format!(
-            "RTSP/1.0 200 OK\r\nCSeq: {sequence}\r\nSession: 1\r\n{more}Content-Length: {length}\r\n\r\n{body}"
+            "RTSP/1.0 200 OK\r\nCSeq: {sequence}\r\nSession: 1\r\n\
+             {more}Content-Length: {length}\r\n\r\n{body}"
         );
         writer.lock().await.write_all(answer.as_bytes()).await?;
         if let Some(packets) = subscribed.take() {
             playing.spawn(forward_packets(packets, Arc::clone(&writer)));
         }
+
         if method == "TEARDOWN" {
             break;
         }
     }
+
     Ok(())
 }
 
-async fn forward_packets(mut packets: broadcast::Receiver<(usize, Bytes)>, writer: Arc<Mutex<OwnedWriteHalf>>) {
+async fn forward_packets(
+    mut packets: broadcast::Receiver<(usize, Bytes)>,
+    writer: Arc<Mutex<OwnedWriteHalf>>,
+) {
     while let Ok((track, packet)) = packets.recv().await {
         let mut framed = BytesMut::with_capacity(4 + packet.len());
         framed.put_slice(&[b'$', 2 * track as u8]);
@@ -120,12 +149,13 @@ async fn forward_packets(mut packets: broadcast::Receiver<(usize, Bytes)>, write
     }
 }
 
-/// Reads the header of the next request, skipping the client's interleaved RTCP. Returns `None` if the connection
-/// closes or is idle for two minutes.
+/// Reads the header of the next request, skipping the client's interleaved RTCP. Returns `None` if
+/// the connection closes or is idle for two minutes.
 async fn request(reader: &mut BufReader<tokio::net::tcp::OwnedReadHalf>) -> Result<Option<String>> {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
-        let Ok(Ok(byte)) = tokio::time::timeout(Duration::from_secs(120), reader.read_u8()).await else {
+        let Ok(Ok(byte)) = tokio::time::timeout(Duration::from_secs(120), reader.read_u8()).await
+        else {
             return Ok(None);
         };
         if head.is_empty() && byte == b'$' {
@@ -136,5 +166,6 @@ async fn request(reader: &mut BufReader<tokio::net::tcp::OwnedReadHalf>) -> Resu
         }
         head.push(byte);
     }
+
     Ok(Some(String::from_utf8_lossy(&head).into_owned()))
 }

@@ -1,4 +1,5 @@
-//! Runs the differential test with hundreds of new seeds. The output of a failed run names the seeds that differ.
+//! Runs the differential test with hundreds of new seeds. The output of a failed run names the
+//! seeds that differ.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -11,16 +12,24 @@ async fn fleet_delivers_what_mediamtx_delivers_for_new_seeds() {
     let _turn = cluster::turn_alone().await;
     let first = new_seed();
     let arguments = ["--first-seed", &first, "--pairs", "300"];
-    differential::run("__main__.py", &arguments, Duration::from_secs(3600)).await.expect("no pair differs");
+    differential::run("__main__.py", &arguments, Duration::from_secs(3600))
+        .await
+        .expect("no pair differs");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn fleet_refuses_what_mediamtx_refuses_for_a_new_seed() {
     let _turn = cluster::turn_alone().await;
     let arguments = ["--seed", &new_seed(), "--cases", "2000"];
-    differential::run("access.py", &arguments, Duration::from_secs(3600)).await.expect("no case differs");
+    differential::run("access.py", &arguments, Duration::from_secs(3600))
+        .await
+        .expect("no case differs");
 }
 
 fn new_seed() -> String {
-    SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_secs().to_string()
+    SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .expect("after 1970")
+        .as_secs()
+        .to_string()
 }

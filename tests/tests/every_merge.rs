@@ -1,5 +1,5 @@
-//! The end-to-end tests that must pass before every merge. Each runs once, on MediaMTX if it is available and otherwise
-//! on the mock server. `soak` runs larger versions on both servers.
+//! The end-to-end tests that must pass before every merge. Each runs once, on MediaMTX if it is
+//! available and otherwise on the mock server. `soak` runs larger versions on both servers.
 
 use mtxfleet_tests::cluster::last_hop::Event;
 use mtxfleet_tests::server_binary::{self, ServerBinary};
@@ -7,12 +7,16 @@ use mtxfleet_wire::{Phase, Role};
 
 use crate::fleet::soak::resume::crashes;
 use crate::fleet::soak::{
-    access_control, aws, aws_contract, camera_moves, documented, drain, faults, ingestion_drain, last_hop, viewers,
+    access_control, aws, aws_contract, camera_moves, documented, drain, faults, ingestion_drain,
+    last_hop, viewers,
 };
 
 async fn best_server() -> ServerBinary {
     // This blocks, because it may download a release.
-    tokio::task::spawn_blocking(server_binary::find).await.expect("no panic").expect("it is available")
+    tokio::task::spawn_blocking(server_binary::find)
+        .await
+        .expect("no panic")
+        .expect("it is available")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -53,20 +57,27 @@ async fn strict_fleet_sends_no_credentials_or_video_in_cleartext() {
         Some(server) => (server, "all"),
         None => (best_server().await, "on"),
     };
-    access_control::nothing_secret_is_sent_in_cleartext(server, tls).await.expect("no secret is visible");
+    access_control::nothing_secret_is_sent_in_cleartext(server, tls)
+        .await
+        .expect("no secret is visible");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn drain_interrupts_browsers_only_once() {
     if let Some(server) = viewers::real("HLS and WebRTC viewers in a browser").await {
-        viewers::drains_disconnect_browsers_once(server).await.expect("the scenario passes");
+        viewers::drains_disconnect_browsers_once(server)
+            .await
+            .expect("the scenario passes");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn balancer_hides_its_upgrade_drains_and_a_frozen_owner_from_clients() {
-    let events =
-        [(Event::Drain, Role::Ingestion), (Event::Drain, Role::Distribution), (Event::Freeze, Role::Ingestion)];
+    let events = [
+        (Event::Drain, Role::Ingestion),
+        (Event::Drain, Role::Distribution),
+        (Event::Freeze, Role::Ingestion),
+    ];
     last_hop::clients_survive_upgrade_and_events(best_server().await, &events)
         .await
         .expect("no client is disconnected");

@@ -1,6 +1,6 @@
-//! Tests the program and the Python package as installed without a checkout, by `cargo install --git` and by pip from a
-//! git URL. The URL is a `file://` URL of this repository, so uncommitted changes are not included. The `python` module
-//! tests the built wheel.
+//! Tests the program and the Python package as installed without a checkout, by
+//! `cargo install --git` and by pip from a git URL. The URL is a `file://` URL of this repository,
+//! so uncommitted changes are not included. The `python` module tests the built wheel.
 
 use std::path::Path;
 use std::process::Command;
@@ -15,7 +15,8 @@ use crate::fleet::merge::set_up::{Fleet, drains_without_loss};
 
 const CHECKOUT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
-/// Returns this repository's URL, or `None` if the source is an unpacked archive rather than a git clone.
+/// Returns this repository's URL, or `None` if the source is an unpacked archive rather than a git
+/// clone.
 fn repository(what: &str) -> Option<String> {
     let checkout = Path::new(CHECKOUT).canonicalize().expect("it is there");
     if !checkout.join(".git").exists() {
@@ -27,28 +28,53 @@ fn repository(what: &str) -> Option<String> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn binary_from_cargo_install_drains_without_loss() {
-    let Some(url) = repository("cargo install --git") else { return };
+    let Some(url) = repository("cargo install --git") else {
+        return;
+    };
     let _turn = cluster::turn().await;
     let directory = tempfile::tempdir().expect("a temporary directory");
+
     // A debug build takes a third of the time and tests the same code.
     let mut install = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-    install.args(["install", "--locked", "--debug", "--git", &url, "--root"]).arg(directory.path()).arg("mtxfleet");
-    install.current_dir(directory.path()).env_remove("RUSTC_WORKSPACE_WRAPPER");
+    install
+        .args(["install", "--locked", "--debug", "--git", &url, "--root"])
+        .arg(directory.path())
+        .arg("mtxfleet");
+    install
+        .current_dir(directory.path())
+        .env_remove("RUSTC_WORKSPACE_WRAPPER");
+
     let done = tokio::task::block_in_place(|| install.output()).expect("cargo runs");
-    assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
-    let server = tokio::task::spawn_blocking(server_binary::find).await.expect("no panic").expect("it is available");
-    drains_without_loss(&directory.path().join("bin/mtxfleet"), &server).await.expect("it drains");
+    assert!(
+        done.status.success(),
+        "{}",
+        String::from_utf8_lossy(&done.stderr)
+    );
+
+    let server = tokio::task::spawn_blocking(server_binary::find)
+        .await
+        .expect("no panic")
+        .expect("it is available");
+    drains_without_loss(&directory.path().join("bin/mtxfleet"), &server)
+        .await
+        .expect("it drains");
     notes::ran("a drain with the binary from cargo install --git");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_package_that_pip_builds_from_git_reads_through_a_drain() {
-    let Some(url) = repository("pip install from a git URL") else { return };
+    let Some(url) = repository("pip install from a git URL") else {
+        return;
+    };
     let _turn = cluster::turn().await;
     let directory = tempfile::tempdir().expect("a temporary directory");
     let package = format!("git+{url}#subdirectory=agent/ai-client/python");
-    let python = Python::install(&[&package], directory.path()).await.expect("it installs into an empty environment");
-    reads_through_a_drain(&python, directory.path()).await.expect("it reads");
+    let python = Python::install(&[&package], directory.path())
+        .await
+        .expect("it installs into an empty environment");
+    reads_through_a_drain(&python, directory.path())
+        .await
+        .expect("it reads");
     notes::ran("the Python package that pip built from a git URL, in a drain");
 }
 
@@ -68,16 +94,26 @@ async fn reads_through_a_drain(python: &Python, directory: &Path) -> Result<()> 
             config.url, config.agents
         ),
     )?;
+
     let reader = python.spec("reader", &script, &[]).start(directory)?;
     let frames = || std::fs::read_to_string(reader.log_path()).unwrap_or_default();
     let reads = async |wanted: usize| {
-        wait_for(format!("{wanted} frames"), TIMEOUT, async || -> Result<()> {
-            let seen = frames();
-            ensure!(seen.matches("frame").count() >= wanted, "{}", reader.log_tail());
-            Ok(())
-        })
+        wait_for(
+            format!("{wanted} frames"),
+            TIMEOUT,
+            async || -> Result<()> {
+                let seen = frames();
+                ensure!(
+                    seen.matches("frame").count() >= wanted,
+                    "{}",
+                    reader.log_tail()
+                );
+                Ok(())
+            },
+        )
         .await
     };
+
     reads(60).await?;
     tokio::task::block_in_place(|| fleet.run(&["drain", "dist-1", "--wait"]))?;
     reads(frames().matches("frame").count() + 60).await?;

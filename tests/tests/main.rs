@@ -1,7 +1,9 @@
-//! End-to-end tests that run whole fleets on this machine. The module in which a file is listed determines which `make`
-//! target runs it. To run one file, use for example `cargo test -p mtxfleet-tests --lib soak::drain::`.
+//! End-to-end tests that run whole fleets on this machine. The module in which a file is listed
+//! determines which `make` target runs it. To run one file, use for example
+//! `cargo test -p mtxfleet-tests --lib soak::drain::`.
 
-/// Run by `make test`. These tests mostly wait, so they run in their own process alongside the other tests.
+/// Run by `make test`. These tests mostly wait, so they run in their own process alongside the
+/// other tests.
 #[path = "."]
 mod merge {
     pub mod child_processes;

@@ -13,6 +13,7 @@ async fn packaged_binary_drains_both_roles_without_losing_a_frame() -> Result<()
         notes::skipped(what, "no package was built; run `make package-test`");
         return Ok(());
     }
+
     let _turn = cluster::turn().await;
     let server = tokio::task::spawn_blocking(server_binary::find).await??;
     let kind = server.kind.clone();
@@ -21,8 +22,12 @@ async fn packaged_binary_drains_both_roles_without_losing_a_frame() -> Result<()
     for role in [Role::Ingestion, Role::Distribution] {
         scenario.disrupt(Event::Drain, role, "cam1").await?;
     }
+
     let result = scenario.finish().await?.remove(0);
     ensure!(result.noticed_nothing(), "{result:#?}");
-    notes::ran(&format!("{what}, on {kind}: the viewer received all {} frames", result.viewer.sent));
+    notes::ran(&format!(
+        "{what}, on {kind}: the viewer received all {} frames",
+        result.viewer.sent
+    ));
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! Runs the Python programs in `python_library`, which use the wheel as a new user would. They take snapshots, sample
-//! frames, make common mistakes, and read many cameras in one loop.
+//! Runs the Python programs in `python_library`, which use the wheel as a new user would. They take
+//! snapshots, sample frames, make common mistakes, and read many cameras in one loop.
 
 use std::path::{Path, PathBuf};
 
@@ -17,44 +17,95 @@ async fn python(what: &str, directory: &Path) -> Option<Python> {
         notes::skipped(what, "no wheel was built; `make test` builds it");
         return None;
     };
-    Some(Python::install(&[&format!("{}[av]", wheel.display())], directory).await.expect("it installs"))
+    Some(
+        Python::install(&[&format!("{}[av]", wheel.display())], directory)
+            .await
+            .expect("it installs"),
+    )
 }
 
 fn script(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/python_library").join(name)
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("tests/python_library")
+        .join(name)
 }
 
 async fn end_of(program: &mut Process) {
-    let ended = wait_for("the program", TIMEOUT, async || program.ended().ok_or("it runs")).await.expect("it ends");
+    let ended = wait_for("the program", TIMEOUT, async || {
+        program.ended().ok_or("it runs")
+    })
+    .await
+    .expect("it ends");
     assert!(ended.success(), "{}", program.log_tail());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn python_snapshots_sampling_pickling_and_errors_work() {
     let _turn = cluster::turn().await;
-    let (what, directory) = ("the Python library's convenience features", tempfile::tempdir().expect("a folder"));
-    let Some(python) = python(what, directory.path()).await else { return };
-    python.run("python", &[&script("choosing.py").display().to_string()], directory.path()).await.expect("it is right");
-    let cluster =
-        TestCluster::builder().cameras([CameraKind::H264WithBFrames]).start().await.expect("the fleet starts");
-    end_of(&mut python.worker(&cluster, "first-hour", &script("first_hour.py"), &[]).expect("it starts")).await;
+    let what = "the Python library's convenience features";
+    let directory = tempfile::tempdir().expect("a folder");
+    let Some(python) = python(what, directory.path()).await else {
+        return;
+    };
+
+    python
+        .run(
+            "python",
+            &[&script("choosing.py").display().to_string()],
+            directory.path(),
+        )
+        .await
+        .expect("it is right");
+
+    let cluster = TestCluster::builder()
+        .cameras([CameraKind::H264WithBFrames])
+        .start()
+        .await
+        .expect("the fleet starts");
+    end_of(
+        &mut python
+            .worker(&cluster, "first-hour", &script("first_hour.py"), &[])
+            .expect("it starts"),
+    )
+    .await;
     notes::ran(what);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn python_watch_follows_cameras_as_they_join_and_leave() -> Result<()> {
     let _turn = cluster::turn().await;
-    let (what, directory) = ("many cameras in one Python loop", tempfile::tempdir()?);
-    let Some(python) = python(what, directory.path()).await else { return Ok(()) };
+    let what = "many cameras in one Python loop";
+    let directory = tempfile::tempdir()?;
+    let Some(python) = python(what, directory.path()).await else {
+        return Ok(());
+    };
+
     let mut cluster = TestCluster::builder()
-        .cameras([CameraKind::H264, CameraKind::H264WithBFrames, CameraKind::H265])
+        .cameras([
+            CameraKind::H264,
+            CameraKind::H264WithBFrames,
+            CameraKind::H265,
+        ])
         .start()
         .await?;
-    let example = concat!(env!("CARGO_MANIFEST_DIR"), "/../agent/ai-client/python/examples/plates.py");
-    let mut program = python.worker(&cluster, "many-cameras", &script("many_cameras.py"), &[example])?;
+    let example = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../agent/ai-client/python/examples/plates.py"
+    );
+    let mut program = python.worker(
+        &cluster,
+        "many-cameras",
+        &script("many_cameras.py"),
+        &[example],
+    )?;
+
     wait_for("all cameras", TIMEOUT, async || {
         program.check_alive().expect("it runs");
-        if program.log_tail().contains("all are there") { Ok(()) } else { Err("not yet") }
+        if program.log_tail().contains("all are there") {
+            Ok(())
+        } else {
+            Err("not yet")
+        }
     })
     .await?;
     cluster.cameras[0].process.kill();

@@ -1,6 +1,6 @@
-//! Tests browsers that watch on MediaMTX's own pages (`?page=mediamtx`) through a load balancer. The tests cover a
-//! drain, a crash, a Redis outage and a joining node. They also cover how an ingestion node that drains, crashes or
-//! joins affects browsers, a worker and the camera.
+//! Tests browsers that watch on MediaMTX's own pages (`?page=mediamtx`) through a load balancer.
+//! The tests cover a drain, a crash, a Redis outage and a joining node. They also cover how an
+//! ingestion node that drains, crashes or joins affects browsers, a worker and the camera.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -25,8 +25,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long viewers are observed during an event that must not affect them.
 const QUIET: Duration = Duration::from_secs(3);
 
-/// The agents' drain settings. They give viewers 6 s to leave, and disconnect the remaining ones during the last of
-/// those seconds.
+/// The agents' drain settings. They give viewers 6 s to leave, and disconnect the remaining ones
+/// during the last of those seconds.
 const DRAIN: &str = "viewer_window = \"6s\"\nviewer_cut = \"1s\"\n";
 
 /// The number of frames in 3 s.
@@ -45,14 +45,20 @@ async fn drain_disconnects_browsers_once_and_they_reconnect_on_mediamtx() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn losing_an_ingestion_node_disconnects_readers_once_on_mediamtx() {
     if let Some(server) = real("browsers watching a camera whose ingestion node leaves").await {
-        ingestion_node_leaves(server).await.expect("the scenario passes");
+        ingestion_node_leaves(server)
+            .await
+            .expect("the scenario passes");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn joining_ingestion_node_disconnects_viewers_once_on_mediamtx() {
-    if let Some(server) = real("browsers watching a camera that moves to a new ingestion node").await {
-        ingestion_node_joins(server).await.expect("the scenario passes");
+    if let Some(server) =
+        real("browsers watching a camera that moves to a new ingestion node").await
+    {
+        ingestion_node_joins(server)
+            .await
+            .expect("the scenario passes");
     }
 }
 
@@ -63,31 +69,46 @@ async fn moq_browser_gets_the_viewer_window_and_returns_with_its_node_on_mediamt
     }
 }
 
-/// Returns the real MediaMTX if it and a browser are available. Otherwise records that the test was skipped.
+/// Returns the real MediaMTX if it and a browser are available. Otherwise records that the test was
+/// skipped.
 pub async fn real(what: &str) -> Option<ServerBinary> {
     if let Some(missing) = Viewer::missing() {
         notes::skipped(what, &missing);
         return None;
     }
-    let found = tokio::task::spawn_blocking(server_binary::find_real).await.expect("no panic");
+
+    let found = tokio::task::spawn_blocking(server_binary::find_real)
+        .await
+        .expect("no panic");
     let server = found.expect("MEDIAMTX_BIN works, when it is set");
     let absent = |reasons: Vec<String>| {
-        notes::skipped(what, &format!("needs the real MediaMTX: {}", reasons.join("; ")));
+        notes::skipped(
+            what,
+            &format!("needs the real MediaMTX: {}", reasons.join("; ")),
+        );
     };
     server.map_err(absent).ok()
 }
 
 pub fn fleet(server: ServerBinary, drain: &str) -> Builder {
-    let settings = Settings { drain: drain.to_owned(), ..Settings::demo() };
-    let builder =
-        TestCluster::builder().cameras([CameraKind::H264]).settings(settings).redis(Some(Persistence::Nothing));
+    let settings = Settings {
+        drain: drain.to_owned(),
+        ..Settings::demo()
+    };
+    let builder = TestCluster::builder()
+        .cameras([CameraKind::H264])
+        .settings(settings)
+        .redis(Some(Persistence::Nothing));
     builder.server(server).web()
 }
 
 /// Starts the fleet, and routes its browsers through `mtxfleet balancer` with these options.
 pub async fn balanced(fleet: Builder, options: &[&str]) -> Result<(TestCluster, FleetBalancer)> {
     let mut cluster = fleet.web().common_ports().start().await?;
-    let nodes: Vec<NodeId> = cluster.of_role(Role::Distribution).map(|node| node.id.clone()).collect();
+    let nodes: Vec<NodeId> = cluster
+        .of_role(Role::Distribution)
+        .map(|node| node.id.clone())
+        .collect();
     let balancer = FleetBalancer::start_with("lb-1", &cluster, &nodes, options).await?;
     balancer.take_browsers(&mut cluster);
     Ok((cluster, balancer))
@@ -105,36 +126,90 @@ async fn browsers_watch(server: ServerBinary) -> Result<()> {
     let (mut cluster, balancer) = balanced(fleet(server, DRAIN), &[]).await?;
     let viewers = watch(&cluster, "cam1").await?;
     let plain = cluster.plain_reader("cam1");
-    wait_for("the plain reader", TIMEOUT, async || if plain.receives() { Ok(()) } else { Err("nothing") }).await?;
+    wait_for("the plain reader", TIMEOUT, async || {
+        if plain.receives() {
+            Ok(())
+        } else {
+            Err("nothing")
+        }
+    })
+    .await?;
 
     let mut before = Vec::new();
     for (kind, _) in &viewers {
         before.push(sessions(&cluster, *kind).await?);
     }
-    cluster.redis.as_mut().context("it is missing")?.process.kill();
+
+    cluster
+        .redis
+        .as_mut()
+        .context("it is missing")?
+        .process
+        .kill();
     tokio::time::sleep(QUIET).await;
-    cluster.redis.as_mut().context("it is missing")?.restart().await?;
+    cluster
+        .redis
+        .as_mut()
+        .context("it is missing")?
+        .restart()
+        .await?;
+
     for node in &cluster.nodes {
-        wait_for(format!("{} to reach Redis", node.id), TIMEOUT, async || -> Result<()> {
-            ensure!(node.agent.member().await?.load.is_some_and(|load| load.redis == Some(true)), "not yet");
-            Ok(())
-        })
+        wait_for(
+            format!("{} to reach Redis", node.id),
+            TIMEOUT,
+            async || -> Result<()> {
+                ensure!(
+                    node.agent
+                        .member()
+                        .await?
+                        .load
+                        .is_some_and(|load| load.redis == Some(true)),
+                    "not yet"
+                );
+                Ok(())
+            },
+        )
         .await?;
     }
+
     let mut idle = None;
     for node in cluster.of_role(Role::Distribution) {
-        let reader = cluster.balancer.statistics().server(Role::Distribution, &node.id).await?.current > 0;
-        if !reader && !before.iter().flatten().any(|session| session.node == node.id) {
+        let reader = cluster
+            .balancer
+            .statistics()
+            .server(Role::Distribution, &node.id)
+            .await?
+            .current
+            > 0;
+        if !reader
+            && !before
+                .iter()
+                .flatten()
+                .any(|session| session.node == node.id)
+        {
             idle = Some(node.id.clone());
         }
     }
+
     let idle = idle.context("every node has a reader")?;
     drain_and_undrain(&cluster, &idle).await?;
     for ((kind, _), before) in viewers.iter().zip(&before) {
-        ensure!(sessions(&cluster, *kind).await? == *before, "{kind:?}: disconnected by an unrelated event");
+        ensure!(
+            sessions(&cluster, *kind).await? == *before,
+            "{kind:?}: disconnected by an unrelated event"
+        );
     }
-    ensure!(plain.disconnects() == 0, "the plain reader was disconnected");
-    notes::ran("browsers and a plain reader: unaffected by a Redis outage and by another node leaving and rejoining");
+
+    ensure!(
+        plain.disconnects() == 0,
+        "the plain reader was disconnected"
+    );
+
+    notes::ran(
+        "browsers and a plain reader: unaffected by a Redis outage and by another node leaving \
+         and rejoining",
+    );
 
     drain_viewers_nodes(&cluster, &viewers).await?;
     for (kind, viewer) in &viewers {
@@ -143,6 +218,7 @@ async fn browsers_watch(server: ServerBinary) -> Result<()> {
         let node = cluster.node_mut(&was.node)?;
         node.server.process.kill();
         node.agent.process.kill();
+
         let seen = wait_reconnected(&cluster, *kind, viewer, |now| now.node != was.node)
             .await
             .with_context(|| format!("{kind:?}, after a crash"))?;
@@ -150,6 +226,7 @@ async fn browsers_watch(server: ServerBinary) -> Result<()> {
             "a browser on {kind:?}, its node killed: reconnected automatically; stalled for {}",
             describe_stalls(&seen, cuts)
         ));
+
         // Restart the node, so that one is still left when the next viewer's node is killed.
         let node = cluster.node_mut(&was.node)?;
         node.server.process.restart()?;
@@ -157,27 +234,37 @@ async fn browsers_watch(server: ServerBinary) -> Result<()> {
         cluster.wait_in_service(&was.node, DRAIN_TIMEOUT).await?;
         balancer.wait_open(&[was.node]).await?;
     }
+
     Ok(())
 }
 
-/// Tests a browser that plays Media over QUIC (MoQ). None of the test's load balancers handles QUIC, so the browser
-/// connects directly to a node.
+/// Tests a browser that plays Media over QUIC (MoQ). None of the test's load balancers handles
+/// QUIC, so the browser connects directly to a node.
 async fn moq_browser(server: ServerBinary) -> Result<()> {
     let _turn = cluster::turn_alone().await;
     let cluster = fleet(server, DRAIN).start().await?;
     let node = cluster.node(&NodeId::new("dist-1")?)?;
-    let url = format!("https://{}/cam1/", node.server.at.web.context("the web ports are enabled")?.moq);
+    let url = format!(
+        "https://{}/cam1/",
+        node.server.at.web.context("the web ports are enabled")?.moq
+    );
     let viewer = Viewer::watch("moq", &url, cluster.directory(), &cluster.logs()).await?;
     let (was, PlaybackState { freezes: cuts, .. }) = settled(&cluster, Kind::Moq, &viewer).await?;
     ensure!(was.node == node.id, "{was:?}");
-    wait_for("the agent to count the viewer", TIMEOUT, async || -> Result<()> {
-        let load = node.agent.member().await?.load.context("no report")?;
-        ensure!(load.viewers == Some(1), "{load:?}");
-        Ok(())
-    })
+
+    wait_for(
+        "the agent to count the viewer",
+        TIMEOUT,
+        async || -> Result<()> {
+            let load = node.agent.member().await?.load.context("no report")?;
+            ensure!(load.viewers == Some(1), "{load:?}");
+            Ok(())
+        },
+    )
     .await?;
 
-    let (began, started) = (Instant::now(), drain::request(&node.agent, "test").await?);
+    let began = Instant::now();
+    let started = drain::request(&node.agent, "test").await?;
     while began.elapsed() < GRACE_PERIOD {
         let now = sessions(&cluster, Kind::Moq).await?;
         if began.elapsed() >= GRACE_PERIOD {
@@ -190,13 +277,23 @@ async fn moq_browser(server: ServerBinary) -> Result<()> {
         );
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
+
     let record = drain::follow(&node.agent, &started.drain, DRAIN_TIMEOUT, |_| {}).await?;
     ensure!(record.outcome == DrainOutcome::Completed, "{record:#?}");
-    ensure!(!sessions(&cluster, Kind::Moq).await?.contains(&was), "the session is still open");
-    node.agent.undrain().await?.map_err(|refused| anyhow::anyhow!("{refused:?}"))?;
+    ensure!(
+        !sessions(&cluster, Kind::Moq).await?.contains(&was),
+        "the session is still open"
+    );
+
+    node.agent
+        .undrain()
+        .await?
+        .map_err(|refused| anyhow::anyhow!("{refused:?}"))?;
+
     let seen = wait_reconnected(&cluster, Kind::Moq, &viewer, |now| now.id != was.id).await?;
     notes::ran(&format!(
-        "a browser on MoQ, its node drained: disconnected, and reconnected when the node returned; stalled for {}",
+        "a browser on MoQ, its node drained: disconnected, and reconnected when the node \
+         returned; stalled for {}",
         describe_stalls(&seen, cuts.len())
     ));
     Ok(())
@@ -205,8 +302,14 @@ async fn moq_browser(server: ServerBinary) -> Result<()> {
 /// Drains the node of each viewer in turn.
 async fn drain_viewers_nodes(cluster: &TestCluster, viewers: &[(Kind, Viewer)]) -> Result<()> {
     for (kind, viewer) in viewers {
-        let (was, PlaybackState { freezes: cuts, url, .. }) = settled(cluster, *kind, viewer).await?;
-        let (began, cuts) = (Instant::now(), cuts.len());
+        let (
+            was,
+            PlaybackState {
+                freezes: cuts, url, ..
+            },
+        ) = settled(cluster, *kind, viewer).await?;
+        let began = Instant::now();
+        let cuts = cuts.len();
         let agent = &cluster.node(&was.node)?.agent;
         let started = drain::request(agent, "test").await?;
         while began.elapsed() < GRACE_PERIOD {
@@ -221,25 +324,32 @@ async fn drain_viewers_nodes(cluster: &TestCluster, viewers: &[(Kind, Viewer)]) 
             );
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
+
         let record = drain::follow(agent, &started.drain, DRAIN_TIMEOUT, |_| {}).await?;
         ensure!(record.outcome == DrainOutcome::Completed, "{record:#?}");
         let seen = wait_reconnected(cluster, *kind, viewer, |now| now.node != was.node)
             .await
             .with_context(|| format!("{kind:?}, after a drain"))?;
         ensure!(seen.url == url, "{kind:?}: {seen:?}");
-        agent.undrain().await?.map_err(|refused| anyhow::anyhow!("{refused:?}"))?;
+
+        agent
+            .undrain()
+            .await?
+            .map_err(|refused| anyhow::anyhow!("{refused:?}"))?;
         cluster.wait_in_service(&was.node, TIMEOUT).await?;
+
         let stalls = describe_stalls(&seen, cuts);
         notes::ran(&format!(
-            "a browser on {kind:?}, its node drained: disconnected once, reconnected through the same URL; \
-             stalled for {stalls}"
+            "a browser on {kind:?}, its node drained: disconnected once, reconnected through \
+             the same URL; stalled for {stalls}"
         ));
     }
+
     Ok(())
 }
 
-/// Drains and then kills the ingestion node of a publishing camera. The distribution node redirects its MediaMTX to the
-/// owner.
+/// Drains and then kills the ingestion node of a publishing camera. The distribution node redirects
+/// its MediaMTX to the owner.
 async fn ingestion_node_leaves(server: ServerBinary) -> Result<()> {
     let _turn = cluster::turn_alone().await;
     let builder = TestCluster::builder()
@@ -253,15 +363,34 @@ async fn ingestion_node_leaves(server: ServerBinary) -> Result<()> {
     let reference = cluster.record_camera("cam1").await?;
     let viewers = watch(&cluster, "cam1").await?;
     let worker = cluster.worker("worker", "cam1").await?;
-    let receives = async || if reference.receives() && worker.frames() > 0 { Ok(()) } else { Err("nothing") };
+    let receives = async || {
+        if reference.receives() && worker.frames() > 0 {
+            Ok(())
+        } else {
+            Err("nothing")
+        }
+    };
+
     wait_for("the worker", TIMEOUT, receives).await?;
 
     let was = all_settled(&cluster, &viewers).await?;
     let record = drain::run(&cluster.node(&first)?.agent, "test", DRAIN_TIMEOUT, |_| {}).await?;
     ensure!(record.outcome == DrainOutcome::Completed, "{record:#?}");
+
     let second = wait_for_owner(&cluster, Some(&first)).await?;
-    wait_all_reconnected(&cluster, &viewers, &was, "the camera's ingestion node drained").await?;
-    cluster.node(&first)?.agent.undrain().await?.map_err(|refused| anyhow::anyhow!("{refused:?}"))?;
+    wait_all_reconnected(
+        &cluster,
+        &viewers,
+        &was,
+        "the camera's ingestion node drained",
+    )
+    .await?;
+    cluster
+        .node(&first)?
+        .agent
+        .undrain()
+        .await?
+        .map_err(|refused| anyhow::anyhow!("{refused:?}"))?;
     cluster.wait_in_service(&first, TIMEOUT).await?;
 
     let was = all_settled(&cluster, &viewers).await?;
@@ -270,47 +399,88 @@ async fn ingestion_node_leaves(server: ServerBinary) -> Result<()> {
     node.server.process.kill();
     node.agent.process.kill();
     wait_for_owner(&cluster, Some(&second)).await?;
-    wait_all_reconnected(&cluster, &viewers, &was, "the camera's ingestion node killed").await?;
-    let continues = async || if worker.frames() > seen + STEADY_FRAMES as usize { Ok(()) } else { Err("few frames") };
+    wait_all_reconnected(
+        &cluster,
+        &viewers,
+        &was,
+        "the camera's ingestion node killed",
+    )
+    .await?;
+
+    let continues = async || {
+        if worker.frames() > seen + STEADY_FRAMES as usize {
+            Ok(())
+        } else {
+            Err("few frames")
+        }
+    };
     wait_for("the worker to continue", TIMEOUT, continues).await?;
 
     let recording = worker.stop().await;
     let reference = reference.stop().await;
     let found = compare::compare(&reference.arrivals, &recording.arrivals, recording.ended)?;
     let reported = &recording.discontinuities;
-    ensure!((found.duplicated, found.out_of_order, found.foreign) == (0, 0, 0), "{found:#?}");
+    ensure!(
+        (found.duplicated, found.out_of_order, found.foreign) == (0, 0, 0),
+        "{found:#?}"
+    );
     ensure!(
         found.lost > 0 && reported.len() >= 2,
-        "the worker must miss frames in both outages and report each: {found:#?}, reported {reported:?}"
+        "the worker must miss frames in both outages and report each: {found:#?}, reported \
+         {reported:?}"
     );
+
     notes::ran(&format!(
-        "the worker of a camera that changed nodes twice: {} frames lost, none duplicated or reordered; it \
-         reported: {}",
+        "the worker of a camera that changed nodes twice: {} frames lost, none duplicated or \
+         reordered; it reported: {}",
         found.lost,
         reported.join("; ")
     ));
     Ok(())
 }
 
-/// Adds an ingestion node, which takes over a pulled camera. The distribution node is in redirect mode.
+/// Adds an ingestion node, which takes over a pulled camera. The distribution node is in redirect
+/// mode.
 async fn ingestion_node_joins(server: ServerBinary) -> Result<()> {
     let _turn = cluster::turn_alone().await;
     let cameras = "file = \"../cameras.toml\"\nsettle = \"2s\"\nlet_go_after = \"1s\"".to_owned();
-    let settings = Settings { cameras, ..Settings::demo() }.redirecting();
-    let builder = TestCluster::builder().ingestion(2).distribution(1).pulled([CameraKind::H264]).settings(settings);
+    let settings = Settings {
+        cameras,
+        ..Settings::demo()
+    }
+    .redirecting();
+    let builder = TestCluster::builder()
+        .ingestion(2)
+        .distribution(1)
+        .pulled([CameraKind::H264])
+        .settings(settings);
     let mut cluster = builder.server(server).web().start().await?;
-    let (first, second) = (NodeId::new("ingest-1")?, NodeId::new("ingest-2")?);
+    let first = NodeId::new("ingest-1")?;
+    let second = NodeId::new("ingest-2")?;
     let node = cluster.node_mut(&second)?;
+
     node.agent.process.kill();
     node.server.process.kill();
 
     let both = BTreeSet::from([first.clone(), second.clone()]);
     let names = (1..100).map(|number| StreamName::new(format!("gate{number}")).expect("a name"));
-    let is_for_second = |name: &StreamName| placement::place([name], &both).get(name) == Some(&second);
-    let name = names.into_iter().find(is_for_second).context("none of the names is placed on the second node")?;
-    let entry = format!("[[camera]]\nname = \"{name}\"\nurl = \"{}\"\n", cluster.pulled[0].url());
+    let is_for_second =
+        |name: &StreamName| placement::place([name], &both).get(name) == Some(&second);
+    let name = names
+        .into_iter()
+        .find(is_for_second)
+        .context("none of the names is placed on the second node")?;
+    let entry = format!(
+        "[[camera]]\nname = \"{name}\"\nurl = \"{}\"\n",
+        cluster.pulled[0].url()
+    );
+
     std::fs::write(cluster.directory().join("cameras.toml"), entry)?;
-    ensure!(wait_for_owner(&cluster, None).await? == first, "the only running node must own the camera");
+    ensure!(
+        wait_for_owner(&cluster, None).await? == first,
+        "the only running node must own the camera"
+    );
+
     let viewers = watch(&cluster, name.as_str()).await?;
     let was = all_settled(&cluster, &viewers).await?;
 
@@ -318,34 +488,69 @@ async fn ingestion_node_joins(server: ServerBinary) -> Result<()> {
     node.server.process.restart()?;
     node.server.wait_ready().await?;
     node.restart_agent().await?;
-    ensure!(wait_for_owner(&cluster, Some(&first)).await? == second, "the new node must own the camera");
-    wait_all_reconnected(&cluster, &viewers, &was, "its camera moved to a new ingestion node").await
+    ensure!(
+        wait_for_owner(&cluster, Some(&first)).await? == second,
+        "the new node must own the camera"
+    );
+
+    wait_all_reconnected(
+        &cluster,
+        &viewers,
+        &was,
+        "its camera moved to a new ingestion node",
+    )
+    .await
 }
 
-/// Waits until the distribution node sees an owner of the camera other than `gone`, and returns that owner.
+/// Waits until the distribution node sees an owner of the camera other than `gone`, and returns
+/// that owner.
 pub async fn wait_for_owner(cluster: &TestCluster, gone: Option<&NodeId>) -> Result<NodeId> {
     let mut found = None;
-    wait_for("the camera to publish", DRAIN_TIMEOUT, async || -> Result<()> {
-        let streams = cluster.of_role(Role::Distribution).next().context("there is none")?.agent.streams().await?;
-        let owned = streams.iter().find(|s| s.stream.owned && s.stream.flowing && Some(&s.node) != gone);
-        found = Some(owned.with_context(|| format!("{streams:?}"))?.node.clone());
-        Ok(())
-    })
+    wait_for(
+        "the camera to publish",
+        DRAIN_TIMEOUT,
+        async || -> Result<()> {
+            let streams = cluster
+                .of_role(Role::Distribution)
+                .next()
+                .context("there is none")?
+                .agent
+                .streams()
+                .await?;
+            let owned = streams
+                .iter()
+                .find(|s| s.stream.owned && s.stream.flowing && Some(&s.node) != gone);
+            found = Some(owned.with_context(|| format!("{streams:?}"))?.node.clone());
+            Ok(())
+        },
+    )
     .await?;
+
     found.context("nothing was observed")
 }
 
 async fn watch(cluster: &TestCluster, camera: &str) -> Result<Vec<(Kind, Viewer)>> {
-    let web = cluster.balancer.web.clone().context("the test cluster has no web frontends")?;
+    let web = cluster
+        .balancer
+        .web
+        .clone()
+        .context("the test cluster has no web frontends")?;
     let mut viewers = Vec::new();
     for (kind, at) in [(Kind::Hls, web.hls.bind), (Kind::WebRtc, web.whep.bind)] {
         let url = format!("http://{at}/{camera}/?page=mediamtx");
-        viewers.push((kind, Viewer::watch(kind.name(), &url, cluster.directory(), &cluster.logs()).await?));
+        viewers.push((
+            kind,
+            Viewer::watch(kind.name(), &url, cluster.directory(), &cluster.logs()).await?,
+        ));
     }
+
     Ok(viewers)
 }
 
-pub async fn all_settled(cluster: &TestCluster, viewers: &[(Kind, Viewer)]) -> Result<Vec<(Session, PlaybackState)>> {
+pub async fn all_settled(
+    cluster: &TestCluster,
+    viewers: &[(Kind, Viewer)],
+) -> Result<Vec<(Session, PlaybackState)>> {
     let mut all = Vec::new();
     for (kind, viewer) in viewers {
         all.push(settled(cluster, *kind, viewer).await?);
@@ -353,7 +558,8 @@ pub async fn all_settled(cluster: &TestCluster, viewers: &[(Kind, Viewer)]) -> R
     Ok(all)
 }
 
-/// Waits until all viewers have reconnected. They return to the same distribution node, because there is only one.
+/// Waits until all viewers have reconnected. They return to the same distribution node, because
+/// there is only one.
 pub async fn wait_all_reconnected(
     cluster: &TestCluster,
     viewers: &[(Kind, Viewer)],
@@ -366,7 +572,8 @@ pub async fn wait_all_reconnected(
         let seen = back.with_context(|| format!("{kind:?}, {what}"))?;
         ensure!(seen.url == before.url, "{kind:?}: {seen:?}");
         notes::ran(&format!(
-            "a browser on {kind:?}, {what}: reconnected automatically through the same URL; stalled for {}",
+            "a browser on {kind:?}, {what}: reconnected automatically through the same URL; \
+             stalled for {}",
             describe_stalls(&seen, before.freezes.len())
         ));
     }
@@ -376,7 +583,11 @@ pub async fn wait_all_reconnected(
 fn describe_stalls(seen: &PlaybackState, cuts: usize) -> String {
     match seen.freezes.get(cuts..) {
         Some([]) | None => "less than 1 s".to_owned(),
-        Some(all) => all.iter().map(|cut| format!("{cut:.1} s")).collect::<Vec<_>>().join(" and "),
+        Some(all) => all
+            .iter()
+            .map(|cut| format!("{cut:.1} s"))
+            .collect::<Vec<_>>()
+            .join(" and "),
     }
 }
 
@@ -384,12 +595,16 @@ async fn drain_and_undrain(cluster: &TestCluster, node: &NodeId) -> Result<()> {
     let agent = &cluster.node(node)?.agent;
     let record = drain::run(agent, "test", DRAIN_TIMEOUT, |_| {}).await?;
     ensure!(record.outcome == DrainOutcome::Completed, "{record:#?}");
-    agent.undrain().await?.map_err(|refused| anyhow::anyhow!("{refused:?}"))?;
+    agent
+        .undrain()
+        .await?
+        .map_err(|refused| anyhow::anyhow!("{refused:?}"))?;
     cluster.wait_in_service(node, TIMEOUT).await
 }
 
-/// Waits until the viewer plays steadily over a single new session. A WebRTC browser needs some time to notice the
-/// disconnect, and after reconnecting it shows one frame before playback resumes.
+/// Waits until the viewer plays steadily over a single new session. A WebRTC browser needs some
+/// time to notice the disconnect, and after reconnecting it shows one frame before playback
+/// resumes.
 async fn wait_reconnected(
     cluster: &TestCluster,
     kind: Kind,
@@ -397,16 +612,24 @@ async fn wait_reconnected(
     is_new: impl Fn(&Session) -> bool,
 ) -> Result<PlaybackState> {
     let mut last = None;
-    wait_for(format!("{kind:?} to reconnect"), DRAIN_TIMEOUT, async || -> Result<()> {
-        let seen = viewer.sample().await?;
-        let now = sessions(cluster, kind).await?;
-        ensure!(now.len() == 1 && is_new(&now[0]), "{seen:?} {now:?}");
-        // The frame count restarts with the new session.
-        ensure!(seen.since_last_frame < 0.5 && seen.frames > STEADY_FRAMES, "{seen:?}");
-        last = Some(seen);
-        Ok(())
-    })
+    wait_for(
+        format!("{kind:?} to reconnect"),
+        DRAIN_TIMEOUT,
+        async || -> Result<()> {
+            let seen = viewer.sample().await?;
+            let now = sessions(cluster, kind).await?;
+            ensure!(now.len() == 1 && is_new(&now[0]), "{seen:?} {now:?}");
+            // The frame count restarts with the new session.
+            ensure!(
+                seen.since_last_frame < 0.5 && seen.frames > STEADY_FRAMES,
+                "{seen:?}"
+            );
+            last = Some(seen);
+            Ok(())
+        },
+    )
     .await?;
+
     last.context("nothing was observed")
 }
 
@@ -438,31 +661,57 @@ pub struct Session {
 pub async fn sessions(cluster: &TestCluster, kind: Kind) -> Result<Vec<Session>> {
     let mut found = Vec::new();
     for node in cluster.of_role(Role::Distribution) {
-        let url = format!("http://{}/v3/{}sessions/list", node.server.at.api, kind.name());
+        let url = format!(
+            "http://{}/v3/{}sessions/list",
+            node.server.at.api,
+            kind.name()
+        );
         let answer = match client().get(url).send().await {
             Err(dead) if dead.is_connect() => continue,
             answer => answer?,
         };
         let list: serde_json::Value = answer.error_for_status()?.json().await?;
         let items = list["items"].as_array().context("no items")?.iter();
+
         // Ignore the sessions that balancers open to warm up streams that have no viewer yet.
-        let watching = items.filter(|item| !item["query"].as_str().is_some_and(|query| query.contains("warm=")));
+        let watching = items.filter(|item| {
+            !item["query"]
+                .as_str()
+                .is_some_and(|query| query.contains("warm="))
+        });
         let ids = watching.filter_map(|item| item["id"].as_str());
-        found.extend(ids.map(|id| Session { node: node.id.clone(), id: id.to_owned() }));
+        found.extend(ids.map(|id| Session {
+            node: node.id.clone(),
+            id: id.to_owned(),
+        }));
     }
+
     Ok(found)
 }
 
-/// Waits until the viewer plays, and returns its session. The wait is needed because the drain or crash of the other
-/// viewer's node may have disconnected this viewer too.
-async fn settled(cluster: &TestCluster, kind: Kind, viewer: &Viewer) -> Result<(Session, PlaybackState)> {
+/// Waits until the viewer plays, and returns its session. The wait is needed because the drain or
+/// crash of the other viewer's node may have disconnected this viewer too.
+async fn settled(
+    cluster: &TestCluster,
+    kind: Kind,
+    viewer: &Viewer,
+) -> Result<(Session, PlaybackState)> {
     let mut found = None;
-    wait_for(format!("{kind:?} to play"), DRAIN_TIMEOUT, async || -> Result<()> {
-        let (seen, now) = (viewer.sample().await?, sessions(cluster, kind).await?);
-        ensure!(now.len() == 1 && seen.since_last_frame < 0.5, "{seen:?} {now:?}");
-        found = now.first().cloned().zip(Some(seen));
-        Ok(())
-    })
+    wait_for(
+        format!("{kind:?} to play"),
+        DRAIN_TIMEOUT,
+        async || -> Result<()> {
+            let seen = viewer.sample().await?;
+            let now = sessions(cluster, kind).await?;
+            ensure!(
+                now.len() == 1 && seen.since_last_frame < 0.5,
+                "{seen:?} {now:?}"
+            );
+            found = now.first().cloned().zip(Some(seen));
+            Ok(())
+        },
+    )
     .await?;
+
     found.context("nothing was observed")
 }

@@ -1,4 +1,5 @@
-//! A minimal worker. It reads one camera until interrupted, counts video frames, and prints gaps and moves.
+//! A minimal worker. It reads one camera until interrupted, counts video frames, and prints gaps
+//! and moves.
 //!
 //! ```sh
 //! cargo run --example worker -- rtsp://live.example:9554 cam1 anpr-1 berlin redis://redis.example:6379
@@ -10,18 +11,29 @@ use tracing_subscriber::EnvFilter;
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> anyhow::Result<()> {
-    let filter = EnvFilter::builder().with_default_directive(tracing::Level::WARN.into()).from_env_lossy();
+    let filter = EnvFilter::builder()
+        .with_default_directive(tracing::Level::WARN.into())
+        .from_env_lossy();
     tracing_subscriber::fmt().with_env_filter(filter).init();
+
     let mut args = std::env::args().skip(1);
-    let (Some(url), Some(camera), Some(worker), Some(cluster)) = (args.next(), args.next(), args.next(), args.next())
+    let (Some(url), Some(camera), Some(worker), Some(cluster)) =
+        (args.next(), args.next(), args.next(), args.next())
     else {
         anyhow::bail!("usage: worker URL CAMERA WORKER CLUSTER [REDIS]");
     };
-    let config = StreamConfig { redis: args.next(), ..StreamConfig::new(camera, worker, url, cluster) };
+
+    let config = StreamConfig {
+        redis: args.next(),
+        ..StreamConfig::new(camera, worker, url, cluster)
+    };
     let mut frames = Stream::open(config).await?;
     frames.tracks().iter().for_each(|track| println!("{track}"));
+
     let mut status = frames.watch();
-    let (mut leg, mut video_frames, mut bytes) = (None, 0_u64, 0);
+    let mut leg = None;
+    let mut video_frames = 0_u64;
+    let mut bytes = 0;
     loop {
         tokio::select! {
             item = frames.next() => match item.transpose()? {
@@ -45,6 +57,7 @@ async fn main() -> anyhow::Result<()> {
             _ = tokio::signal::ctrl_c() => break,
         }
     }
+
     println!("{:?}", frames.close().await);
     Ok(())
 }

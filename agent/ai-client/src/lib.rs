@@ -1,5 +1,5 @@
-//! The client library for AI workers. It reads one camera's frames from an mtxfleet cluster and loses none when nodes
-//! are drained.
+//! The client library for AI workers. It reads one camera's frames from an mtxfleet cluster and
+//! loses none when nodes are drained.
 //!
 //! ```no_run
 //! use mtxfleet_ai_client::{Item, Stream, StreamConfig};
@@ -21,20 +21,23 @@
 //! # }
 //! ```
 //!
-//! When a distribution node drains, it asks the workers that read from it to move. The library opens a second leg (RTSP
-//! connection) to another node, merges the packets of both legs, and then closes the old leg. Every frame is
-//! delivered exactly once and in order. If a node crashes instead, the library reconnects through the stable URL, and
-//! [`Item::Discontinuity`] reports any missing frames.
+//! When a distribution node drains, it asks the workers that read from it to move. The library
+//! opens a second leg (RTSP connection) to another node, merges the packets of both legs, and then
+//! closes the old leg. Every frame is delivered exactly once and in order. If a node crashes
+//! instead, the library reconnects through the stable URL, and [`Item::Discontinuity`] reports any
+//! missing frames.
 //!
-//! Start with [`Stream`] and [`StreamConfig`]. This crate is the stable public API. The implementation is in
-//! `agent/media/reader`, which the balancer and the relays also use.
+//! Start with [`Stream`] and [`StreamConfig`]. This crate is the stable public API. The
+//! implementation is in `agent/media/reader`, which the balancer and the relays also use.
 
 pub use mtxfleet_reader::{
-    CheckpointError, Checkpoints, Codec, Credentials, Data, Discontinuity, DiscontinuityKind, Error, Follow, Frame,
-    Item, Lag, LegId, Metrics, MetricsListener, NoList, Owner, Packet, ParameterSets, ReplayStatus, Start, State,
-    Status, StitchCounters, Stream, StreamConfig, Track, Trust, Via, checkpoint, config, frame, metrics, published,
+    CheckpointError, Checkpoints, Codec, Credentials, Data, Discontinuity, DiscontinuityKind,
+    Error, Follow, Frame, Item, Lag, LegId, Metrics, MetricsListener, NoList, Owner, Packet,
+    ParameterSets, ReplayStatus, Start, State, Status, StitchCounters, Stream, StreamConfig, Track,
+    Trust, Via, checkpoint, config, frame, metrics, published,
 };
-// Earlier releases exported these undocumented items, so programs that use them must keep compiling.
+// Earlier releases exported these undocumented items, so programs that use them must keep
+// compiling.
 #[doc(hidden)]
 pub use mtxfleet_reader::{
     Connector, LegCredentials, LegKey, NodeConnection, Tls, fuzzing, newest, open_tunnel, segment,

@@ -1,5 +1,5 @@
-//! Collects the problems that only the adapters can see, for the health summary. These include rejected gossip peers
-//! and an advertised address that is no longer valid.
+//! Collects the problems that only the adapters can see, for the health summary. These include
+//! rejected gossip peers and an advertised address that is no longer valid.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -22,7 +22,8 @@ pub struct Diagnostics {
     gossip: Arc<GossipCounters>,
     /// Problems found at startup, which last until the agent restarts.
     startup_problems: Vec<ProblemReport>,
-    /// The address that the node's host name now resolves to, if it differs from the advertised address.
+    /// The address that the node's host name now resolves to, if it differs from the advertised
+    /// address.
     moved_to: watch::Receiver<Option<IpAddr>>,
     advertised: SocketAddr,
     /// True if the advertised address was assigned to this machine when the agent started.
@@ -33,8 +34,9 @@ pub struct Diagnostics {
 impl Diagnostics {
     /// Starts monitoring gossip and this node's advertised address for problems.
     ///
-    /// `advertise` is the configured gossip `host:port`, and `advertised` is the address that it resolved to at
-    /// startup. `warnings` describe IPv4 and IPv6 mismatches in the configuration. `lookup` resolves a host name.
+    /// `advertise` is the configured gossip `host:port`, and `advertised` is the address that it
+    /// resolved to at startup. `warnings` describe IPv4 and IPv6 mismatches in the configuration.
+    /// `lookup` resolves a host name.
     pub fn watch<Found: Future<Output = io::Result<Vec<IpAddr>>> + Send + 'static>(
         node: NodeId,
         gossip: Arc<GossipCounters>,
@@ -44,7 +46,9 @@ impl Diagnostics {
         finders: Vec<Finder>,
         lookup: impl Fn(String) -> Found + Send + 'static,
     ) -> Self {
-        let startup_problems = warnings.map(|why| kinds::ADDRESS_FAMILY.found(&node, why)).collect();
+        let startup_problems = warnings
+            .map(|why| kinds::ADDRESS_FAMILY.found(&node, why))
+            .collect();
         let (moves, moved_to) = watch::channel(None);
         if advertise.parse::<SocketAddr>().is_err() {
             tokio::spawn(async move {
@@ -57,13 +61,24 @@ impl Diagnostics {
                 }
             });
         }
-        Self { node, gossip, startup_problems, moved_to, advertised, was_local: is_local(advertised.ip()), finders }
+
+        Self {
+            node,
+            gossip,
+            startup_problems,
+            moved_to,
+            advertised,
+            was_local: is_local(advertised.ip()),
+            finders,
+        }
     }
 
-    /// Completes with the machine's new IP address after an address change. That is the case once the advertised
-    /// address is no longer assigned to this machine, and the node's host name resolves to an address that is.
+    /// Completes with the machine's new IP address after an address change. That is the case once
+    /// the advertised address is no longer assigned to this machine, and the node's host name
+    /// resolves to an address that is.
     pub fn address_changed(&self) -> impl Future<Output = IpAddr> + Send + use<> {
-        let (mut moved_to, advertised) = (self.moved_to.clone(), self.advertised.ip());
+        let mut moved_to = self.moved_to.clone();
+        let advertised = self.advertised.ip();
         async move {
             loop {
                 let now = *moved_to.borrow_and_update();
@@ -83,7 +98,8 @@ impl Diagnostics {
         found.extend(self.finders.iter().flat_map(|finder| finder()));
         if let Some(now) = *self.moved_to.borrow() {
             let why = format!(
-                "the node's host name now resolves to {now}, but the node still advertises {old_address}",
+                "the node's host name now resolves to {now}, but the node still advertises \
+                 {old_address}",
                 old_address = self.advertised.ip()
             );
             found.push(kinds::ADDRESS_CHANGED.found(&self.node, why));
@@ -94,6 +110,7 @@ impl Diagnostics {
             );
             found.push(kinds::ADDRESS_CHANGED.found(&self.node, why));
         }
+
         for peer in self.gossip.rejected_senders.all(Instant::now()) {
             let address = peer.address;
             let port = format!("port {}", address.port());
@@ -102,14 +119,15 @@ impl Diagnostics {
                 RejectReason::OtherCluster => Some(kinds::OTHER_CLUSTER.found(address.ip(), port)),
                 RejectReason::OwnName | RejectReason::DuplicateId => {
                     let node = peer.node.as_ref().unwrap_or(&self.node);
-                    Some(
-                        kinds::NODE_ID_TWICE
-                            .found(node, format!("one of the agents that use this node ID is at {address}")),
-                    )
+                    Some(kinds::NODE_ID_TWICE.found(
+                        node,
+                        format!("one of the agents that use this node ID is at {address}"),
+                    ))
                 }
                 _ => None,
             });
         }
+
         found
     }
 }
@@ -123,11 +141,14 @@ fn is_local(address: IpAddr) -> bool {
 /// # Errors
 /// Fails if the name does not exist or the resolver does not respond.
 pub async fn lookup(name: String) -> io::Result<Vec<IpAddr>> {
-    Ok(tokio::net::lookup_host(name).await?.map(|found| found.ip()).collect())
+    Ok(tokio::net::lookup_host(name)
+        .await?
+        .map(|found| found.ip())
+        .collect())
 }
 
-/// Returns the new address if `found` no longer contains `advertised`. Ignores loopback addresses, because machines
-/// often map their own name to one.
+/// Returns the new address if `found` no longer contains `advertised`. Ignores loopback addresses,
+/// because machines often map their own name to one.
 fn changed_address(advertised: IpAddr, found: Vec<IpAddr>) -> Option<IpAddr> {
     if found.contains(&advertised) {
         return None;
@@ -161,61 +182,100 @@ mod tests {
                 seed_refresh: Duration::from_secs(30),
                 lose_in_1000: 0,
             };
-            Gossip::start(settings, UnixMillis(1)).await.expect("it starts")
+
+            Gossip::start(settings, UnixMillis(1))
+                .await
+                .expect("it starts")
         };
+
         let (ours, _peers) = start("me", "fleet", 1, Vec::new()).await;
         let advertised = ours.advertised();
         let (of_key, _no_peers) = start("d7", "fleet", 9, vec![advertised.to_string()]).await;
         let (of_cluster, _nor_here) = start("d8", "other", 1, vec![advertised.to_string()]).await;
         let me = NodeId::new("me").expect("valid");
-        let (counters, nothing) = (ours.counters(), std::iter::empty());
-        let diagnostics =
-            Diagnostics::watch(me, counters, advertised.to_string(), advertised, nothing, Vec::new(), lookup);
+        let counters = ours.counters();
+        let nothing = std::iter::empty();
+        let diagnostics = Diagnostics::watch(
+            me,
+            counters,
+            advertised.to_string(),
+            advertised,
+            nothing,
+            Vec::new(),
+            lookup,
+        );
+
         let both = async {
             while diagnostics.problems().len() < 2 {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(20), both).await.expect("both peers are reported");
+        tokio::time::timeout(Duration::from_secs(20), both)
+            .await
+            .expect("both peers are reported");
 
         let mut world = World::serving(Role::Distribution);
         world.apply(Event::Diagnostics(diagnostics.problems()));
         (0..10).for_each(|_| drop(world.after(1_000).apply(Event::Tick)));
         let problems = world.node.health_view(world.now, "fleet").problems;
         for (problem, peer) in [("other_key", of_key), ("other_cluster", of_cluster)] {
-            let expected =
-                problems.iter().find(|expected| expected.problem == problem).unwrap_or_else(|| panic!("{problems:?}"));
+            let expected = problems
+                .iter()
+                .find(|expected| expected.problem == problem)
+                .unwrap_or_else(|| panic!("{problems:?}"));
             let port = peer.advertised().port();
-            assert_eq!(expected.concerns[0].to_string(), format!("127.0.0.1 (port {port})"));
+            assert_eq!(
+                expected.concerns[0].to_string(),
+                format!("127.0.0.1 (port {port})")
+            );
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn stale_or_mismatched_advertised_address_is_reported() {
         let ip = |text: &str| text.parse::<IpAddr>().expect("valid");
-        let (me, advertised) = (NodeId::new("me").expect("valid"), SocketAddr::new(ip("10.0.0.7"), 7946));
+        let me = NodeId::new("me").expect("valid");
+        let advertised = SocketAddr::new(ip("10.0.0.7"), 7946);
         let mixed = ["gossip.listen is [::1]:7946".to_owned()].into_iter();
         let (leads, led) = watch::channel(advertised.ip());
         let lookup = move |_| std::future::ready(Ok(vec![*led.borrow()]));
         let name = "me.fleet.test:7946".to_owned();
-        let diagnostics = Diagnostics::watch(me, Arc::default(), name, advertised, mixed, Vec::new(), lookup);
+        let diagnostics = Diagnostics::watch(
+            me,
+            Arc::default(),
+            name,
+            advertised,
+            mixed,
+            Vec::new(),
+            lookup,
+        );
+
         tokio::time::sleep(LOOKUP_INTERVAL * 2).await;
-        assert_eq!(diagnostics.problems().len(), 1, "the address has not changed");
+        assert_eq!(
+            diagnostics.problems().len(),
+            1,
+            "the address has not changed"
+        );
+
         leads.send_replace(ip("10.0.0.9"));
         tokio::time::sleep(LOOKUP_INTERVAL * 2).await;
         let mut world = World::serving(Role::Distribution);
         world.apply(Event::Diagnostics(diagnostics.problems()));
         (0..10).for_each(|_| drop(world.after(1_000).apply(Event::Tick)));
+
         let problems = world.node.health_view(world.now, "fleet").problems;
         for (problem, concerned) in [
             (
                 "address_changed",
-                "me (the node's host name now resolves to 10.0.0.9, but the node still advertises 10.0.0.7)",
+                "me (the node's host name now resolves to 10.0.0.9, but the node still \
+                 advertises 10.0.0.7)",
             ),
             ("address_family", "me (gossip.listen is [::1]:7946)"),
         ] {
-            let expected =
-                problems.iter().find(|expected| expected.problem == problem).unwrap_or_else(|| panic!("{problems:?}"));
+            let expected = problems
+                .iter()
+                .find(|expected| expected.problem == problem)
+                .unwrap_or_else(|| panic!("{problems:?}"));
             assert_eq!(expected.concerns[0].to_string(), concerned);
         }
     }
@@ -223,12 +283,21 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn address_change_requires_losing_the_old_address_and_having_the_new() {
         let ip = |text: &str| text.parse::<IpAddr>().expect("valid");
-        // 192.0.2.0/24 is reserved for documentation (RFC 5737), so no machine has the first address.
-        let (gone, here) = (ip("192.0.2.7"), ip("127.0.0.9"));
-        for (expected, now, moves) in [(gone, here, true), (ip("127.0.0.1"), here, false), (here, gone, false)] {
-            let (moved_to, expected) = (watch::channel(Some(now)).1, SocketAddr::new(expected, 7946));
-            let (node, gossip, startup_problems, finders) =
-                ("me".parse().expect("valid"), Arc::default(), Vec::new(), Vec::new());
+        // 192.0.2.0/24 is reserved for documentation (RFC 5737), so no machine has the first
+        // address.
+        let gone = ip("192.0.2.7");
+        let here = ip("127.0.0.9");
+        for (expected, now, moves) in [
+            (gone, here, true),
+            (ip("127.0.0.1"), here, false),
+            (here, gone, false),
+        ] {
+            let moved_to = watch::channel(Some(now)).1;
+            let expected = SocketAddr::new(expected, 7946);
+            let node = "me".parse().expect("valid");
+            let gossip = Arc::default();
+            let startup_problems = Vec::new();
+            let finders = Vec::new();
             let diagnostics = Diagnostics {
                 node,
                 gossip,
@@ -238,6 +307,7 @@ mod tests {
                 was_local: false,
                 finders,
             };
+
             let moved = tokio::time::timeout(LOOKUP_INTERVAL, diagnostics.address_changed()).await;
             assert_eq!(moved.ok(), moves.then_some(now), "{expected}");
         }
@@ -247,9 +317,16 @@ mod tests {
     fn changed_address_ignores_loopback() {
         let ip = |text: &str| text.parse::<IpAddr>().expect("valid");
         let expected = ip("10.0.0.7");
-        assert_eq!(changed_address(expected, vec![ip("10.0.0.9"), expected]), None, "one of several");
+        assert_eq!(
+            changed_address(expected, vec![ip("10.0.0.9"), expected]),
+            None,
+            "one of several"
+        );
         assert_eq!(changed_address(expected, vec![ip("127.0.1.1")]), None);
         assert_eq!(changed_address(expected, vec![]), None);
-        assert_eq!(changed_address(expected, vec![ip("127.0.1.1"), ip("10.0.0.9")]), Some(ip("10.0.0.9")));
+        assert_eq!(
+            changed_address(expected, vec![ip("127.0.1.1"), ip("10.0.0.9")]),
+            Some(ip("10.0.0.9"))
+        );
     }
 }

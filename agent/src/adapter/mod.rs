@@ -1,5 +1,6 @@
-//! The adapters: the I/O code around the pure node, with one module per external system. An adapter turns what it
-//! observes into an `Event` and carries out `Effect`s. It makes no decisions about the fleet.
+//! The adapters: the I/O code around the pure node, with one module per external system. An adapter
+//! turns what it observes into an `Event` and carries out `Effect`s. It makes no decisions about
+//! the fleet.
 //!
 //! Larger adapters are separate crates, which this module re-exports.
 

@@ -12,22 +12,36 @@ use crate::node::problems::kinds;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Checks the version of `program` for as long as MediaMTX is unreachable, until the receiver is dropped.
-pub fn watch(program: String, snapshots: watch::Receiver<Arc<Snapshot>>) -> watch::Receiver<Vec<ProblemReport>> {
+/// Checks the version of `program` for as long as MediaMTX is unreachable, until the receiver is
+/// dropped.
+pub fn watch(
+    program: String,
+    snapshots: watch::Receiver<Arc<Snapshot>>,
+) -> watch::Receiver<Vec<ProblemReport>> {
     let (problems, receiver) = watch::channel(Vec::new());
     tokio::spawn(async move {
         while !problems.is_closed() {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            let (node, program) = (snapshots.borrow().node.clone(), program.clone());
+            let node = snapshots.borrow().node.clone();
+            let program = program.clone();
             let installed = match node.load.map(|load| load.server) {
                 Some(ServerHealth::Unreachable(_)) => {
-                    tokio::task::spawn_blocking(move || version::installed(&program)).await.ok().flatten()
+                    tokio::task::spawn_blocking(move || version::installed(&program))
+                        .await
+                        .ok()
+                        .flatten()
                 }
                 _ => None,
             };
-            let why = installed.filter(|version| version.support() == Support::CannotStart).and_then(Version::problem);
-            problems.send_replace(Vec::from_iter(why.map(|why| kinds::MEDIAMTX_TOO_OLD.found(&node.node, why))));
+
+            let why = installed
+                .filter(|version| version.support() == Support::CannotStart)
+                .and_then(Version::problem);
+            problems.send_replace(Vec::from_iter(
+                why.map(|why| kinds::MEDIAMTX_TOO_OLD.found(&node.node, why)),
+            ));
         }
     });
+
     receiver
 }

@@ -1,5 +1,6 @@
-//! Reports clients of this node's MediaMTX that are still connected but could not authenticate again, once the fleet
-//! requires authentication. It also reports such cameras after they disconnect, because they can no longer publish.
+//! Reports clients of this node's MediaMTX that are still connected but could not authenticate
+//! again, once the fleet requires authentication. It also reports such cameras after they
+//! disconnect, because they can no longer publish.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -37,11 +38,15 @@ pub fn watch(
                 found.send_replace(Vec::new());
                 continue;
             }
+
             // If MediaMTX is down, no client is connected.
             let all = list(&mediamtx, &authenticator).await.unwrap_or_default();
             let now = Instant::now();
             let publishes = all.iter().filter(|client| client.publishes);
-            cameras.extend(publishes.map(|camera| (camera.stream.clone(), (camera.address.clone(), now))));
+            cameras.extend(
+                publishes.map(|camera| (camera.stream.clone(), (camera.address.clone(), now))),
+            );
+
             let snapshot = Arc::clone(&snapshots.borrow());
             let is_flowing = |stream: &str| {
                 snapshot
@@ -50,20 +55,35 @@ pub fn watch(
                     .flat_map(|(_, streams)| streams.iter())
                     .any(|of| of.name.as_str() == stream && of.flowing)
             };
-            cameras
-                .retain(|stream, (_, last)| *last == now || (last.elapsed() < REPORT_DURATION && !is_flowing(stream)));
-            let gone = cameras.iter().filter(|(_, (_, last))| *last != now).map(|(stream, (address, _))| {
-                kinds::NO_LOGIN.found(
+            cameras.retain(|stream, (_, last)| {
+                *last == now || (last.elapsed() < REPORT_DURATION && !is_flowing(stream))
+            });
+
+            let gone =
+                cameras.iter().filter(|(_, (_, last))| *last != now).map(
+                    |(stream, (address, _))| {
+                        kinds::NO_LOGIN.found(
                     stream,
-                    format!("{address} published this stream on {node} without credentials and is now offline"),
+                    format!("{address} published this stream on {node} without credentials and is \
+                         now offline"),
                 )
-            });
-            let connected = all.iter().map(|UnauthenticatedClientView { stream, publishes, address, .. }| {
-                let does = if *publishes { "publishes" } else { "watches" };
-                kinds::NO_LOGIN.found(stream, format!("{address} {does} this stream on {node}"))
-            });
+                    },
+                );
+            let connected = all.iter().map(
+                |UnauthenticatedClientView {
+                     stream,
+                     publishes,
+                     address,
+                     ..
+                 }| {
+                    let does = if *publishes { "publishes" } else { "watches" };
+                    kinds::NO_LOGIN.found(stream, format!("{address} {does} this stream on {node}"))
+                },
+            );
+
             found.send_replace(connected.chain(gone).collect());
         }
     });
+
     Box::new(move || seen.borrow().clone())
 }

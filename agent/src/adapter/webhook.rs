@@ -1,8 +1,8 @@
 //! Delivers fleet events to webhooks according to the Standard Webhooks specification
 //! (<https://github.com/standard-webhooks/standard-webhooks/blob/main/spec/standard-webhooks.md>).
 //!
-//! Each hook has its own task and bounded queue, so a slow receiver does not delay the others. `docs/ref/events.md`
-//! describes the format for receivers.
+//! Each hook has its own task and bounded queue, so a slow receiver does not delay the others.
+//! `docs/ref/events.md` describes the format for receivers.
 
 #[cfg(test)]
 mod tests;
@@ -45,33 +45,52 @@ pub struct WebhookSettings {
 /// Reads one `[[webhook]]` table.
 pub fn webhook(section: &Section<'_>) -> Option<WebhookSettings> {
     section.about("A receiver for [events](events.md#webhooks). Each node sends its own events.");
-    let url = section.key("url", "URL that events are posted to.").required("https://hooks.example/mtxfleet", http_url);
+    let url = section
+        .key("url", "URL that events are posted to.")
+        .required("https://hooks.example/mtxfleet", http_url);
     let secret = section
         .key(
             "secret",
-            "Secret for signing events: `whsec_` followed by 24 to 64 bytes in base64. Generate one with \
-             `echo whsec_$(openssl rand -base64 32)`.",
+            "Secret for signing events: `whsec_` followed by 24 to 64 bytes in base64. Generate \
+             one with `echo whsec_$(openssl rand -base64 32)`.",
         )
         .required("whsec_...", |text| {
             let wrong = "must be whsec_ followed by 24 to 64 bytes in base64; generate one with \
                          `echo whsec_$(openssl rand -base64 32)`";
-            key_of(text).map(|_| Secret::new(text)).ok_or_else(|| wrong.to_owned())
+            key_of(text)
+                .map(|_| Secret::new(text))
+                .ok_or_else(|| wrong.to_owned())
         });
+
     let events = section
-        .key("events", "The [event types](http-api.md#fleetevent) to send. An empty list sends all events.")
+        .key(
+            "events",
+            "The [event types](http-api.md#fleetevent) to send. An empty list sends all events.",
+        )
         .list(&["drain.*", "node.state"], |text| {
             if EventKind::NAMES.iter().any(|event| matches(text, event)) {
                 Ok(text.to_owned())
             } else {
-                Err(format!("{text:?} is not an event type; choose from {}", EventKind::NAMES.join(", ")))
+                Err(format!(
+                    "{text:?} is not an event type; choose from {}",
+                    EventKind::NAMES.join(", ")
+                ))
             }
         });
-    Some(WebhookSettings { url: url?, secret: secret?, events })
+
+    Some(WebhookSettings {
+        url: url?,
+        secret: secret?,
+        events,
+    })
 }
 
 /// Decodes the signing key. Returns `None` if the secret is malformed.
 fn key_of(secret: &str) -> Option<Vec<u8>> {
-    STANDARD.decode(secret.strip_prefix("whsec_")?).ok().filter(|key| (24..=64).contains(&key.len()))
+    STANDARD
+        .decode(secret.strip_prefix("whsec_")?)
+        .ok()
+        .filter(|key| (24..=64).contains(&key.len()))
 }
 
 /// The timeouts and retry schedule of a delivery.
@@ -81,7 +100,8 @@ struct Retries {
     attempt: Duration,
     /// The delay before each retry.
     pauses: Vec<Duration>,
-    /// The maximum delay that `Retry-After` may request. It is also the interval at which a failed receiver is probed.
+    /// The maximum delay that `Retry-After` may request. It is also the interval at which a failed
+    /// receiver is probed.
     max_delay: Duration,
 }
 
@@ -122,24 +142,35 @@ impl Webhooks {
         let mut hooks = self.hooks.lock().unwrap_or_else(PoisonError::into_inner);
         let running = |(at, settings): (usize, &WebhookSettings)| {
             let hook = Hook::new(at + 1, settings.clone());
-            let same = hooks.iter().find(|(_, old)| old.name == hook.name && old.settings == hook.settings);
+            let same = hooks
+                .iter()
+                .find(|(_, old)| old.name == hook.name && old.settings == hook.settings);
             same.cloned().unwrap_or_else(|| {
-                let (hook, (queue, messages)) = (Arc::new(hook), mpsc::channel(QUEUE_CAPACITY));
+                let hook = Arc::new(hook);
+                let (queue, messages) = mpsc::channel(QUEUE_CAPACITY);
                 tokio::spawn(run(Arc::clone(&hook), messages, self.retries.clone()));
                 (queue, hook)
             })
         };
+
         *hooks = settings.iter().enumerate().map(running).collect();
     }
 
     fn hooks(&self) -> Vec<Running> {
-        self.hooks.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.hooks
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
     }
 
     /// Queues the event for every hook that subscribes to it. Does not block.
     pub fn send(&self, event: &FleetEvent) {
         let mut delivery = None;
-        for (queue, hook) in self.hooks().iter().filter(|(_, hook)| hook.wants(event.what.name())) {
+        for (queue, hook) in self
+            .hooks()
+            .iter()
+            .filter(|(_, hook)| hook.wants(event.what.name()))
+        {
             let delivery = delivery.get_or_insert_with(|| Delivery {
                 id: event.id.as_str().to_owned(),
                 body: serde_json::to_vec(event).unwrap_or_default().into(),
@@ -153,22 +184,29 @@ impl Webhooks {
         }
     }
 
-    /// Waits until all queued events have been delivered or dropped. Returns false if `timeout` elapses first.
+    /// Waits until all queued events have been delivered or dropped. Returns false if `timeout`
+    /// elapses first.
     pub async fn flush(&self, timeout: Duration) -> bool {
         let flushed = self.hooks().into_iter().map(async |(queue, _)| {
             let (done, wait) = oneshot::channel();
             queue.send(Message::Flush(done)).await.is_ok() && wait.await.is_ok()
         });
         let all = futures::future::join_all(flushed);
-        tokio::time::timeout(timeout, all).await.is_ok_and(|flushed| flushed.into_iter().all(|done| done))
+        tokio::time::timeout(timeout, all)
+            .await
+            .is_ok_and(|flushed| flushed.into_iter().all(|done| done))
     }
 
-    /// Returns a callback that reports failing webhooks as problems, for [`super::diagnostics::Diagnostics`].
+    /// Returns a callback that reports failing webhooks as problems, for
+    /// [`super::diagnostics::Diagnostics`].
     pub fn finder(&self, node: NodeId) -> Finder {
         let all = self.clone();
         Box::new(move || {
             kinds::WEBHOOK_FAILS
-                .found_for(&node, all.hooks().iter().filter_map(|(_, hook)| hook.fails()))
+                .found_for(
+                    &node,
+                    all.hooks().iter().filter_map(|(_, hook)| hook.fails()),
+                )
                 .into_iter()
                 .collect()
         })
@@ -199,13 +237,14 @@ metrics! {
         status. Labels: `hook`.";
     counter FAILED = "mtxfleet_webhook_failed_attempts_total", "Failed delivery attempts. Labels: `hook`.";
     counter DROPPED = "mtxfleet_webhook_dropped_total",
-        "Webhook events that were dropped because five delivery attempts failed, the queue was full, or the receiver \
-         returned 410 Gone. Labels: `hook`.";
+        "Webhook events that were dropped because five delivery attempts failed, the queue was \
+         full, or the receiver returned 410 Gone. Labels: `hook`.";
     gauge QUEUED = "mtxfleet_webhook_waiting", "Events queued for delivery. Labels: `hook`.";
 }
 /// The settings and counters of one webhook receiver.
 struct Hook {
-    /// The host and position of the hook, for logs and metrics. The rest of the URL often contains a secret.
+    /// The host and position of the hook, for logs and metrics. The rest of the URL often contains
+    /// a secret.
     name: String,
     settings: WebhookSettings,
     key: Vec<u8>,
@@ -221,7 +260,9 @@ struct Hook {
 
 impl std::fmt::Debug for Hook {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Hook").field("name", &self.name).finish_non_exhaustive()
+        f.debug_struct("Hook")
+            .field("name", &self.name)
+            .finish_non_exhaustive()
     }
 }
 
@@ -248,17 +289,28 @@ impl Hook {
     }
 
     fn wants(&self, event: &str) -> bool {
-        self.settings.events.is_empty() || self.settings.events.iter().any(|wanted| matches(wanted, event))
+        self.settings.events.is_empty()
+            || self
+                .settings
+                .events
+                .iter()
+                .any(|wanted| matches(wanted, event))
     }
 
     /// Returns the reason why events are not reaching the receiver, if they are not.
     fn fails(&self) -> Option<String> {
         let is_stopped = self.stopped.load(Relaxed);
-        let gone = is_stopped.then(|| "the receiver returned 410 Gone, so no more events are sent".to_owned());
-        Some(format!("{}: {}", self.name, gone.or_else(|| self.last_error.recent(Duration::MAX))?))
+        let gone = is_stopped
+            .then(|| "the receiver returned 410 Gone, so no more events are sent".to_owned());
+        Some(format!(
+            "{}: {}",
+            self.name,
+            gone.or_else(|| self.last_error.recent(Duration::MAX))?
+        ))
     }
 
-    /// Tries to deliver the event, retrying after each of `pauses`. Returns false if every attempt failed.
+    /// Tries to deliver the event, retrying after each of `pauses`. Returns false if every attempt
+    /// failed.
     async fn deliver(
         &self,
         client: &reqwest::Client,
@@ -279,14 +331,16 @@ impl Hook {
                 self.last_error.note(Some(why));
                 return false;
             };
-            tokio::time::sleep(retry_after.map_or(pause, |asked| asked.clamp(pause, max_delay))).await;
+            tokio::time::sleep(retry_after.map_or(pause, |asked| asked.clamp(pause, max_delay)))
+                .await;
         }
+
         self.last_error.note(None);
         true
     }
 
-    /// Makes one delivery attempt. If the receiver has returned `410 Gone` earlier, this sends nothing and reports
-    /// success.
+    /// Makes one delivery attempt. If the receiver has returned `410 Gone` earlier, this sends
+    /// nothing and reports success.
     async fn attempt(&self, client: &reqwest::Client, delivery: &Delivery) -> Result<(), Failure> {
         if self.stopped.load(Relaxed) {
             return Ok(());
@@ -297,29 +351,51 @@ impl Hook {
             .header("content-type", "application/json")
             .header("webhook-id", &delivery.id)
             .header("webhook-timestamp", timestamp)
-            .header("webhook-signature", signature(&self.key, &delivery.id, timestamp, &delivery.body))
+            .header(
+                "webhook-signature",
+                signature(&self.key, &delivery.id, timestamp, &delivery.body),
+            )
             .body(delivery.body.clone());
+
         // Omit the URL from the error, because it may contain a secret.
-        let unsent = |error: reqwest::Error| Failure { why: error.without_url().to_string(), retry_after: None };
+        let unsent = |error: reqwest::Error| Failure {
+            why: error.without_url().to_string(),
+            retry_after: None,
+        };
         let answer = request.send().await.map_err(unsent)?;
         match answer.status() {
             status if status.is_success() => _ = self.delivered.fetch_add(1, Relaxed),
             StatusCode::GONE => {
-                tracing::warn!(hook = self.name, "the webhook receiver returned 410 Gone; disabling the hook");
+                tracing::warn!(
+                    hook = self.name,
+                    "the webhook receiver returned 410 Gone; disabling the hook"
+                );
                 self.stopped.store(true, Relaxed);
             }
             status => {
-                let waits = [StatusCode::TOO_MANY_REQUESTS, StatusCode::SERVICE_UNAVAILABLE].contains(&status);
-                let after = answer.headers().get("retry-after").and_then(|value| value.to_str().ok()?.parse().ok());
+                let waits = [
+                    StatusCode::TOO_MANY_REQUESTS,
+                    StatusCode::SERVICE_UNAVAILABLE,
+                ]
+                .contains(&status);
+                let after = answer
+                    .headers()
+                    .get("retry-after")
+                    .and_then(|value| value.to_str().ok()?.parse().ok());
                 let retry_after = after.filter(|_| waits).map(Duration::from_secs);
-                return Err(Failure { why: format!("the receiver returned {status}"), retry_after });
+                return Err(Failure {
+                    why: format!("the receiver returned {status}"),
+                    retry_after,
+                });
             }
         }
+
         Ok(())
     }
 }
 
-/// Returns true if the event name matches `wanted`, which is either a full name or a prefix followed by `*`.
+/// Returns true if the event name matches `wanted`, which is either a full name or a prefix
+/// followed by `*`.
 pub(crate) fn matches(wanted: &str, event: &str) -> bool {
     match wanted.strip_suffix('*') {
         Some(prefix) => event.starts_with(prefix),
@@ -327,7 +403,8 @@ pub(crate) fn matches(wanted: &str, event: &str) -> bool {
     }
 }
 
-/// Computes the `webhook-signature` header: version 1, an HMAC-SHA256 of the ID, timestamp and body.
+/// Computes the `webhook-signature` header: version 1, an HMAC-SHA256 of the ID, timestamp and
+/// body.
 fn signature(key: &[u8], id: &str, timestamp: u64, body: &[u8]) -> String {
     let mut mac = Hmac::<Sha256>::new_from_slice(key).expect("HMAC takes a key of any length");
     mac.update(format!("{id}.{timestamp}.").as_bytes());
@@ -338,18 +415,33 @@ fn signature(key: &[u8], id: &str, timestamp: u64, body: &[u8]) -> String {
 async fn run(hook: Arc<Hook>, mut messages: mpsc::Receiver<Message>, retries: Retries) {
     install_crypto();
     // Do not follow redirects, because the signed event is meant only for the configured URL.
-    let client = reqwest::Client::builder().redirect(reqwest::redirect::Policy::none()).timeout(retries.attempt);
-    let client = match client.user_agent(concat!("mtxfleet/", env!("CARGO_PKG_VERSION"))).build() {
+    let client = reqwest::Client::builder()
+        .redirect(reqwest::redirect::Policy::none())
+        .timeout(retries.attempt);
+    let client = match client
+        .user_agent(concat!("mtxfleet/", env!("CARGO_PKG_VERSION")))
+        .build()
+    {
         Ok(client) => client,
-        Err(error) => return hook.last_error.note(Some(format!("cannot create an HTTP client: {error}"))),
+        Err(error) => {
+            return hook
+                .last_error
+                .note(Some(format!("cannot create an HTTP client: {error}")));
+        }
     };
-    // The last event that could not be delivered is retried periodically. The next event may be days away, and without
-    // these retries the receiver would be reported as failing until then.
+
+    // The last event that could not be delivered is retried periodically. The next event may be
+    // days away, and without these retries the receiver would be reported as failing until then.
     let mut lost: Option<Delivery> = None;
     loop {
-        match (tokio::time::timeout(retries.max_delay, messages.recv()).await, &lost) {
+        match (
+            tokio::time::timeout(retries.max_delay, messages.recv()).await,
+            &lost,
+        ) {
             (Ok(Some(Message::Event(delivery))), _) => {
-                let is_answered = hook.deliver(&client, &delivery, &retries.pauses, retries.max_delay).await;
+                let is_answered = hook
+                    .deliver(&client, &delivery, &retries.pauses, retries.max_delay)
+                    .await;
                 if !is_answered || hook.stopped.load(Relaxed) {
                     hook.dropped.fetch_add(1, Relaxed);
                 }
@@ -359,7 +451,10 @@ async fn run(hook: Arc<Hook>, mut messages: mpsc::Receiver<Message>, retries: Re
             (Ok(Some(Message::Flush(done))), _) => _ = done.send(()),
             (Ok(None), _) => return,
             (Err(_), Some(delivery)) => {
-                if hook.deliver(&client, delivery, &[], retries.max_delay).await {
+                if hook
+                    .deliver(&client, delivery, &[], retries.max_delay)
+                    .await
+                {
                     lost = None;
                 }
             }

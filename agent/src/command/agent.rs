@@ -1,5 +1,5 @@
-//! `mtxfleet agent` starts every component of the agent and runs the event loop over them. The submodules start one
-//! group of components each.
+//! `mtxfleet agent` starts every component of the agent and runs the event loop over them. The
+//! submodules start one group of components each.
 
 mod api;
 mod configuration;
@@ -32,9 +32,9 @@ pub struct Agent {
     /// Path to the TOML configuration file.
     #[arg(long, default_value = "/etc/mtxfleet/agent.toml")]
     config: PathBuf,
-    /// On SIGTERM, drain the node within this time (such as 50s), leave the fleet and exit. The node returns to service
-    /// when the agent restarts. Use this in containers, with a time shorter than their grace period [default: exit
-    /// immediately without a drain].
+    /// On SIGTERM, drain the node within this time (such as 50s), leave the fleet and exit. The
+    /// node returns to service when the agent restarts. Use this in containers, with a time shorter
+    /// than their grace period [default: exit immediately without a drain].
     #[arg(long, value_name = "DURATION", value_parser = crate::config::units::duration)]
     drain_on_sigterm: Option<std::time::Duration>,
 }
@@ -45,11 +45,13 @@ impl Agent {
         let hangup = signal(SignalKind::hangup())?;
         let mut signals = StopSignals::install(self.drain_on_sigterm)?;
         super::account::become_owner_of(&self.config)?;
+
         let config = Config::load(&self.config)?;
         let log = init_logging(&config.log);
         for warning in config.warnings() {
             tracing::warn!("{warning}");
         }
+
         let resolving = with_instance_metadata(config, &self.config);
         let resolving = async {
             match Systemd::from_env() {
@@ -62,38 +64,71 @@ impl Agent {
             config = resolving => config?,
             () = signals.any() => return Ok(()),
         };
+
         run(config, self.config, log, hangup, signals).await
     }
 }
 
-/// Fills in the keys that the file at `path` leaves unset with the cloud's metadata for this instance.
+/// Fills in the keys that the file at `path` leaves unset with the cloud's metadata for this
+/// instance.
 async fn with_instance_metadata(config: Config, path: &Path) -> anyhow::Result<Config> {
-    let Some(cloud) = &config.cloud else { return Ok(config) };
+    let Some(cloud) = &config.cloud else {
+        return Ok(config);
+    };
     match cloud::this_machine(&cloud.driver, &config.cluster.name, config.node.role).await? {
         Some(machine) => Ok(Config::load_with_machine(path, Some(machine))?),
         None => Ok(config),
     }
 }
 
-async fn run(config: Config, path: PathBuf, log: LogLevel, hangup: Signal, signals: StopSignals) -> anyhow::Result<()> {
+async fn run(
+    config: Config,
+    path: PathBuf,
+    log: LogLevel,
+    hangup: Signal,
+    signals: StopSignals,
+) -> anyhow::Result<()> {
     let mut wiring = Wiring::open(config, path)?;
     wiring.on_reload(move |config| log(&config.log.level));
     let (drain, drained) = wiring.file("drain.json")?;
     let (terms, known_terms) = wiring.file("terms.json")?;
     let (controls, saved_controls) = wiring.file("controls.json")?;
-    let files = Files { drain, terms, controls, availability: AvailabilityFile::new(&wiring.state) };
+    let files = Files {
+        drain,
+        terms,
+        controls,
+        availability: AvailabilityFile::new(&wiring.state),
+    };
 
     let configuration = Configuration::open(&wiring)?;
     let fleet = Fleet::start(&mut wiring, configuration.report()).await?;
     let server = Server::start(&mut wiring)?;
-    let (api, http, auth) = Api::start(&mut wiring, &configuration, &fleet, &server, &files.availability).await?;
+    let (api, http, auth) = Api::start(
+        &mut wiring,
+        &configuration,
+        &fleet,
+        &server,
+        &files.availability,
+    )
+    .await?;
     let (mut reloading, reload_requests) = configuration.start(&mut wiring, &fleet, &api, auth);
     let diagnostics = fleet.diagnostics(&mut wiring);
 
     let shutdown_requests = wiring.event_sender(1, crate::node::event::Event::ShutdownRequested);
 
-    let Wiring { config, clock, started, snapshot, pace, events, .. } = wiring;
-    let now = Now { mono: clock.mono(), wall: started };
+    let Wiring {
+        config,
+        clock,
+        started,
+        snapshot,
+        pace,
+        events,
+        ..
+    } = wiring;
+    let now = Now {
+        mono: clock.mono(),
+        wall: started,
+    };
     let settings = node_settings(
         &config,
         fleet.facts.clone(),
@@ -102,31 +137,46 @@ async fn run(config: Config, path: PathBuf, log: LogLevel, hangup: Signal, signa
     );
     let (node, first) = Node::start(settings, drained, now);
     let node = node.with_availability(files.availability.load(), now);
-    let (gossip, moves) = (fleet.gossip.counters(), diagnostics.address_changed());
-    let edges = Adapters { fleet, server, api, files, diagnostics, snapshot, events };
+    let gossip = fleet.gossip.counters();
+    let moves = diagnostics.address_changed();
+    let edges = Adapters {
+        fleet,
+        server,
+        api,
+        files,
+        diagnostics,
+        snapshot,
+        events,
+    };
+
     tracing::info!(
         node = %config.node.id, role = %config.node.role, cluster = %config.cluster.name, http = %http.address(), "agent started"
     );
 
     let mut restart_after = None;
     let stop = async {
-        if signals.wait(shutdown_requests, reloading.run(hangup, reload_requests)).await == shutdown::Stop::Restart {
+        if signals
+            .wait(shutdown_requests, reloading.run(hangup, reload_requests))
+            .await
+            == shutdown::Stop::Restart
+        {
             restart_after = Some(0);
         }
     };
     tokio::select! {
         ended = EventLoop::new(clock, config.cluster.name.to_string(), node, edges, pace).run(first, stop) => ended?,
         last = gossip.later_start.wait() => {
-            tracing::warn!("restarting the agent because this machine's clock has jumped backwards (other nodes have \
-                            recorded a later start time for this agent)");
+            tracing::warn!("restarting the agent because this machine's clock has jumped backwards (other \
+                 nodes have recorded a later start time for this agent)");
             restart_after = Some(*last);
         }
         address = moves => {
             tracing::warn!(%address, "this machine's address differs from the address that the agent advertises to \
-                other nodes; restarting the agent");
+                 other nodes; restarting the agent");
             restart_after = Some(0);
         }
     }
+
     reloading.auth.shutdown().await;
     if let Some(after) = restart_after {
         return Err(state_file::restart_process(after))

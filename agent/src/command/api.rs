@@ -1,4 +1,5 @@
-//! The HTTP client that subcommands use to call an agent's API, and the command-line flags that select the agent.
+//! The HTTP client that subcommands use to call an agent's API, and the command-line flags that
+//! select the agent.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -6,8 +7,9 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use futures::future::join_all;
 use mtxfleet_wire::{
-    DrainCommand, DrainRefusal, DrainView, FleetView, HealthView, Liveness, LoadReport, MemberView, NodeId, ReloadView,
-    RequestedBy, SettingsCommand, SettingsVersion, SettingsView, WorkersView, decode_text,
+    DrainCommand, DrainRefusal, DrainView, FleetView, HealthView, Liveness, LoadReport, MemberView,
+    NodeId, ReloadView, RequestedBy, SettingsCommand, SettingsVersion, SettingsView, WorkersView,
+    decode_text,
 };
 use reqwest::header::{AUTHORIZATION, RETRY_AFTER};
 use reqwest::{Method, Response, StatusCode};
@@ -24,8 +26,8 @@ pub const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a command waits for a restarting agent.
 pub const AGENT_RESTART_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The time limit for one download, which contains at most an hour of video. The agent aborts the download earlier if a
-/// source stalls.
+/// The time limit for one download, which contains at most an hour of video. The agent aborts the
+/// download earlier if a source stalls.
 const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(6 * 3_600);
 
 /// Flags that select an agent and authenticate to it.
@@ -34,8 +36,8 @@ pub struct AgentAccess {
     /// Address of any agent in the fleet [default: the agent on this machine].
     #[arg(long, env = "MTXFLEET_AGENT")]
     pub agent: Option<String>,
-    /// File that contains the operator token (`http.token`). You can set MTXFLEET_TOKEN instead [default: the local
-    /// agent's token, unless --agent is set].
+    /// File that contains the operator token (`http.token`). You can set MTXFLEET_TOKEN instead
+    /// [default: the local agent's token, unless --agent is set].
     #[arg(long)]
     pub token_file: Option<PathBuf>,
 }
@@ -74,7 +76,8 @@ pub struct Api {
     client: reqwest::Client,
     agent: String,
     token: Option<String>,
-    /// True if the user gave an `https://` address. The token is then never sent to any agent unencrypted.
+    /// True if the user gave an `https://` address. The token is then never sent to any agent
+    /// unencrypted.
     needs_tls: bool,
 }
 
@@ -93,16 +96,28 @@ impl Api {
         };
         let token = match &access.token_file {
             Some(file) => {
-                let text = super::account::as_owner_of(file, || Ok(std::fs::read(file).and_then(decode_text)?));
-                Some(text.with_context(|| format!("cannot read the token from {}", file.display()))?.trim().to_owned())
+                let text = super::account::as_owner_of(file, || {
+                    Ok(std::fs::read(file).and_then(decode_text)?)
+                });
+                Some(
+                    text.with_context(|| format!("cannot read the token from {}", file.display()))?
+                        .trim()
+                        .to_owned(),
+                )
             }
             None => std::env::var("MTXFLEET_TOKEN").ok().or(local_token),
         };
+
         // A token file may list several valid tokens. Send the first.
         let token = token.map(|text| text.lines().next().unwrap_or_default().trim().to_owned());
         let client = client(None)?;
         let needs_tls = is_https(&agent);
-        Ok(Self { client, agent: agent.trim_end_matches('/').to_owned(), token, needs_tls })
+        Ok(Self {
+            client,
+            agent: agent.trim_end_matches('/').to_owned(),
+            token,
+            needs_tls,
+        })
     }
 
     pub async fn fleet(&self) -> anyhow::Result<FleetView> {
@@ -121,7 +136,8 @@ impl Api {
     /// Fails if the agent is unreachable or has not produced a report yet.
     pub async fn load(&self) -> anyhow::Result<LoadReport> {
         let node: MemberView = self.get("/v1/node").await?;
-        node.load.context("the node's agent is still starting; try again")
+        node.load
+            .context("the node's agent is still starting; try again")
     }
 
     /// Returns the fleet's health summary.
@@ -135,7 +151,10 @@ impl Api {
 
     /// Returns the known balancers, or an empty list if the request fails.
     pub async fn balancers(&self) -> Vec<mtxfleet_wire::BalancerRecord> {
-        self.get::<WorkersView>("/v1/workers").await.map(|view| view.balancers).unwrap_or_default()
+        self.get::<WorkersView>("/v1/workers")
+            .await
+            .map(|view| view.balancers)
+            .unwrap_or_default()
     }
 
     /// Returns the balancers that report their state, or an empty list if the request fails.
@@ -143,7 +162,8 @@ impl Api {
         self.get("/v1/balancers").await.unwrap_or_default()
     }
 
-    /// Returns the current or latest drain, or `None` if there has been none since the agent started.
+    /// Returns the current or latest drain, or `None` if there has been none since the agent
+    /// started.
     pub async fn drain(&self) -> anyhow::Result<Option<DrainView>> {
         let response = self.send(self.client.get(self.url("/v1/drain"))).await?;
         if response.status() == StatusCode::NOT_FOUND {
@@ -153,18 +173,33 @@ impl Api {
     }
 
     /// Requests a drain. The inner error is the node's reason for refusing.
-    pub async fn request_drain(&self, order: &DrainCommand) -> anyhow::Result<Result<DrainView, DrainRefusal>> {
-        let post_drain = |order: &DrainCommand| self.authorised(self.client.post(self.url("/v1/drain")).json(order));
+    pub async fn request_drain(
+        &self,
+        order: &DrainCommand,
+    ) -> anyhow::Result<Result<DrainView, DrainRefusal>> {
+        let post_drain = |order: &DrainCommand| {
+            self.authorised(self.client.post(self.url("/v1/drain")).json(order))
+        };
         let mut response = post_drain(order).await?;
-        // Agents of the previous release reject the unknown `ordered_by` field, so retry without it.
+
+        // Agents of the previous release reject the unknown `ordered_by` field, so retry without
+        // it.
         if response.status() == StatusCode::BAD_REQUEST && !order.ordered_by.is_operator() {
-            response = post_drain(&DrainCommand { ordered_by: RequestedBy::Operator, ..order.clone() }).await?;
+            response = post_drain(&DrainCommand {
+                ordered_by: RequestedBy::Operator,
+                ..order.clone()
+            })
+            .await?;
         }
         read_drain_response(response).await
     }
 
     pub async fn request_undrain(&self) -> anyhow::Result<Result<DrainView, DrainRefusal>> {
-        read_drain_response(self.authorised(self.client.delete(self.url("/v1/drain"))).await?).await
+        read_drain_response(
+            self.authorised(self.client.delete(self.url("/v1/drain")))
+                .await?,
+        )
+        .await
     }
 
     /// Makes the agent reload its configuration.
@@ -175,7 +210,8 @@ impl Api {
         self.with_token(Method::POST, "/v1/reload").await
     }
 
-    /// Returns a client with the same token for another node's agent. `None` selects the current agent.
+    /// Returns a client with the same token for another node's agent. `None` selects the current
+    /// agent.
     ///
     /// # Errors
     /// Fails if the node, or the address of its agent, is unknown.
@@ -184,25 +220,39 @@ impl Api {
         self.for_member(&fleet, node.unwrap_or(&fleet.seen_by))
     }
 
-    /// Returns a client for the agent of `node`, whose address is taken from `fleet`. Unlike [`Self::for_node`], this
-    /// sends no request.
+    /// Returns a client for the agent of `node`, whose address is taken from `fleet`. Unlike
+    /// [`Self::for_node`], this sends no request.
     ///
     /// # Errors
     ///
     /// Fails if the node, or the address of its agent, is unknown.
     pub fn for_member(&self, fleet: &FleetView, node: &NodeId) -> anyhow::Result<Self> {
         let Some(member) = fleet.members.iter().find(|member| member.node == *node) else {
-            let known: Vec<&str> = fleet.members.iter().map(|member| member.node.as_str()).collect();
-            bail!("there is no node {node} in this fleet; its nodes are {nodes}", nodes = known.join(", "));
+            let known: Vec<&str> = fleet
+                .members
+                .iter()
+                .map(|member| member.node.as_str())
+                .collect();
+            bail!(
+                "there is no node {node} in this fleet; its nodes are {nodes}",
+                nodes = known.join(", ")
+            );
         };
-        // Keep the address that already works. The agent's advertised address may be reachable from other nodes only.
+
+        // Keep the address that already works. The agent's advertised address may be reachable from
+        // other nodes only.
         if *node == fleet.seen_by {
             return Ok(self.clone());
         }
         let Some(facts) = &member.facts else {
             bail!("the address of the agent on {node} is not known yet; try again")
         };
-        Ok(Self { agent: facts.agent_url(), client: client(facts.tls.agent.clone())?, ..self.clone() })
+
+        Ok(Self {
+            agent: facts.agent_url(),
+            client: client(facts.tls.agent.clone())?,
+            ..self.clone()
+        })
     }
 
     /// Calls the agents of all live nodes concurrently and returns each node's result.
@@ -212,7 +262,10 @@ impl Api {
     ) -> anyhow::Result<Vec<(NodeId, anyhow::Result<T>)>> {
         let fleet = self.fleet().await?;
         let of = async |node: &NodeId| call(self.for_member(&fleet, node)?).await;
-        Ok(join_all(live_members(&fleet).map(async |member| (member.node.clone(), of(&member.node).await))).await)
+        Ok(join_all(
+            live_members(&fleet).map(async |member| (member.node.clone(), of(&member.node).await)),
+        )
+        .await)
     }
 
     /// Returns the given version of the fleet settings, or the latest version.
@@ -220,10 +273,19 @@ impl Api {
     /// # Errors
     /// Fails if the token is not the operator token, or if the version does not exist.
     pub async fn settings(&self, version: Option<&str>) -> anyhow::Result<SettingsView> {
-        let query: Vec<(&str, &str)> = version.map(|version| ("version", version)).into_iter().collect();
-        let stored: SettingsView =
-            read(self.authorised(self.client.get(self.url("/v1/settings")).query(&query)).await?).await?;
-        Ok(SettingsView { text: mtxfleet_config_reader::renamed::to_current(&stored.text), ..stored })
+        let query: Vec<(&str, &str)> = version
+            .map(|version| ("version", version))
+            .into_iter()
+            .collect();
+        let stored: SettingsView = read(
+            self.authorised(self.client.get(self.url("/v1/settings")).query(&query))
+                .await?,
+        )
+        .await?;
+        Ok(SettingsView {
+            text: mtxfleet_config_reader::renamed::to_current(&stored.text),
+            ..stored
+        })
     }
 
     /// Returns the versions of the fleet settings, newest first.
@@ -235,15 +297,30 @@ impl Api {
     ///
     /// # Errors
     /// Fails with every validation error. The settings are then unchanged.
-    pub async fn update_settings(&self, order: &SettingsCommand) -> anyhow::Result<Option<SettingsVersion>> {
+    pub async fn update_settings(
+        &self,
+        order: &SettingsCommand,
+    ) -> anyhow::Result<Option<SettingsVersion>> {
         // Send renamed keys under their former names, because the agent may run an earlier release.
-        let order = SettingsCommand { text: mtxfleet_config_reader::renamed::to_former(&order.text), ..order.clone() };
-        let response = self.authorised(self.client.post(self.url("/v1/settings")).json(&order)).await?;
+        let order = SettingsCommand {
+            text: mtxfleet_config_reader::renamed::to_former(&order.text),
+            ..order.clone()
+        };
+        let response = self
+            .authorised(self.client.post(self.url("/v1/settings")).json(&order))
+            .await?;
         match response.status() {
             StatusCode::CONFLICT => Ok(None),
             StatusCode::UNPROCESSABLE_ENTITY => {
-                let problem: serde_json::Value = response.json().await.context("cannot parse the agent's response")?;
-                Err(Exit::Refused.with(problem["error"].as_str().unwrap_or("the agent rejected the settings")))
+                let problem: serde_json::Value = response
+                    .json()
+                    .await
+                    .context("cannot parse the agent's response")?;
+                Err(Exit::Refused.with(
+                    problem["error"]
+                        .as_str()
+                        .unwrap_or("the agent rejected the settings"),
+                ))
             }
             _ => read(response).await.map(Some),
         }
@@ -260,23 +337,45 @@ impl Api {
     }
 
     /// Sends an authenticated request that has no body.
-    pub async fn with_token<T: DeserializeOwned>(&self, method: Method, path: &str) -> anyhow::Result<T> {
-        read(self.authorised(self.client.request(method, self.url(path))).await?).await
+    pub async fn with_token<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+    ) -> anyhow::Result<T> {
+        read(
+            self.authorised(self.client.request(method, self.url(path)))
+                .await?,
+        )
+        .await
     }
 
-    /// Sends an authenticated GET request whose response may take long to arrive, and returns it if it is successful.
+    /// Sends an authenticated GET request whose response may take long to arrive, and returns it if
+    /// it is successful.
     pub async fn download(&self, path: &str, query: &impl Serialize) -> anyhow::Result<Response> {
-        let request = self.client.get(self.url(path)).query(query).timeout(DOWNLOAD_TIMEOUT);
+        let request = self
+            .client
+            .get(self.url(path))
+            .query(query)
+            .timeout(DOWNLOAD_TIMEOUT);
         successful(self.authorised(request).await?).await
     }
 
     /// Sends an authenticated POST request with a JSON body and parses the response.
-    pub async fn post<T: DeserializeOwned>(&self, path: &str, post: &impl Serialize) -> anyhow::Result<T> {
-        read(self.authorised(self.client.post(self.url(path)).json(post)).await?).await
+    pub async fn post<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        post: &impl Serialize,
+    ) -> anyhow::Result<T> {
+        read(
+            self.authorised(self.client.post(self.url(path)).json(post))
+                .await?,
+        )
+        .await
     }
 
     async fn authorised(&self, request: reqwest::RequestBuilder) -> anyhow::Result<Response> {
-        let (mut request, mut client) = (request.build()?, self.client.clone());
+        let mut request = request.build()?;
+        let mut client = self.client.clone();
         if let Some(token) = &self.token {
             if let Some(certificate) = self.certificate(request.url()).await {
                 _ = request.url_mut().set_scheme("https");
@@ -288,33 +387,53 @@ impl Api {
                     agent = self.agent
                 );
             }
-            let bearer = format!("Bearer {token}").parse().context("the token contains invalid characters")?;
+
+            let bearer = format!("Bearer {token}")
+                .parse()
+                .context("the token contains invalid characters")?;
             request.headers_mut().insert(AUTHORIZATION, bearer);
         }
-        let response = self.send(reqwest::RequestBuilder::from_parts(client, request)).await?;
+
+        let response = self
+            .send(reqwest::RequestBuilder::from_parts(client, request))
+            .await?;
         if response.status() == StatusCode::UNAUTHORIZED {
-            let what =
-                if self.token.is_some() { "the agent rejected the token" } else { "this command requires a token" };
-            bail!("{what}; pass a copy of a node's /etc/mtxfleet/http.token with --token-file, or set MTXFLEET_TOKEN");
+            let what = if self.token.is_some() {
+                "the agent rejected the token"
+            } else {
+                "this command requires a token"
+            };
+            bail!(
+                "{what}; pass a copy of a node's /etc/mtxfleet/http.token with --token-file, or \
+                 set MTXFLEET_TOKEN"
+            );
         }
+
         Ok(response)
     }
 
-    /// Asks an agent that was given as `http://` for its certificate fingerprint, so that the request can be upgraded
-    /// to TLS. This protects the token from eavesdroppers, but not from an attacker who impersonates the agent.
+    /// Asks an agent that was given as `http://` for its certificate fingerprint, so that the
+    /// request can be upgraded to TLS. This protects the token from eavesdroppers, but not from an
+    /// attacker who impersonates the agent.
     async fn certificate(&self, url: &reqwest::Url) -> Option<String> {
-        let port = url.port().filter(|_| url.scheme() == "http" && !self.needs_tls)?;
+        let port = url
+            .port()
+            .filter(|_| url.scheme() == "http" && !self.needs_tls)?;
         let facts = self.get::<MemberView>("/v1/node").await.ok()?.facts?;
-        // Use the fingerprint only if the URL has the agent's advertised port. With any other port, a reverse proxy may
-        // be in front of the agent.
-        facts.tls.agent.filter(|_| facts.http.ends_with(&format!(":{port}")))
+        // Use the fingerprint only if the URL has the agent's advertised port. With any other port,
+        // a reverse proxy may be in front of the agent.
+        facts
+            .tls
+            .agent
+            .filter(|_| facts.http.ends_with(&format!(":{port}")))
     }
 
     async fn send(&self, request: reqwest::RequestBuilder) -> anyhow::Result<Response> {
         request.send().await.map_err(|error| {
             let cause = anyhow::Error::new(error).root_cause().to_string();
             anyhow::anyhow!(
-                "cannot reach an agent at {}: {cause}; check that it is running, or name another agent with --agent",
+                "cannot reach an agent at {}: {cause}; check that it is running, or name \
+                 another agent with --agent",
                 self.agent
             )
         })
@@ -326,11 +445,17 @@ impl Api {
 }
 
 pub fn live_members(fleet: &FleetView) -> impl Iterator<Item = &MemberView> {
-    fleet.members.iter().filter(|member| member.liveness == Liveness::Alive)
+    fleet
+        .members
+        .iter()
+        .filter(|member| member.liveness == Liveness::Alive)
 }
 
 /// Polls until `poll` returns a value or `timeout` elapses.
-pub async fn wait_for<T>(timeout: Duration, poll: impl AsyncFn() -> Option<T>) -> Result<T, Elapsed> {
+pub async fn wait_for<T>(
+    timeout: Duration,
+    poll: impl AsyncFn() -> Option<T>,
+) -> Result<T, Elapsed> {
     let polling = async {
         loop {
             match poll().await {
@@ -342,39 +467,51 @@ pub async fn wait_for<T>(timeout: Duration, poll: impl AsyncFn() -> Option<T>) -
     tokio::time::timeout(timeout, polling).await
 }
 
-/// Builds an HTTP client. `certificate` is the fingerprint to pin, as the agent advertises it in gossip.
+/// Builds an HTTP client. `certificate` is the fingerprint to pin, as the agent advertises it in
+/// gossip.
 fn client(certificate: Option<String>) -> reqwest::Result<reqwest::Client> {
-    // The timeout is long because the response to a drain request waits until the registry has admitted the drain.
-    crate::adapter::agent_credentials::direct_to(Vec::from_iter(certificate)).timeout(Duration::from_secs(10)).build()
+    // The timeout is long because the response to a drain request waits until the registry has
+    // admitted the drain.
+    crate::adapter::agent_credentials::direct_to(Vec::from_iter(certificate))
+        .timeout(Duration::from_secs(10))
+        .build()
 }
 
 fn is_https(agent: &str) -> bool {
-    agent.get(..8).is_some_and(|scheme| scheme.eq_ignore_ascii_case("https://"))
+    agent
+        .get(..8)
+        .is_some_and(|scheme| scheme.eq_ignore_ascii_case("https://"))
 }
 
-async fn read_drain_response(response: Response) -> anyhow::Result<Result<DrainView, DrainRefusal>> {
+async fn read_drain_response(
+    response: Response,
+) -> anyhow::Result<Result<DrainView, DrainRefusal>> {
     if response.status() == StatusCode::CONFLICT {
-        return Ok(Err(response
-            .json()
-            .await
-            .context("the agent refused the request, and this command cannot parse the agent's error response")?));
+        return Ok(Err(response.json().await.context(
+            "the agent refused the request, and this command cannot parse the agent's error \
+                 response",
+        )?));
     }
     Ok(Ok(read(response).await?))
 }
 
 /// Parses the response body, or returns the error that it contains.
 async fn read<T: DeserializeOwned>(response: Response) -> anyhow::Result<T> {
-    let hint = "cannot parse the agent's response; check that the agent runs the same version as this command";
+    let hint = "cannot parse the agent's response; check that the agent runs the same version as this \
+         command";
     successful(response).await?.json().await.context(hint)
 }
 
-/// Turns an error response into an error. A refusal and a temporary outage each get their own exit code.
+/// Turns an error response into an error. A refusal and a temporary outage each get their own exit
+/// code.
 async fn successful(response: Response) -> anyhow::Result<Response> {
     let status = response.status();
-    let is_temporary = status == StatusCode::SERVICE_UNAVAILABLE && response.headers().contains_key(RETRY_AFTER);
+    let is_temporary =
+        status == StatusCode::SERVICE_UNAVAILABLE && response.headers().contains_key(RETRY_AFTER);
     if status.is_success() {
         return Ok(response);
     }
+
     let text = response.text().await.unwrap_or_default();
     let error = serde_json::from_str::<serde_json::Value>(&text).ok();
     match error.as_ref().and_then(|error| error["error"].as_str()) {
@@ -382,7 +519,8 @@ async fn successful(response: Response) -> anyhow::Result<Response> {
         Some(busy) if is_temporary => Err(Exit::Busy.with(busy)),
         Some(error) => bail!("the agent returned {status}: {error}"),
         None => bail!(
-            "the agent returned {status}; check that the address is an agent's HTTP port, which is 8780 by default"
+            "the agent returned {status}; check that the address is an agent's HTTP port, which \
+             is 8780 by default"
         ),
     }
 }
@@ -395,41 +533,86 @@ mod tests {
 
     #[tokio::test]
     async fn wrong_and_missing_tokens_give_different_errors() {
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        let access = AgentAccess { agent: Some(listener.local_addr().expect("bound").to_string()), token_file: None };
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0")
+            .await
+            .expect("a port");
+        let access = AgentAccess {
+            agent: Some(listener.local_addr().expect("bound").to_string()),
+            token_file: None,
+        };
         let refuses = axum::Router::new().fallback(async || StatusCode::UNAUTHORIZED);
         tokio::spawn(async move { axum::serve(listener, refuses).await });
-        for (token, expected) in
-            [(Some("wrong"), "the agent rejected the token"), (None, "this command requires a token")]
-        {
-            let api = Api { token: token.map(str::to_owned), ..Api::new(&access).expect("create the client") };
-            let refused = api.request_undrain().await.expect_err("the request is rejected").to_string();
-            assert!(refused.contains(expected) && refused.contains("http.token with --token-file"), "{refused}");
+
+        for (token, expected) in [
+            (Some("wrong"), "the agent rejected the token"),
+            (None, "this command requires a token"),
+        ] {
+            let api = Api {
+                token: token.map(str::to_owned),
+                ..Api::new(&access).expect("create the client")
+            };
+            let refused = api
+                .request_undrain()
+                .await
+                .expect_err("the request is rejected")
+                .to_string();
+            assert!(
+                refused.contains(expected) && refused.contains("http.token with --token-file"),
+                "{refused}"
+            );
         }
     }
 
     #[tokio::test]
     async fn token_is_never_sent_unencrypted_after_https() {
-        let agent = |agent: &str| AgentAccess { agent: Some(agent.to_owned()), token_file: None };
+        let agent = |agent: &str| AgentAccess {
+            agent: Some(agent.to_owned()),
+            token_file: None,
+        };
         let member = |name: &str| MemberView {
             node: name.parse().expect("valid"),
             liveness: Liveness::Alive,
-            facts: Some(NodeFacts { http: "http://127.0.0.1:1".to_owned(), ..NodeFacts::of(Role::Distribution) }),
+            facts: Some(NodeFacts {
+                http: "http://127.0.0.1:1".to_owned(),
+                ..NodeFacts::of(Role::Distribution)
+            }),
             load: None,
             drain: None,
             moves: None,
             cameras: None,
             settings: None,
         };
+
         let members = ["d1", "d2"].map(member).to_vec();
-        let fleet = FleetView { cluster: "a".to_owned(), seen_by: members[0].node.clone(), at: UnixMillis(1), members };
-        let error_of = async |given: &str, node: &str| {
-            let api = Api { token: Some("secret".to_owned()), ..Api::new(&agent(given)).expect("made") };
-            let for_node = api.for_member(&fleet, &node.parse().expect("valid")).expect("known");
-            format!("{:#}", for_node.request_undrain().await.expect_err("the port is closed"))
+        let fleet = FleetView {
+            cluster: "a".to_owned(),
+            seen_by: members[0].node.clone(),
+            at: UnixMillis(1),
+            members,
         };
+        let error_of = async |given: &str, node: &str| {
+            let api = Api {
+                token: Some("secret".to_owned()),
+                ..Api::new(&agent(given)).expect("made")
+            };
+            let for_node = api
+                .for_member(&fleet, &node.parse().expect("valid"))
+                .expect("known");
+            format!(
+                "{:#}",
+                for_node
+                    .request_undrain()
+                    .await
+                    .expect_err("the port is closed")
+            )
+        };
+
         let refused = error_of("https://127.0.0.1:1", "d2").await;
-        assert!(refused.contains("refusing to send the token unencrypted"), "{refused}");
+        assert!(
+            refused.contains("refusing to send the token unencrypted"),
+            "{refused}"
+        );
+
         for (given, node) in [("https://127.0.0.1:1", "d1"), ("http://127.0.0.1:1", "d2")] {
             let tried = error_of(given, node).await;
             assert!(tried.contains("cannot reach an agent"), "{tried}");

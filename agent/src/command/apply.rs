@@ -1,17 +1,19 @@
-//! `mtxfleet apply` rolls out MediaMTX settings that would disconnect clients. It drains one node at a time:
+//! `mtxfleet apply` rolls out MediaMTX settings that would disconnect clients. It drains one node
+//! at a time:
 //!
 //! ```text
 //!  settings pending --drain--> no clients --agent writes mediamtx.yml--> applied --undrain--> in service --> next node
 //! ```
-//! The command can be interrupted and run again at any point, because each drain record names its requester.
+//! The command can be interrupted and run again at any point, because each drain record names its
+//! requester.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::Context as _;
 use mtxfleet_wire::{
-    DrainCommand, DrainOutcome, DrainRecord, DrainRefusal, LoadReport, MemberView, NodeId, NodeState, RequestedBy,
-    ServerHealth,
+    DrainCommand, DrainOutcome, DrainRecord, DrainRefusal, LoadReport, MemberView, NodeId,
+    NodeState, RequestedBy, ServerHealth,
 };
 
 use super::api::{AGENT_RESTART_TIMEOUT, AgentAccess, Api, POLL_INTERVAL, live_members, wait_for};
@@ -21,12 +23,12 @@ use super::undrain::wait_until_serving;
 
 const REASON: &str = "mtxfleet apply";
 
-/// How long a drained node may take to apply its settings. The agent checks every 2 s whether it can write the file,
-/// and first validates the file with a second MediaMTX process.
+/// How long a drained node may take to apply its settings. The agent checks every 2 s whether it
+/// can write the file, and first validates the file with a second MediaMTX process.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How many times to poll for nodes with pending settings before concluding that there are none. An agent takes up to 3
-/// s to notice a change.
+/// How many times to poll for nodes with pending settings before concluding that there are none. An
+/// agent takes up to 3 s to notice a change.
 const MAX_IDLE_POLLS: u32 = 20;
 
 #[derive(Debug, clap::Args)]
@@ -36,10 +38,12 @@ pub struct Apply {
     /// Drain even if too few nodes would remain or Redis is unreachable.
     #[arg(long)]
     force: bool,
-    /// Print each finished drain as JSON, like `drain --wait --json`. Progress goes to standard error.
+    /// Print each finished drain as JSON, like `drain --wait --json`. Progress goes to standard
+    /// error.
     #[arg(long)]
     json: bool,
-    // After this many polls that find no node with pending settings, the command concludes that it is done.
+    // After this many polls that find no node with pending settings, the command concludes that it
+    // is done.
     #[arg(skip = MAX_IDLE_POLLS)]
     looks: u32,
     #[command(flatten)]
@@ -47,38 +51,63 @@ pub struct Apply {
 }
 
 impl Apply {
-    /// Drains each node that has pending MediaMTX settings, waits until it has applied them, and returns it to service.
+    /// Drains each node that has pending MediaMTX settings, waits until it has applied them, and
+    /// returns it to service.
     ///
     /// # Errors
     ///
-    /// Fails if a node cannot be drained or does not apply its settings. That node and the remaining nodes are left as
-    /// they are.
+    /// Fails if a node cannot be drained or does not apply its settings. That node and the
+    /// remaining nodes are left as they are.
     pub async fn run(self) -> anyhow::Result<()> {
         let api = Api::new(&self.access)?;
         let fleet = api.fleet().await?;
-        self.nodes.iter().try_for_each(|node| api.for_member(&fleet, node).map(drop))?;
-        let (mut seen, mut any) = (BTreeSet::new(), false);
+        self.nodes
+            .iter()
+            .try_for_each(|node| api.for_member(&fleet, node).map(drop))?;
+
+        let mut seen = BTreeSet::new();
+        let mut any = false;
         loop {
-            // Retry after an error, because the agent may be restarting. Each retry polls from the start again, which
-            // gives a restarted agent time to rediscover its peers.
-            let next = match wait_for(AGENT_RESTART_TIMEOUT, async || self.next(&api, &seen).await.ok()).await {
+            // Retry after an error, because the agent may be restarting. Each retry polls from the
+            // start again, which gives a restarted agent time to rediscover its peers.
+            let next = match wait_for(AGENT_RESTART_TIMEOUT, async || {
+                self.next(&api, &seen).await.ok()
+            })
+            .await
+            {
                 Ok(next) => next,
                 Err(_) => self.next(&api, &seen).await?,
             };
-            let Some((node, agent, load)) = next else { break };
+            let Some((node, agent, load)) = next else {
+                break;
+            };
+
             any |= self.apply(&agent, &node, &load).await?;
             seen.insert(node);
         }
-        if any { Ok(()) } else { self.print_progress("No settings are pending.") }
+
+        if any {
+            Ok(())
+        } else {
+            self.print_progress("No settings are pending.")
+        }
     }
 
-    /// Finds the next node that has pending settings or is not in service, and confirms that with the node's own agent.
+    /// Finds the next node that has pending settings or is not in service, and confirms that with
+    /// the node's own agent.
     ///
     /// Returns the node, a client for its agent and its load report.
-    async fn next(&self, api: &Api, seen: &BTreeSet<NodeId>) -> anyhow::Result<Option<(NodeId, Api, LoadReport)>> {
-        let is_selected = |node: &NodeId| (self.nodes.is_empty() || self.nodes.contains(node)) && !seen.contains(node);
-        let is_next =
-            |member: &&MemberView| member.load.as_ref().is_some_and(needs_attention) && is_selected(&member.node);
+    async fn next(
+        &self,
+        api: &Api,
+        seen: &BTreeSet<NodeId>,
+    ) -> anyhow::Result<Option<(NodeId, Api, LoadReport)>> {
+        let is_selected = |node: &NodeId| {
+            (self.nodes.is_empty() || self.nodes.contains(node)) && !seen.contains(node)
+        };
+        let is_next = |member: &&MemberView| {
+            member.load.as_ref().is_some_and(needs_attention) && is_selected(&member.node)
+        };
         for _ in 0..self.looks {
             let fleet = api.fleet().await?;
             for member in live_members(&fleet).filter(is_next) {
@@ -90,10 +119,12 @@ impl Apply {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+
         Ok(None)
     }
 
-    /// Drains the node, waits for it to apply its settings and undrains it. Returns false if there was nothing to do.
+    /// Drains the node, waits for it to apply its settings and undrains it. Returns false if there
+    /// was nothing to do.
     async fn apply(&self, agent: &Api, node: &NodeId, load: &LoadReport) -> anyhow::Result<bool> {
         if load.waiting_settings > 0 {
             let plural = if load.waiting_settings == 1 { "" } else { "s" };
@@ -101,8 +132,17 @@ impl Apply {
                 "{node}: draining to apply {count} pending setting{plural}",
                 count = load.waiting_settings
             ))?;
-            let (force, reason, ordered_by) = (self.force, REASON.to_owned(), RequestedBy::Apply);
-            let order = DrainCommand { force, keep: true, reason, ordered_by, ..DrainCommand::default() };
+
+            let force = self.force;
+            let reason = REASON.to_owned();
+            let ordered_by = RequestedBy::Apply;
+            let order = DrainCommand {
+                force,
+                keep: true,
+                reason,
+                ordered_by,
+                ..DrainCommand::default()
+            };
             match agent.request_drain(&order).await? {
                 Ok(view) => watch(agent, view, self.json).await?,
                 Err(DrainRefusal::AlreadyDraining { drain }) => {
@@ -110,10 +150,12 @@ impl Apply {
                 }
                 Err(DrainRefusal::AlreadyOffline) => {}
                 Err(refusal) => {
-                    return refused(&format!("cannot drain {node}"), &refusal, self.json).map(|()| false);
+                    return refused(&format!("cannot drain {node}"), &refusal, self.json)
+                        .map(|()| false);
                 }
             }
         }
+
         let mut drain = agent.drain().await?;
         // Only the record of a finished drain names its requester, so wait for the drain to end.
         if let Some(in_progress) = drain.take_if(|drain| drain.record.is_none()) {
@@ -123,29 +165,42 @@ impl Apply {
                 Err(_) => None,
             };
         }
+
         let record = drain.and_then(|drain| drain.record);
-        if record.is_none_or(|record| record.outcome != DrainOutcome::Completed || !is_own(&record)) {
+        if record.is_none_or(|record| record.outcome != DrainOutcome::Completed || !is_own(&record))
+        {
             self.print_progress(skip_reason(agent, node).await)?;
             return Ok(load.waiting_settings > 0);
         }
-        let is_done = |load: &LoadReport| load.waiting_settings == 0 && load.server == ServerHealth::Up;
-        let done = wait_for(APPLY_TIMEOUT, async || agent.load().await.ok().filter(is_done)).await;
-        done.with_context(|| format!("timed out after {APPLY_TIMEOUT:?}")).with_context(|| {
-            format!(
-                "{node} remains drained because its MediaMTX has not applied the settings; run `mtxfleet \
-             status` for the reason"
-            )
-        })?;
+
+        let is_done =
+            |load: &LoadReport| load.waiting_settings == 0 && load.server == ServerHealth::Up;
+        let done = wait_for(APPLY_TIMEOUT, async || {
+            agent.load().await.ok().filter(is_done)
+        })
+        .await;
+        done.with_context(|| format!("timed out after {APPLY_TIMEOUT:?}"))
+            .with_context(|| {
+                format!(
+                    "{node} remains drained because its MediaMTX has not applied the settings; run \
+                 `mtxfleet status` for the reason"
+                )
+            })?;
+
         if let Err(refusal) = agent.request_undrain().await? {
-            return refused(&format!("{node} remains drained"), &refusal, self.json).map(|()| false);
+            return refused(&format!("{node} remains drained"), &refusal, self.json)
+                .map(|()| false);
         }
+
         wait_until_serving(agent, node).await?;
-        self.print_progress(format!("{node} applied its settings and is back in service"))?;
+        self.print_progress(format!(
+            "{node} applied its settings and is back in service"
+        ))?;
         Ok(true)
     }
 
-    /// Prints a progress line. With `--json` the line goes to standard error, so that standard output contains only
-    /// JSON.
+    /// Prints a progress line. With `--json` the line goes to standard error, so that standard
+    /// output contains only JSON.
     fn print_progress(&self, line: impl std::fmt::Display) -> anyhow::Result<()> {
         if self.json {
             eprintln!("{line}");
@@ -155,26 +210,34 @@ impl Apply {
     }
 }
 
-/// Returns true if the node has pending settings, or if an earlier run of this command may have left it drained.
+/// Returns true if the node has pending settings, or if an earlier run of this command may have
+/// left it drained.
 fn needs_attention(load: &LoadReport) -> bool {
     load.waiting_settings > 0 || load.state != NodeState::Active
 }
 
 /// Explains why this command does not undrain the node.
 async fn skip_reason(agent: &Api, node: &NodeId) -> String {
-    if agent.load().await.is_ok_and(|load| load.state == NodeState::Active) {
+    if agent
+        .load()
+        .await
+        .is_ok_and(|load| load.state == NodeState::Active)
+    {
         return format!("{node} is back in service, because another command cancelled its drain");
     }
+
     format!(
-        "{node} remains drained, because `mtxfleet apply` only ends drains that it started itself; run `mtxfleet \
-         undrain {node}` to return the node to service"
+        "{node} remains drained, because `mtxfleet apply` only ends drains that it started \
+         itself; run `mtxfleet undrain {node}` to return the node to service"
     )
 }
 
-/// Returns true if `mtxfleet apply` requested the drain. Older agents do not record the requester, so the reason text
-/// is the fallback.
+/// Returns true if `mtxfleet apply` requested the drain. Older agents do not record the requester,
+/// so the reason text is the fallback.
 fn is_own(record: &DrainRecord) -> bool {
-    record.ordered_by.map_or(record.reason == REASON, |by| by == RequestedBy::Apply)
+    record
+        .ordered_by
+        .map_or(record.reason == REASON, |by| by == RequestedBy::Apply)
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! `mtxfleet auth-fallback` runs the authentication fallback. It shares the agent's authentication port, so that MediaMTX can
-//! still authenticate clients while the agent is down.
+//! `mtxfleet auth-fallback` runs the authentication fallback. It shares the agent's authentication
+//! port, so that MediaMTX can still authenticate clients while the agent is down.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -16,9 +16,9 @@ use crate::config::Config;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// With an authentication server or JSON Web Tokens, MediaMTX asks the agent to authenticate each client. This service
-/// answers the same requests on the same address, so that restarting either process does not lock clients out. SIGHUP
-/// reloads the configuration.
+/// With an authentication server or JSON Web Tokens, MediaMTX asks the agent to authenticate each
+/// client. This service answers the same requests on the same address, so that restarting either
+/// process does not lock clients out. SIGHUP reloads the configuration.
 #[derive(Debug, clap::Args)]
 pub struct AuthFallback {
     /// Path to the agent's TOML configuration file.
@@ -35,8 +35,8 @@ impl AuthFallback {
     }
 }
 
-/// Serves authentication requests until a stop signal arrives. Returns immediately if MediaMTX does not use HTTP
-/// authentication.
+/// Serves authentication requests until a stop signal arrives. Returns immediately if MediaMTX does
+/// not use HTTP authentication.
 async fn serve(file: &Path, config: Config, set_level: LogLevel) -> anyhow::Result<()> {
     let mut hangup = signal(SignalKind::hangup())?;
     let mut stop = std::pin::pin!(stop_signal()?);
@@ -44,23 +44,35 @@ async fn serve(file: &Path, config: Config, set_level: LogLevel) -> anyhow::Resu
     if let Some(systemd) = Systemd::from_env() {
         systemd.notify_ready();
     }
+
     if auth.servers.is_empty() {
         tracing::info!(
-            "exiting, because `mtxfleet auth-fallback` is only needed with an external authentication server, and \
-             neither access.http nor access.jwks is set"
+            "exiting, because `mtxfleet auth-fallback` is only needed with an external \
+             authentication server, and neither access.http nor access.jwks is set"
         );
         return Ok(());
     }
+
     let addresses: Vec<_> = auth.servers.iter().map(AuthListener::address).collect();
     tracing::info!(?addresses, "authentication fallback started");
     let next_end = |config: &Config| config.access.as_ref().and_then(|access| access.next_expiry);
     let mut ends = next_end(&config);
-    // Watch the saved fleet settings and `agent.toml` for changes. This process gets no other notice of them, because
-    // `mtxfleet reload` notifies only the agent.
+
+    // Watch the saved fleet settings and `agent.toml` for changes. This process gets no other
+    // notice of them, because `mtxfleet reload` notifies only the agent.
     let settings = config.node.state_dir.join(disk::FILE);
-    let written = || [&*settings, file].map(|file| std::fs::metadata(file).and_then(|file| file.modified()).ok());
-    let (mut known, mut ticks) = (written(), tokio::time::interval(POLL_INTERVAL));
-    // A rejected configuration is retried on every tick, because a file that it names may appear later.
+    let written = || {
+        [&*settings, file].map(|file| {
+            std::fs::metadata(file)
+                .and_then(|file| file.modified())
+                .ok()
+        })
+    };
+    let mut known = written();
+    let mut ticks = tokio::time::interval(POLL_INTERVAL);
+
+    // A rejected configuration is retried on every tick, because a file that it names may appear
+    // later.
     let mut is_refused = false;
     loop {
         tokio::select! {
@@ -74,6 +86,7 @@ async fn serve(file: &Path, config: Config, set_level: LogLevel) -> anyhow::Resu
                 is_refused &= std::mem::replace(&mut known, now) == now;
             }
         }
+
         let followed = async {
             let new = Config::load(file)?;
             auth.reconfigure(&new).await?;
@@ -81,14 +94,18 @@ async fn serve(file: &Path, config: Config, set_level: LogLevel) -> anyhow::Resu
         };
         match followed.await {
             Ok(new) => {
-                (ends, is_refused) = (next_end(&new), false);
+                ends = next_end(&new);
+                is_refused = false;
                 set_level(&new.log.level);
                 tracing::info!("configuration reloaded");
             }
             Err(_) if std::mem::replace(&mut is_refused, true) => {}
-            Err(errors) => tracing::error!("the new configuration is invalid; keeping the current users:\n{errors:#}"),
+            Err(errors) => tracing::error!(
+                "the new configuration is invalid; keeping the current users:\n{errors:#}"
+            ),
         }
     }
+
     auth.shutdown().await;
     Ok(())
 }
@@ -122,31 +139,49 @@ mod tests {
         let file = dir.path().join("agent.toml");
         for access in ["", USER] {
             let config = write(&file, access);
-            let ended = tokio::time::timeout(Duration::from_secs(20), serve(&file, config, Box::new(|_| {}))).await;
-            ended.expect("the command exits").expect("an error would make systemd restart the service");
+            let ended = tokio::time::timeout(
+                Duration::from_secs(20),
+                serve(&file, config, Box::new(|_| {})),
+            )
+            .await;
+            ended
+                .expect("the command exits")
+                .expect("an error would make systemd restart the service");
         }
     }
 
-    /// The old authentication address must still be served, because MediaMTX's file is rewritten only when no client is
-    /// connected. That may take days.
+    /// The old authentication address must still be served, because MediaMTX's file is rewritten
+    /// only when no client is connected. That may take days.
     #[tokio::test]
     async fn old_auth_address_is_served_with_the_current_configuration() {
         tls::install_crypto();
         let dir = tempfile::tempdir().expect("a directory");
         let file = dir.path().join("agent.toml");
-        let elsewhere = format!("[access]\nhttp = \"http://127.0.0.1:1/\"\ndoorman = \"{}\"\n", free_address());
+        let elsewhere = format!(
+            "[access]\nhttp = \"http://127.0.0.1:1/\"\ndoorman = \"{}\"\n",
+            free_address()
+        );
         for (access, is_open) in [("", true), (USER, false), (&elsewhere, false)] {
             let auth_address = free_address();
-            let before =
-                write(&file, &format!("[access]\nhttp = \"http://127.0.0.1:1/\"\ndoorman = \"{auth_address}\"\n"));
+            let before = write(
+                &file,
+                &format!(
+                    "[access]\nhttp = \"http://127.0.0.1:1/\"\ndoorman = \"{auth_address}\"\n"
+                ),
+            );
             let text = compose(&before).expect("good").document.to_string();
             std::fs::write(dir.path().join("mediamtx.yml"), text).expect("written");
 
             let config = write(&file, access);
             let fleet = config.cluster.key.fleet_credentials();
             let ask = async |question: serde_json::Value| {
-                let request = reqwest::Client::new().post(format!("http://{auth_address}/")).json(&question);
-                request.send().await.map(|answer| answer.status().is_success())
+                let request = reqwest::Client::new()
+                    .post(format!("http://{auth_address}/"))
+                    .json(&question);
+                request
+                    .send()
+                    .await
+                    .map(|answer| answer.status().is_success())
             };
             let answers = async {
                 let api = json!({ "action": "api", "ip": "127.0.0.1", "user": fleet.user, "password": fleet.password });
@@ -156,6 +191,7 @@ mod tests {
                 let camera = json!({ "action": "publish", "ip": "10.0.0.9", "path": "cam1" });
                 [ask(api).await, ask(camera).await].map(|answer| answer.expect("answered"))
             };
+
             tokio::select! {
                 ended = serve(&file, config, Box::new(|_| {})) => panic!("{access}: {ended:?}"),
                 answers = answers => assert_eq!(answers, [true, is_open], "{access}"),
@@ -168,25 +204,40 @@ mod tests {
     async fn next_key_is_picked_up_without_a_signal_even_if_its_file_appears_later() {
         tls::install_crypto();
         let dir = tempfile::tempdir().expect("a directory");
-        let (file, auth_address) = (dir.path().join("agent.toml"), free_address());
-        let config = write(&file, &format!("[access]\nhttp = \"http://127.0.0.1:1/\"\ndoorman = \"{auth_address}\"\n"));
+        let file = dir.path().join("agent.toml");
+        let auth_address = free_address();
+        let config = write(
+            &file,
+            &format!("[access]\nhttp = \"http://127.0.0.1:1/\"\ndoorman = \"{auth_address}\"\n"),
+        );
         let wait_until_accepted = async |key: u8| {
             let fleet = crate::config::ClusterKey::new([key; 32]).fleet_credentials();
             let api = json!({ "action": "api", "ip": "127.0.0.1", "user": fleet.user, "password": fleet.password });
             let client = reqwest::Client::new();
-            let ask = || client.post(format!("http://{auth_address}/")).json(&api).send();
+            let ask = || {
+                client
+                    .post(format!("http://{auth_address}/"))
+                    .json(&api)
+                    .send()
+            };
             while !ask().await.is_ok_and(|answer| answer.status().is_success()) {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         };
+
         let replaced = async {
             wait_until_accepted(0x0f).await;
             let text = std::fs::read_to_string(&file).expect("read");
-            std::fs::write(&file, text.replace(" }", ", next_key_file = \"next.key\" }")).expect("written");
+            std::fs::write(
+                &file,
+                text.replace(" }", ", next_key_file = \"next.key\" }"),
+            )
+            .expect("written");
             tokio::time::sleep(POLL_INTERVAL * 3 / 2).await;
             std::fs::write(dir.path().join("next.key"), "1e".repeat(32)).expect("written");
             wait_until_accepted(0x1e).await;
         };
+
         tokio::select! {
             ended = serve(&file, config, Box::new(|_| {})) => panic!("{ended:?}"),
             done = tokio::time::timeout(Duration::from_secs(20), replaced) => done.expect("the new key is accepted"),

@@ -1,4 +1,5 @@
-//! `mtxfleet availability` prints the uptime of clusters, nodes and streams, as observed by one agent.
+//! `mtxfleet availability` prints the uptime of clusters, nodes and streams, as observed by one
+//! agent.
 
 use mtxfleet_wire::{Availability as Seconds, AvailabilitySubject, AvailabilityView};
 
@@ -11,7 +12,14 @@ pub async fn run(Listing { access, json }: Listing) -> anyhow::Result<()> {
     if json {
         return print_json(&view);
     }
-    let down = |month: Seconds| format_duration(month.watched_seconds.saturating_sub(month.available_seconds));
+
+    let down = |month: Seconds| {
+        format_duration(
+            month
+                .watched_seconds
+                .saturating_sub(month.available_seconds),
+        )
+    };
     let up_for = |since| format_duration(view.at.since(since).as_secs());
     let shown = Table::of(&view.lines)
         .column("WHAT", |line| kind_and_name(&line.of).0)
@@ -20,7 +28,10 @@ pub async fn run(Listing { access, json }: Listing) -> anyhow::Result<()> {
         .column("WEEK", |line| percent(line.week))
         .column("MONTH", |line| percent(line.month))
         .column("DOWN (MONTH)", |line| down(line.month))
-        .column("UP FOR", |line| line.up_since.map_or_else(|| "down".to_owned(), up_for));
+        .column("UP FOR", |line| {
+            line.up_since.map_or_else(|| "down".to_owned(), up_for)
+        });
+
     print_text(shown.table)
 }
 
@@ -35,7 +46,10 @@ fn kind_and_name(subject: &AvailabilitySubject) -> (&str, &str) {
 
 /// Formats availability as a percentage. Rounds down, so that 100 % means no downtime at all.
 fn percent(seconds: Seconds) -> String {
-    seconds.ratio().map_or_else(|| "-".to_owned(), |ratio| format!("{:.3} %", (ratio * 100_000.0).floor() / 1_000.0))
+    seconds.ratio().map_or_else(
+        || "-".to_owned(),
+        |ratio| format!("{:.3} %", (ratio * 100_000.0).floor() / 1_000.0),
+    )
 }
 
 fn format_duration(seconds: u64) -> String {
@@ -53,12 +67,20 @@ mod tests {
 
     #[test]
     fn one_second_of_downtime_is_not_rounded_up_to_100_percent() {
-        let of = |available_seconds, watched_seconds| Seconds { available_seconds, watched_seconds };
+        let of = |available_seconds, watched_seconds| Seconds {
+            available_seconds,
+            watched_seconds,
+        };
         assert_eq!(percent(of(2_591_999, 2_592_000)), "99.999 %");
         assert_eq!(percent(of(100, 100)), "100.000 %");
         assert_eq!(percent(of(0, 0)), "-");
         assert_eq!(
-            [format_duration(59), format_duration(61), format_duration(7_260), format_duration(200_000)],
+            [
+                format_duration(59),
+                format_duration(61),
+                format_duration(7_260),
+                format_duration(200_000)
+            ],
             ["59 s", "1 min", "2 h 1 min", "2 d 7 h"]
         );
     }

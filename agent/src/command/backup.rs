@@ -1,4 +1,5 @@
-//! `mtxfleet backup` writes the fleet settings and the shared part of this node's configuration to one file.
+//! `mtxfleet backup` writes the fleet settings and the shared part of this node's configuration to
+//! one file.
 
 pub mod format;
 
@@ -21,9 +22,11 @@ use crate::config::{Config, Inventory, InventorySource};
 
 #[derive(Debug, clap::Args)]
 pub struct BackupArgs {
-    /// File to write. It contains passwords and keys, so only its owner can read it. Use `-` for standard output.
+    /// File to write. It contains passwords and keys, so only its owner can read it. Use `-` for
+    /// standard output.
     file: PathBuf,
-    /// Configuration file of this machine's agent, which has the cluster key [default: /etc/mtxfleet/agent.toml].
+    /// Configuration file of this machine's agent, which has the cluster key [default:
+    /// /etc/mtxfleet/agent.toml].
     #[arg(long)]
     config: Option<PathBuf>,
     #[command(flatten)]
@@ -33,27 +36,42 @@ pub struct BackupArgs {
 impl BackupArgs {
     pub async fn run(self) -> anyhow::Result<()> {
         let api = Api::new(&self.access)?;
-        let (fleet, current) = (api.fleet().await?, api.settings(None).await?);
-        let is_waiting = fleet.members.iter().any(|member| member.settings.as_ref().is_some_and(|report| report.waits));
-        // Refuse to write a backup without settings if they may have been lost. A scheduled backup must not replace the
-        // last good file with an empty one.
+        let fleet = api.fleet().await?;
+        let current = api.settings(None).await?;
+        let is_waiting = fleet
+            .members
+            .iter()
+            .any(|member| member.settings.as_ref().is_some_and(|report| report.waits));
+
+        // Refuse to write a backup without settings if they may have been lost. A scheduled backup
+        // must not replace the last good file with an empty one.
         ensure!(
             current.version.is_some() || !is_waiting && !has_settings(&self.file),
-            "node {node} has no fleet settings, so no backup was written; if the settings were lost, run `mtxfleet \
-             restore FILE`",
+            "node {node} has no fleet settings, so no backup was written; if the settings were \
+             lost, run `mtxfleet restore FILE`",
             node = fleet.seen_by
         );
+
         // An agent of an older release returns newer settings in their stored form.
-        let current = SettingsView { text: mtxfleet_fleet_settings::reveal(current.text), ..current };
-        let (mut settings, mut notes) = (document(&current)?, Vec::new());
+        let current = SettingsView {
+            text: mtxfleet_fleet_settings::reveal(current.text),
+            ..current
+        };
+        let mut settings = document(&current)?;
+        let mut notes = Vec::new();
         let node = read_node(self.config.as_deref(), &fleet, &mut settings, &mut notes)?;
         if node.is_none() {
-            let own = current.own.iter().map(|key| format!(", {key}")).collect::<String>();
+            let own = current
+                .own
+                .iter()
+                .map(|key| format!(", {key}"))
+                .collect::<String>();
             notes.push(format!(
-                "The backup does not include the settings in agent.toml (the cluster key, Redis, the archive{own}). To \
-                 include them, run this command on a node."
+                "The backup does not include the settings in agent.toml (the cluster key, \
+                 Redis, the archive{own}). To include them, run this command on a node."
             ));
         }
+
         let backup = Backup {
             created: Clock::wall().to_rfc3339(),
             fleet: fleet.cluster,
@@ -66,9 +84,13 @@ impl BackupArgs {
             eprint!("{notes}");
             return print_text(backup.to_json()?);
         }
+
         write_private(&self.file, &backup.to_json()?)
             .with_context(|| format!("cannot write {}", self.file.display()))?;
-        let count = |item: Option<&Item>| item.and_then(Item::as_array_of_tables).map_or(0, |all| all.len());
+        let count = |item: Option<&Item>| {
+            item.and_then(Item::as_array_of_tables)
+                .map_or(0, |all| all.len())
+        };
         let users = count(settings.get("access").and_then(|access| access.get("user")));
         print_text(format!(
             "Wrote {file} with {cameras} and {users}. The backup contains passwords and keys, but no recordings. \
@@ -80,55 +102,85 @@ impl BackupArgs {
     }
 }
 
-/// Reads the files of the local node, if this machine has a node of `fleet`. Cameras from an inventory file are added
-/// to `settings`, so that they can be restored without that file.
+/// Reads the files of the local node, if this machine has a node of `fleet`. Cameras from an
+/// inventory file are added to `settings`, so that they can be restored without that file.
 fn read_node(
     given: Option<&Path>,
     fleet: &FleetView,
     settings: &mut DocumentMut,
     notes: &mut Vec<String>,
 ) -> anyhow::Result<Option<Node>> {
-    let Some((path, config)) = local::node_of(given, fleet)? else { return Ok(None) };
+    let Some((path, config)) = local::node_of(given, fleet)? else {
+        return Ok(None);
+    };
     as_owner_of(&path, || {
         match config.cameras.as_ref().map(|cameras| &cameras.inventory) {
             Some(InventorySource::File(file)) => {
-                *tables(settings, "camera")? = inventory_tables(file, &config)?.into_iter().collect()
+                *tables(settings, "camera")? =
+                    inventory_tables(file, &config)?.into_iter().collect()
             }
-            Some(InventorySource::Redis) => {
-                notes.push("The cameras are stored in Redis, and are not in this backup.".to_owned())
-            }
+            Some(InventorySource::Redis) => notes
+                .push("The cameras are stored in Redis, and are not in this backup.".to_owned()),
             Some(InventorySource::Fleet) | None => {}
         }
-        let own_settings = config.mediamtx.rendered.own_settings.as_deref().map(read).transpose()?;
-        Ok(Some(Node { config: portable_config(&path)?, own_settings }))
+
+        let own_settings = config
+            .mediamtx
+            .rendered
+            .own_settings
+            .as_deref()
+            .map(read)
+            .transpose()?;
+        Ok(Some(Node {
+            config: portable_config(&path)?,
+            own_settings,
+        }))
     })
 }
 
 /// Whether `file` is an earlier backup that has a settings version in it.
 fn has_settings(file: &Path) -> bool {
-    let earlier = file.is_file().then(|| read(file).ok()).flatten().and_then(|text| Backup::parse(&text).ok());
+    let earlier = file
+        .is_file()
+        .then(|| read(file).ok())
+        .flatten()
+        .and_then(|text| Backup::parse(&text).ok());
     earlier.is_some_and(|earlier| earlier.settings_version.is_some())
 }
 
 fn read(file: &Path) -> anyhow::Result<String> {
-    std::fs::read(file).and_then(decode_text).with_context(|| format!("cannot read {}", file.display()))
+    std::fs::read(file)
+        .and_then(decode_text)
+        .with_context(|| format!("cannot read {}", file.display()))
 }
 
-/// Returns the cameras of an inventory file, with the contents of each `password_file` as the password.
+/// Returns the cameras of an inventory file, with the contents of each `password_file` as the
+/// password.
 fn inventory_tables(file: &Path, config: &Config) -> anyhow::Result<Vec<Table>> {
     let text = read(file)?;
     let inventory = Inventory::parse(&text, &file.display().to_string(), &config.cluster.key)?;
-    ensure!(inventory.problems.is_empty(), "correct the inventory first:\n{}", inventory.problems);
+    ensure!(
+        inventory.problems.is_empty(),
+        "correct the inventory first:\n{}",
+        inventory.problems
+    );
+
     let mut document: DocumentMut = text.parse()?;
     let copy = |old: &Table| {
-        let mut new: Table =
-            old.iter().filter(|(key, _)| *key != "password_file").map(|(key, item)| (key, item.clone())).collect();
-        let camera = old.get("name").and_then(|name| inventory.cameras.get(&name.as_str()?.parse().ok()?));
+        let mut new: Table = old
+            .iter()
+            .filter(|(key, _)| *key != "password_file")
+            .map(|(key, item)| (key, item.clone()))
+            .collect();
+        let camera = old
+            .get("name")
+            .and_then(|name| inventory.cameras.get(&name.as_str()?.parse().ok()?));
         if let Some(credentials) = camera.and_then(|camera| camera.credentials()) {
             new["password"] = value(&credentials.password);
         }
         new
     };
+
     Ok(tables(&mut document, "camera")?.iter().map(copy).collect())
 }
 
@@ -139,10 +191,13 @@ fn write_private(file: &Path, text: &str) -> anyhow::Result<()> {
             existing.is_file(),
             "the destination is not a regular file; give a file name, or `-` for standard output"
         );
-        if existing.len() > 0 && !input::text(file, format::MAX_BYTES).is_ok_and(|old| format::is_backup(&old)) {
+        if existing.len() > 0
+            && !input::text(file, format::MAX_BYTES).is_ok_and(|old| format::is_backup(&old))
+        {
             bail!("the file already exists and is not a backup; choose another name");
         }
     }
+
     let directory = std::path::absolute(file)?.with_file_name("");
     // Temporary files are created with mode 0600.
     let mut temporary = tempfile::NamedTempFile::new_in(&directory)?;
@@ -164,11 +219,19 @@ mod tests {
         let file = directory.path().join("backup");
         std::fs::write(&file, "paths:\n").expect("written");
         assert!(write_private(&file, "new").is_err());
+
         std::fs::write(&file, r#"{"format": "mtxfleet-backup"}"#).expect("written");
         std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o644)).expect("set");
         write_private(&file, "new").expect("written");
-        let mode = std::fs::metadata(&file).expect("there").permissions().mode() & 0o777;
-        assert_eq!((read(&file).expect("readable").as_str(), mode), ("new", 0o600));
+        let mode = std::fs::metadata(&file)
+            .expect("there")
+            .permissions()
+            .mode()
+            & 0o777;
+        assert_eq!(
+            (read(&file).expect("readable").as_str(), mode),
+            ("new", 0o600)
+        );
     }
 
     #[test]
@@ -176,11 +239,16 @@ mod tests {
         let directory = tempfile::tempdir().expect("a directory");
         let file = directory.path().join("cameras.toml");
         std::fs::write(directory.path().join("gate"), "s3cret\n").expect("written");
-        let camera =
-            "[[camera]]\nname = \"gate\"\nurl = \"rtsp://10.0.0.9/a\"\nuser = \"u\"\npassword_file = \"gate\"\n";
+        let camera = "[[camera]]\nname = \"gate\"\nurl = \"rtsp://10.0.0.9/a\"\nuser = \"u\"\n\
+             password_file = \"gate\"\n";
         std::fs::write(&file, camera).expect("written");
-        let config = Config::parse(include_str!("../../../docs/ref/agent.toml"), "agent.toml").expect("valid");
+
+        let config = Config::parse(include_str!("../../../docs/ref/agent.toml"), "agent.toml")
+            .expect("valid");
         let table = inventory_tables(&file, &config).expect("valid")[0].to_string();
-        assert!(table.contains("password = \"s3cret\"") && !table.contains("password_file"), "{table}");
+        assert!(
+            table.contains("password = \"s3cret\"") && !table.contains("password_file"),
+            "{table}"
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! `mtxfleet balancer` runs a load balancer whose backends follow the fleet's membership. This module only parses
-//! flags. The `mtxfleet-haproxy` and `mtxfleet-proxy` crates do the work.
+//! `mtxfleet balancer` runs a load balancer whose backends follow the fleet's membership. This
+//! module only parses flags. The `mtxfleet-haproxy` and `mtxfleet-proxy` crates do the work.
 
 use std::net::SocketAddr;
 use std::num::{NonZeroU32, NonZeroUsize};
@@ -20,14 +20,16 @@ use crate::config::units;
 
 #[derive(Debug, clap::Args)]
 pub struct Balancer {
-    /// Comma-separated agent URLs (http://host:port). One reachable agent is enough to discover the others.
+    /// Comma-separated agent URLs (http://host:port). One reachable agent is enough to discover the
+    /// others.
     #[arg(long, env = "MTXFLEET_AGENTS", value_delimiter = ',', required = true)]
     agents: Vec<String>,
-    /// File with a bearer token for the agents in --agents, if a proxy in front of them requires one.
+    /// File with a bearer token for the agents in --agents, if a proxy in front of them requires
+    /// one.
     #[arg(long)]
     token_file: Option<PathBuf>,
-    /// Unique name of this load balancer. Drains wait for it by this name. Use NAME.ZONE to prefer nodes in that zone
-    /// (`node.zone`) while they have capacity [default: the host name].
+    /// Unique name of this load balancer. Drains wait for it by this name. Use NAME.ZONE to prefer
+    /// nodes in that zone (`node.zone`) while they have capacity [default: the host name].
     #[arg(long)]
     name: Option<String>,
     /// Address to listen on for cameras that publish over RTSP.
@@ -38,11 +40,12 @@ pub struct Balancer {
     distribution_bind: Option<SocketAddr>,
     #[command(flatten)]
     players: PlayerPorts,
-    /// Address to listen on for workers that cannot reach an agent directly. Pass it to those workers as `agents`.
+    /// Address to listen on for workers that cannot reach an agent directly. Pass it to those
+    /// workers as `agents`.
     #[arg(long)]
     agents_bind: Option<SocketAddr>,
-    /// PEM file with a certificate and its key. HLS, WHEP and the agent API are then served over TLS only. A changed
-    /// file is reloaded without disconnecting clients.
+    /// PEM file with a certificate and its key. HLS, WHEP and the agent API are then served over
+    /// TLS only. A changed file is reloaded without disconnecting clients.
     #[arg(long, value_name = "FILE")]
     certificate: Option<PathBuf>,
     /// Address to listen on for viewers that use RTSP over TLS, in addition to --distribution-bind.
@@ -51,46 +54,51 @@ pub struct Balancer {
     /// Address to listen on for cameras that use RTSP over TLS, in addition to --ingestion-bind.
     #[arg(long, requires = "certificate", requires = "ingestion_bind")]
     ingestion_rtsps_bind: Option<SocketAddr>,
-    /// Send client addresses to the nodes' RTSP and RTMP servers with the PROXY protocol. First add this machine to
-    /// `access.balancers` on every node.
+    /// Send client addresses to the nodes' RTSP and RTMP servers with the PROXY protocol. First add
+    /// this machine to `access.balancers` on every node.
     #[arg(long)]
     send_proxy: bool,
-    /// Route RTSP and RTMP publishers through HAProxy instead of the built-in proxy. Cameras and viewers are then
-    /// disconnected when their node drains or fails.
+    /// Route RTSP and RTMP publishers through HAProxy instead of the built-in proxy. Cameras and
+    /// viewers are then disconnected when their node drains or fails.
     #[arg(long)]
     rtsp_by_haproxy: bool,
-    /// File with the worker token (`http.worker_token`). With it, the balancer fills gaps from recordings when a node
-    /// fails, and reports its clients to the fleet [default: worker.token in /etc/mtxfleet-lb or /etc/mtxfleet, if
-    /// readable].
+    /// File with the worker token (`http.worker_token`). With it, the balancer fills gaps from
+    /// recordings when a node fails, and reports its clients to the fleet [default: worker.token in
+    /// /etc/mtxfleet-lb or /etc/mtxfleet, if readable].
     #[arg(long, value_name = "FILE")]
     worker_token_file: Option<PathBuf>,
     /// Address to serve the RTSP proxy's Prometheus metrics on [default: disabled].
     #[arg(long)]
     metrics: Option<SocketAddr>,
-    /// Address to serve /readyz and /livez on, for keepalived, a cloud load balancer or Kubernetes. /readyz fails from
-    /// the start of a drain [default: disabled].
+    /// Address to serve /readyz and /livez on, for keepalived, a cloud load balancer or Kubernetes.
+    /// /readyz fails from the start of a drain [default: disabled].
     #[arg(long)]
     health_bind: Option<SocketAddr>,
-    /// How long a drain keeps accepting connections after /readyz starts to fail. It must be longer than the load
-    /// balancer in front needs to notice.
+    /// How long a drain keeps accepting connections after /readyz starts to fail. It must be longer
+    /// than the load balancer in front needs to notice.
     #[arg(long, value_name = "TIME", value_parser = units::duration, default_value = "10s")]
     drain_delay: Duration,
-    /// Number of clients that a drain disconnects per second. A drain with a time limit may go faster.
+    /// Number of clients that a drain disconnects per second. A drain with a time limit may go
+    /// faster.
     #[arg(long, value_name = "CLIENTS", default_value = "20")]
     drain_rate: NonZeroU32,
-    /// On SIGTERM, drain within this time and then exit with all child processes. Use it in containers [default: the
-    /// child processes keep serving].
+    /// On SIGTERM, drain within this time and then exit with all child processes. Use it in
+    /// containers [default: the child processes keep serving].
     #[arg(long, value_name = "TIME", value_parser = units::duration)]
     drain_on_stop: Option<Duration>,
     /// Number of threads that forward RTSP media [default: one per core].
     #[arg(long)]
     threads: Option<NonZeroUsize>,
-    /// Maximum number of concurrent connections. Each uses two file descriptors [default: as many as the open file
-    /// limit allows].
+    /// Maximum number of concurrent connections. Each uses two file descriptors [default: as many
+    /// as the open file limit allows].
     #[arg(long)]
     max_connections: Option<u32>,
     /// Directory for the HAProxy configuration, control sockets and cached fleet membership.
-    #[arg(long, env = "MTXFLEET_BALANCER_DIR", default_value = "/var/lib/mtxfleet-balancer")]
+    #[arg(
+        long,
+        env = "MTXFLEET_BALANCER_DIR",
+        default_value = "/var/lib/mtxfleet-balancer"
+    )]
     dir: PathBuf,
     /// Path to HAProxy 2.6 or later.
     #[arg(long, default_value = "haproxy")]
@@ -111,16 +119,24 @@ impl BalancerRtsp {
     pub async fn run(self) -> anyhow::Result<()> {
         init_default_logging();
         let settings = std::io::read_to_string(std::io::stdin())?;
-        let settings: RtspSettings = serde_json::from_str(&settings)
-            .context("cannot parse the settings on standard input; this command is internal to `mtxfleet balancer`")?;
-        mtxfleet_rtsp::threads::start(settings.threads).context("cannot start the media threads")?;
+        let settings: RtspSettings = serde_json::from_str(&settings).context(
+            "cannot parse the settings on standard input; this command is internal to \
+                 `mtxfleet balancer`",
+        )?;
+        mtxfleet_rtsp::threads::start(settings.threads)
+            .context("cannot start the media threads")?;
         Ok(mtxfleet_proxy::server::run(settings, &self.dir).await?)
     }
 }
 
-/// Returns the first readable default token file: the balancer's own copy, then the copy that every node has.
+/// Returns the first readable default token file: the balancer's own copy, then the copy that every
+/// node has.
 fn default_worker_token_file() -> Option<PathBuf> {
-    let files = ["/etc/mtxfleet-lb/worker.token", "/etc/mtxfleet/worker.token"].map(PathBuf::from);
+    let files = [
+        "/etc/mtxfleet-lb/worker.token",
+        "/etc/mtxfleet/worker.token",
+    ]
+    .map(PathBuf::from);
     files.into_iter().find(|file| std::fs::read(file).is_ok())
 }
 
@@ -128,28 +144,38 @@ impl Balancer {
     pub async fn run(self) -> anyhow::Result<()> {
         init_default_logging();
         let stopped = stop_signal()?;
-        let (certificate, dir, drain_within) = (self.certificate.clone(), self.dir.clone(), self.drain_on_stop);
+        let certificate = self.certificate.clone();
+        let dir = self.dir.clone();
+        let drain_within = self.drain_on_stop;
         let balancer = mtxfleet_haproxy::Balancer::new(self.config()?)?;
         if let Some(file) = certificate {
             tokio::spawn(certificates::log_daily(file));
         }
+
         tokio::select! {
             () = stopped => {}
             refused = balancer.run() => return Err(refused.into()),
         }
+
         let has_exited = finish_stop(&dir, drain_within).await;
         match has_exited.with_context(|| {
-            format!("cannot save the balancer's drain state in {directory}", directory = dir.display())
+            format!(
+                "cannot save the balancer's drain state in {directory}",
+                directory = dir.display()
+            )
         })? {
             true => tracing::info!("the balancer, HAProxy and the RTSP proxy have stopped"),
             false if drain_within.is_some() => {
-                anyhow::bail!("the RTSP proxy did not exit within the time given by --drain-on-stop")
+                anyhow::bail!(
+                    "the RTSP proxy did not exit within the time given by --drain-on-stop"
+                )
             }
             false => tracing::info!(
-                "this process is exiting, but HAProxy and the RTSP proxy continue to serve clients until the balancer \
-                 is drained"
+                "this process is exiting, but HAProxy and the RTSP proxy continue to serve \
+                 clients until the balancer is drained"
             ),
         }
+
         Ok(())
     }
 
@@ -158,20 +184,34 @@ impl Balancer {
             let text = std::fs::read(file).and_then(decode_text);
             text.with_context(|| format!("cannot read the token from {}", file.display()))
         };
-        let token = self.token_file.as_ref().map(read).transpose()?.map(|text| text.trim().to_owned());
+        let token = self
+            .token_file
+            .as_ref()
+            .map(read)
+            .transpose()?
+            .map(|text| text.trim().to_owned());
         self.worker_token_file.as_ref().map(read).transpose()?;
+
         let name = match self.name {
             Some(name) => name,
             None => std::fs::read_to_string("/proc/sys/kernel/hostname")
                 .context("cannot read the host name; set the balancer's name with --name")?,
         };
-        // Use absolute paths, because HAProxy re-executes itself on each reload, possibly in another working directory.
-        let absolute = |file: PathBuf| std::path::absolute(&file).with_context(|| file.display().to_string());
-        let tls = self.certificate.map(absolute).transpose()?.map(|certificate| Tls {
-            certificate: certificate.display().to_string(),
-            ingestion: self.ingestion_rtsps_bind,
-            distribution: self.rtsps_bind,
-        });
+
+        // Use absolute paths, because HAProxy re-executes itself on each reload, possibly in
+        // another working directory.
+        let absolute =
+            |file: PathBuf| std::path::absolute(&file).with_context(|| file.display().to_string());
+        let tls = self
+            .certificate
+            .map(absolute)
+            .transpose()?
+            .map(|certificate| Tls {
+                certificate: certificate.display().to_string(),
+                ingestion: self.ingestion_rtsps_bind,
+                distribution: self.rtsps_bind,
+            });
+
         let frontends = Frontends {
             name: name.trim().to_owned(),
             ingestion: self.ingestion_bind,
@@ -187,6 +227,7 @@ impl Balancer {
             tls,
             rtsp_by_haproxy: self.rtsp_by_haproxy,
         };
+
         Ok(Config {
             agents: self.agents,
             token,
@@ -194,10 +235,17 @@ impl Balancer {
             dir: self.dir,
             haproxy: self.haproxy,
             rtsp: self.rtsp_program.map_or_else(std::env::current_exe, Ok)?,
-            worker_token_file: self.worker_token_file.or_else(default_worker_token_file).map(absolute).transpose()?,
+            worker_token_file: self
+                .worker_token_file
+                .or_else(default_worker_token_file)
+                .map(absolute)
+                .transpose()?,
             metrics: self.metrics,
             health: self.health_bind,
-            drain: DrainSettings { delay: self.drain_delay, rate: self.drain_rate.get() },
+            drain: DrainSettings {
+                delay: self.drain_delay,
+                rate: self.drain_rate.get(),
+            },
             threads: self.threads,
         })
     }
@@ -220,23 +268,63 @@ mod tests {
         let template = include_str!("../../../packaging/aws/fleet.yaml");
         let served = |options: &str| {
             let options = options.replace("${AgentBalancer.DNSName}", "agents.example");
-            let options = options.replace("{{ v1.instance_id }}.{{ v1.availability_zone }}", "i-1.eu-central-1a");
+            let options = options.replace(
+                "{{ v1.instance_id }}.{{ v1.availability_zone }}",
+                "i-1.eu-central-1a",
+            );
             assert!(!options.contains(['$', '{']), "{options}");
-            let line = Line::try_parse_from(["balancer"].into_iter().chain(options.split_whitespace()));
-            let config = line.unwrap_or_else(|error| panic!("{error}")).balancer.config().expect("good");
+
+            let line =
+                Line::try_parse_from(["balancer"].into_iter().chain(options.split_whitespace()));
+            let config = line
+                .unwrap_or_else(|error| panic!("{error}"))
+                .balancer
+                .config()
+                .expect("good");
             assert_eq!(config.agents, ["http://agents.example:8780"]);
-            let Frontends { ingestion, distribution, hls, whep, .. } = config.frontends;
-            let binds = [ingestion, distribution, hls.map(|(bind, _)| bind), whep.map(|(bind, _)| bind)];
-            binds.into_iter().flatten().map(|bind| bind.port()).collect::<Vec<_>>()
+
+            let Frontends {
+                ingestion,
+                distribution,
+                hls,
+                whep,
+                ..
+            } = config.frontends;
+            let binds = [
+                ingestion,
+                distribution,
+                hls.map(|(bind, _)| bind),
+                whep.map(|(bind, _)| bind),
+            ];
+
+            binds
+                .into_iter()
+                .flatten()
+                .map(|bind| bind.port())
+                .collect::<Vec<_>>()
         };
-        let ports: Vec<_> =
-            template.lines().filter_map(|line| line.trim().strip_prefix("OPTIONS=")).map(served).collect();
+
+        let ports: Vec<_> = template
+            .lines()
+            .filter_map(|line| line.trim().strip_prefix("OPTIONS="))
+            .map(served)
+            .collect();
         assert_eq!(ports, [vec![8554], vec![9554, 9888, 9889]]);
+
         for port in ports.concat() {
             // The RTSP target group points directly at the nodes when the stack has no balancers.
-            let ports = [format!("Port: {port}"), format!("Port: !If [HasReaderBalancers, {port}, 8554]")];
-            let named = template.lines().filter(|line| ports.iter().any(|port| port == line.trim())).count();
-            assert_eq!(named, 2, "port {port} must appear in one listener and one target group");
+            let ports = [
+                format!("Port: {port}"),
+                format!("Port: !If [HasReaderBalancers, {port}, 8554]"),
+            ];
+            let named = template
+                .lines()
+                .filter(|line| ports.iter().any(|port| port == line.trim()))
+                .count();
+            assert_eq!(
+                named, 2,
+                "port {port} must appear in one listener and one target group"
+            );
         }
     }
 }

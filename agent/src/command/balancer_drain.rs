@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use mtxfleet_wire::{
-    BalancerDrainCommand, BalancerState, BalancerStatus, BalancerUndrainCommand, BalancerView, NodeId,
+    BalancerDrainCommand, BalancerState, BalancerStatus, BalancerUndrainCommand, BalancerView,
+    NodeId,
 };
 use tokio::time::Instant;
 
@@ -23,67 +24,121 @@ pub(super) struct Balancer {
 }
 
 impl Balancer {
-    /// Returns `None` if `name` does not refer to a balancer. If a node has the same name, it refers to the node unless
-    /// `is_balancer` is set.
-    pub(super) async fn find(api: &Api, name: Option<&NodeId>, is_balancer: bool) -> anyhow::Result<Option<Self>> {
+    /// Returns `None` if `name` does not refer to a balancer. If a node has the same name, it
+    /// refers to the node unless `is_balancer` is set.
+    pub(super) async fn find(
+        api: &Api,
+        name: Option<&NodeId>,
+        is_balancer: bool,
+    ) -> anyhow::Result<Option<Self>> {
         let Some(name) = name else { return Ok(None) };
         let fleet = api.fleet().await?;
         if !is_balancer && fleet.members.iter().any(|member| member.node == *name) {
             return Ok(None);
         }
-        let mut lists = api.call_all(async |agent| anyhow::Ok(agent.balancer_states().await)).await?;
-        // Sort by node, so that every operator's command picks the same agent. That agent can then refuse the second of
-        // two concurrent drains.
+
+        let mut lists = api
+            .call_all(async |agent| anyhow::Ok(agent.balancer_states().await))
+            .await?;
+
+        // Sort by node, so that every operator's command picks the same agent. That agent can then
+        // refuse the second of two concurrent drains.
         lists.sort_by(|a, b| a.0.cmp(&b.0));
         let responding = |(node, list): &(NodeId, anyhow::Result<Vec<BalancerView>>)| {
-            let view = list.as_ref().ok()?.iter().find(|view| view.status.balancer == name.as_str())?;
+            let view = list
+                .as_ref()
+                .ok()?
+                .iter()
+                .find(|view| view.status.balancer == name.as_str())?;
             Some((node.clone(), view.responding))
         };
-        if let Some((node, _)) = lists.iter().filter_map(responding).min_by_key(|(_, responding)| !responding) {
-            return Ok(Some(Self { name: name.to_string(), agent: api.for_member(&fleet, &node)? }));
+        if let Some((node, _)) = lists
+            .iter()
+            .filter_map(responding)
+            .min_by_key(|(_, responding)| !responding)
+        {
+            return Ok(Some(Self {
+                name: name.to_string(),
+                agent: api.for_member(&fleet, &node)?,
+            }));
         }
-        if is_balancer || api.balancers().await.iter().any(|record| record.balancer == name.as_str()) {
+
+        if is_balancer
+            || api
+                .balancers()
+                .await
+                .iter()
+                .any(|record| record.balancer == name.as_str())
+        {
             bail!(
-                "cannot drain balancer {name}, because it does not report its state to the agents; a balancer uses \
-                 the AI workers' token for its reports, so start it with --worker-token-file, and check that the \
-                 balancer and the agents run the same mtxfleet release as this command"
+                "cannot drain balancer {name}, because it does not report its state to the \
+                 agents; a balancer uses the AI workers' token for its reports, so start it with \
+                 --worker-token-file, and check that the balancer and the agents run the same \
+                 mtxfleet release as this command"
             );
         }
+
         Ok(None)
     }
 
-    pub(super) async fn drain(&self, command: BalancerDrainCommand, wait: bool, json: bool) -> anyhow::Result<()> {
-        let (name, started) = (&self.name, Instant::now());
-        let command = BalancerDrainCommand { balancer: name.clone(), ..command };
+    pub(super) async fn drain(
+        &self,
+        command: BalancerDrainCommand,
+        wait: bool,
+        json: bool,
+    ) -> anyhow::Result<()> {
+        let name = &self.name;
+        let started = Instant::now();
+        let command = BalancerDrainCommand {
+            balancer: name.clone(),
+            ..command
+        };
         let view: BalancerView = self.agent.post("/v1/balancers/drain", &command).await?;
         if command.dry_run {
             let connections = counted(view.status.connections, "RTSP connection");
-            let text = format!("balancer {name} can be drained now: {connections} would have to reconnect\n");
+            let text = format!(
+                "balancer {name} can be drained now: {connections} would have to reconnect\n"
+            );
             return print_result(json, &view, text);
         }
+
         let begun = format!("balancer {name} is draining\n");
         if !wait {
             return print_result(json, &view, begun);
         }
+
         if !json {
             print_text(begun)?;
         }
         let view = self.watch(view, json).await?;
-        let (seconds, clients) = (started.elapsed().as_secs_f64(), counted(view.status.disconnected, "client"));
-        print_result(json, &view, format!("{name} is out of service after {seconds:.1} s: {clients} disconnected\n"))
+        let seconds = started.elapsed().as_secs_f64();
+        let clients = counted(view.status.disconnected, "client");
+        print_result(
+            json,
+            &view,
+            format!("{name} is out of service after {seconds:.1} s: {clients} disconnected\n"),
+        )
     }
 
     pub(super) async fn undrain(&self, json: bool) -> anyhow::Result<()> {
-        let command = BalancerUndrainCommand { balancer: self.name.clone() };
+        let command = BalancerUndrainCommand {
+            balancer: self.name.clone(),
+        };
         let view: BalancerView = self.agent.post("/v1/balancers/undrain", &command).await?;
         print_result(json, &view, format!("{} is back in service\n", self.name))
     }
 
     /// Prints the drain's progress until the balancer is drained.
     async fn watch(&self, mut view: BalancerView, json: bool) -> anyhow::Result<BalancerView> {
-        let (name, mut printed) = (&self.name, None::<(bool, Instant)>);
+        let name = &self.name;
+        let mut printed = None::<(bool, Instant)>;
         loop {
-            let BalancerStatus { state, accepts_connections, connections, .. } = view.status;
+            let BalancerStatus {
+                state,
+                accepts_connections,
+                connections,
+                ..
+            } = view.status;
             match state {
                 BalancerState::Drained => return Ok(view),
                 BalancerState::Serving | BalancerState::Stopped => {
@@ -91,6 +146,7 @@ impl Balancer {
                 }
                 BalancerState::Draining => {}
             }
+
             let is_due = |(was_accepting, at): (bool, Instant)| {
                 !accepts_connections && (was_accepting || at.elapsed() >= PROGRESS_INTERVAL)
             };
@@ -107,19 +163,24 @@ impl Balancer {
                     )
                 })?;
             }
+
             tokio::time::sleep(POLL_INTERVAL).await;
             let poll = async || {
                 let mut views = self.agent.balancer_states().await.into_iter();
                 views.find(|view| {
-                    view.status.balancer == *name && (view.responding || view.status.state == BalancerState::Drained)
+                    view.status.balancer == *name
+                        && (view.responding || view.status.state == BalancerState::Drained)
                 })
             };
-            view = wait_for(AGENT_RESTART_TIMEOUT, poll).await.ok().with_context(|| {
-                format!(
-                    "{name} has not reported the progress of its drain for {AGENT_RESTART_TIMEOUT:?}; check the \
-                     balancer with `mtxfleet status`"
-                )
-            })?;
+            view = wait_for(AGENT_RESTART_TIMEOUT, poll)
+                .await
+                .ok()
+                .with_context(|| {
+                    format!(
+                        "{name} has not reported the progress of its drain for \
+                     {AGENT_RESTART_TIMEOUT:?}; check the balancer with `mtxfleet status`"
+                    )
+                })?;
         }
     }
 }

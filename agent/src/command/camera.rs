@@ -16,7 +16,8 @@ use crate::url_secrets;
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Camera {
-    /// Add a camera for the fleet to pull. Prompts for its password, or reads it from standard input.
+    /// Add a camera for the fleet to pull. Prompts for its password, or reads it from standard
+    /// input.
     Add(Add),
     /// List the cameras that the fleet pulls.
     List {
@@ -76,7 +77,11 @@ impl Camera {
     pub async fn run(self) -> anyhow::Result<()> {
         match self {
             Self::Add(add) => add.run().await,
-            Self::List { csv, secrets, access } => list(&Api::new(&access)?, csv, secrets).await,
+            Self::List {
+                csv,
+                secrets,
+                access,
+            } => list(&Api::new(&access)?, csv, secrets).await,
             Self::Remove { name, access } => remove(&Api::new(&access)?, &name).await,
         }
     }
@@ -84,47 +89,71 @@ impl Camera {
 
 impl Add {
     async fn run(self) -> anyhow::Result<()> {
-        let (name, entry) = (&self.name, self.entry()?);
+        let name = &self.name;
+        let entry = self.entry()?;
         let answer = probe(&entry).await?;
         let api = Api::new(&self.access)?;
         let add = |current: &SettingsView, document: &mut DocumentMut| {
             require_fleet_inventory(current)?;
             let cameras = tables(document, "camera")?;
-            ensure!(!has(cameras, name), "camera {name} already exists; run `mtxfleet camera remove {name}` first");
+            ensure!(
+                !has(cameras, name),
+                "camera {name} already exists; run `mtxfleet camera remove {name}` first"
+            );
             insert(&entry, document)
         };
+
         let ((), rollout) = change(&api, &format!("camera {name} added"), add).await?;
         print_text(format!("{answer}\nAdded camera {name}. {rollout}\n"))
     }
 
-    /// Collects the camera's keys. Prompts for the password if there is a user and the URL has no password.
+    /// Collects the camera's keys. Prompts for the password if there is a user and the URL has no
+    /// password.
     fn entry(&self) -> anyhow::Result<CameraEntry> {
         check_name(&self.name).map_err(anyhow::Error::msg)?;
-        let CameraUrl { url, user, password } = CameraUrl::split(&self.url);
+        let CameraUrl {
+            url,
+            user,
+            password,
+        } = CameraUrl::split(&self.url);
         ensure!(
             user.is_none() || self.user.is_none(),
             "the URL already has a user name; remove the name from the URL, or omit --user"
         );
-        let mut entry =
-            CameraEntry { place: format!("camera {}", self.name), name: self.name.clone(), fields: Vec::new() };
+
+        let mut entry = CameraEntry {
+            place: format!("camera {}", self.name),
+            name: self.name.clone(),
+            fields: Vec::new(),
+        };
         entry.set("url", Some(url));
         if let Some(user) = user.or(self.user.clone()) {
-            let advice =
-                "pass the password on standard input, or write the URL as rtsp://USER:@HOST if the password is empty";
-            let prompt = || input::hidden_password(&format!("Password for {user} on {}: ", self.name), advice);
+            let advice = "pass the password on standard input, or write the URL as rtsp://USER:@HOST if \
+                 the password is empty";
+            let prompt = || {
+                input::hidden_password(&format!("Password for {user} on {}: ", self.name), advice)
+            };
             let password = password.map_or_else(prompt, Ok)?;
             entry.set("user", Some(user));
             entry.set("password", Some(password));
         }
+
         entry.set("transport", self.transport.as_deref());
-        entry.set("fingerprint", self.fingerprint.as_deref().map(normalize_fingerprint));
+        entry.set(
+            "fingerprint",
+            self.fingerprint.as_deref().map(normalize_fingerprint),
+        );
         entry.set("record", self.record);
         entry.set("retention", self.retention.as_deref());
         entry.set("segment_duration", self.segment_duration.as_deref());
-        entry.set("absolute_timestamp", self.absolute_timestamp.then_some(true));
+        entry.set(
+            "absolute_timestamp",
+            self.absolute_timestamp.then_some(true),
+        );
         entry.set("single_connection", self.single_connection.then_some(true));
-        // Drop the unset fields, so that they do not remove existing values. In particular, an earlier camera of this
-        // name may have a retention that still protects its recordings.
+
+        // Drop the unset fields, so that they do not remove existing values. In particular, an
+        // earlier camera of this name may have a retention that still protects its recordings.
         entry.fields.retain(|(_, value)| value.is_some());
         Ok(entry)
     }
@@ -132,7 +161,12 @@ impl Add {
 
 fn insert(entry: &CameraEntry, document: &mut DocumentMut) -> anyhow::Result<()> {
     let mut errors = Vec::new();
-    plan::apply_cameras(std::slice::from_ref(entry), document, &mut Vec::new(), &mut errors)?;
+    plan::apply_cameras(
+        std::slice::from_ref(entry),
+        document,
+        &mut Vec::new(),
+        &mut errors,
+    )?;
     ensure!(errors.is_empty(), "{}", errors.join("\n"));
     Ok(())
 }
@@ -140,9 +174,13 @@ fn insert(entry: &CameraEntry, document: &mut DocumentMut) -> anyhow::Result<()>
 /// Fails if the node would ignore cameras in the fleet settings.
 pub(super) fn require_fleet_inventory(current: &SettingsView) -> anyhow::Result<()> {
     ensure!(
-        !current.own.iter().any(|key| key.starts_with("cameras.file") || key.starts_with("cameras.redis")),
-        "this command cannot change the cameras, because this fleet reads them from a separate inventory; edit the \
-         file named by cameras.file in agent.toml, or the inventory in Redis if cameras.redis is set"
+        !current
+            .own
+            .iter()
+            .any(|key| key.starts_with("cameras.file") || key.starts_with("cameras.redis")),
+        "this command cannot change the cameras, because this fleet reads them from a separate \
+         inventory; edit the file named by cameras.file in agent.toml, or the inventory in Redis \
+         if cameras.redis is set"
     );
     Ok(())
 }
@@ -159,9 +197,12 @@ async fn probe(entry: &CameraEntry) -> anyhow::Result<String> {
     let Some(found) = inventory.and_then(|inventory| inventory.cameras.into_values().next()) else {
         return Ok(String::new());
     };
+
     Ok(match camera::probe(&found).await {
         Ok(()) => "The camera is reachable.".to_owned(),
-        Err(fault) => format!("Cannot read the camera from this machine: {fault}. The fleet will keep retrying."),
+        Err(fault) => format!(
+            "Cannot read the camera from this machine: {fault}. The fleet will keep retrying."
+        ),
     })
 }
 
@@ -169,11 +210,20 @@ async fn list(api: &Api, csv: bool, secrets: bool) -> anyhow::Result<()> {
     let mut document = document(&api.settings(None).await?)?;
     let cameras = std::mem::take(tables(&mut document, "camera")?);
     if csv {
-        return print_text(spreadsheet::write(&cameras, tables(&mut document, "recording.camera")?, secrets));
+        return print_text(spreadsheet::write(
+            &cameras,
+            tables(&mut document, "recording.camera")?,
+            secrets,
+        ));
     }
+
     let mut shown = table::Table::new(&["CAMERA", "URL", "USER"]);
     for camera in &cameras {
-        shown.row(["name", "url", "user"].map(|key| url_secrets::hide(text(camera, key).unwrap_or_default())).to_vec());
+        shown.row(
+            ["name", "url", "user"]
+                .map(|key| url_secrets::hide(text(camera, key).unwrap_or_default()))
+                .to_vec(),
+        );
     }
     print_text(shown)
 }
@@ -181,7 +231,10 @@ async fn list(api: &Api, csv: bool, secrets: bool) -> anyhow::Result<()> {
 async fn remove(api: &Api, name: &str) -> anyhow::Result<()> {
     let remove = |_: &SettingsView, document: &mut DocumentMut| {
         let cameras = tables(document, "camera")?;
-        ensure!(has(cameras, name), "there is no camera {name}; run `mtxfleet camera list` to see all cameras");
+        ensure!(
+            has(cameras, name),
+            "there is no camera {name}; run `mtxfleet camera list` to see all cameras"
+        );
         cameras.retain(|camera| !is_named(camera, name));
         Ok(())
     };
@@ -202,7 +255,10 @@ mod tests {
     }
 
     fn settings_after(arguments: &str) -> toml::Table {
-        let entry = Line::parse_from(["add"].into_iter().chain(arguments.split(' '))).add.entry().expect("valid");
+        let entry = Line::parse_from(["add"].into_iter().chain(arguments.split(' ')))
+            .add
+            .entry()
+            .expect("valid");
         let mut document = DocumentMut::new();
         insert(&entry, &mut document).expect("valid");
         document.to_string().parse().expect("TOML")
@@ -219,15 +275,19 @@ mod tests {
 
     #[test]
     fn every_option_is_stored() {
-        let options = "--transport udp --record no --retention 30d --segment-duration 10m --absolute-timestamp --single-connection";
-        let settings =
-            settings_after(&format!("yard rtsps://10.1.1.20/a --fingerprint {} {options}", ["AB"; 32].join(":")));
+        let options = "--transport udp --record no --retention 30d --segment-duration 10m \
+             --absolute-timestamp --single-connection";
+        let settings = settings_after(&format!(
+            "yard rtsps://10.1.1.20/a --fingerprint {} {options}",
+            ["AB"; 32].join(":")
+        ));
         let expected = format!(
             "[[camera]]\nname = 'yard'\nurl = 'rtsps://10.1.1.20/a'\ntransport = 'udp'\nfingerprint = '{}'\nrecord = false\n\
              absolute_timestamp = true\nsingle_connection = true\n\
              [[recording.camera]]\nname = 'yard'\nretention = '30d'\nsegment_duration = '10m'\n",
             "ab".repeat(32)
         );
+
         assert_eq!(Ok(settings), expected.parse());
     }
 }

@@ -1,4 +1,5 @@
-//! `mtxfleet check-config` validates a configuration file and the files that it names, and reports all errors together.
+//! `mtxfleet check-config` validates a configuration file and the files that it names, and reports
+//! all errors together.
 
 use std::path::PathBuf;
 
@@ -20,26 +21,38 @@ impl CheckConfig {
         super::account::become_owner_of(&self.file)?;
         let config = Config::load(&self.file)?;
         if let Some((_, files)) = config.http.tls.clone() {
-            files.acceptor().map_err(anyhow::Error::msg).context("http.tls_listen")?;
+            files
+                .acceptor()
+                .map_err(anyhow::Error::msg)
+                .context("http.tls_listen")?;
         }
-        if let Some(InventorySource::File(file)) = config.cameras.as_ref().map(|cameras| &cameras.inventory) {
+        if let Some(InventorySource::File(file)) =
+            config.cameras.as_ref().map(|cameras| &cameras.inventory)
+        {
             let shown = file.display().to_string();
-            let text = read_toml(file).with_context(|| format!("cannot read {shown} (cameras.file)"))?;
+            let text =
+                read_toml(file).with_context(|| format!("cannot read {shown} (cameras.file)"))?;
             let inventory = Inventory::parse(&text, &shown, &config.cluster.key)?;
             if !inventory.problems.is_empty() {
                 return Err(inventory.problems.into());
             }
+
             for note in inventory.notes() {
                 print_text(format!("note: {note}\n"))?;
             }
             let cameras = super::output::counted(inventory.cameras.len(), "camera");
-            print_text(format!("{shown} is valid: {cameras}, inventory {}\n", inventory.hash))?;
+            print_text(format!(
+                "{shown} is valid: {cameras}, inventory {}\n",
+                inventory.hash
+            ))?;
         }
+
         if config.mediamtx.rendered.own_settings.is_some() {
             for line in compose(&config)?.warnings {
                 print_text(format!("note: {line}\n"))?;
             }
         }
+
         for warning in config.warnings() {
             print_text(format!("note: {warning}\n"))?;
         }
@@ -57,13 +70,16 @@ fn conclusion(config: &Config) -> String {
     );
     if !config.mixed_families(None).is_empty() {
         return format!(
-            "has valid syntax, but {node} cannot reach its peers, because their addresses mix IPv4 and IPv6; \
-             correct the addresses noted above"
+            "has valid syntax, but {node} cannot reach its peers, because their addresses mix \
+             IPv4 and IPv6; correct the addresses noted above"
         );
     }
+
     let orchestrates = match (config.orchestrator.enabled, config.orchestrator.dry_run) {
         (false, _) => "does not take part in autoscaling",
-        (true, true) => "can be elected to make autoscaling decisions, but only records them (dry run)",
+        (true, true) => {
+            "can be elected to make autoscaling decisions, but only records them (dry run)"
+        }
         (true, false) => "can be elected to make autoscaling decisions",
     };
     format!("is valid: {node}, which {orchestrates}")

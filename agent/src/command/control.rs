@@ -1,12 +1,13 @@
-//! `mtxfleet pause`, `resume`, `renew`, `protect` and `unprotect`: the commands with which an operator overrides the
-//! orchestrators.
+//! `mtxfleet pause`, `resume`, `renew`, `protect` and `unprotect`: the commands with which an
+//! operator overrides the orchestrators.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::ensure;
 use clap::builder::PossibleValuesParser;
 use mtxfleet_wire::{
-    Control, ControlCommand, FleetView, ImageId, MemberView, Renewal, RenewalCommand, RenewalStep, Role,
+    Control, ControlCommand, FleetView, ImageId, MemberView, Renewal, RenewalCommand, RenewalStep,
+    Role,
 };
 use reqwest::Method;
 
@@ -41,8 +42,8 @@ pub struct RoleArgs {
 pub async fn pause(flags: RoleArgs) -> anyhow::Result<()> {
     let ends = format!("Run `mtxfleet resume {}` to resume.", flags.role);
     let message = format!(
-        "autoscaling is paused. No nodes will be launched, drained or replaced, but drains in progress continue. \
-         {ends}"
+        "autoscaling is paused. No nodes will be launched, drained or replaced, but drains in \
+         progress continue. {ends}"
     );
     control_role(flags, "/v1/pause", &message).await
 }
@@ -53,11 +54,18 @@ pub async fn resume(flags: RoleArgs) -> anyhow::Result<()> {
 
 /// Sends the request, then prints the role followed by `message`.
 async fn control_role(
-    RoleArgs { role, reason, json, access }: RoleArgs,
+    RoleArgs {
+        role,
+        reason,
+        json,
+        access,
+    }: RoleArgs,
     path: &str,
     message: &str,
 ) -> anyhow::Result<()> {
-    let control: Control = Api::new(&access)?.post(path, &ControlCommand { role, why: reason }).await?;
+    let control: Control = Api::new(&access)?
+        .post(path, &ControlCommand { role, why: reason })
+        .await?;
     print_result(json, &control, format!("{role} {message}\n"))
 }
 
@@ -66,8 +74,9 @@ pub struct Renew {
     /// Replace instances of this role only [default: both roles].
     #[arg(value_parser = role())]
     role: Option<Role>,
-    /// The new image, such as ami-0abc. Every instance with a different image is replaced, including any that start
-    /// later, for example from a warm pool [default: replace all current instances].
+    /// The new image, such as ami-0abc. Every instance with a different image is replaced,
+    /// including any that start later, for example from a warm pool [default: replace all current
+    /// instances].
     #[arg(long, conflicts_with_all = ["stop", "go_on"])]
     image: Option<ImageId>,
     /// Stop replacing instances. An instance that is already draining is still replaced.
@@ -101,25 +110,46 @@ impl Renew {
             Some(role) => BTreeSet::from([role]),
             None => cloud_roles(&api.fleet().await?),
         };
-        ensure!(!roles.is_empty(), "no node in this fleet is a cloud instance, so there is nothing to replace");
+        ensure!(
+            !roles.is_empty(),
+            "no node in this fleet is a cloud instance, so there is nothing to replace"
+        );
+
         let mut renewals = BTreeMap::new();
         for role in roles {
-            let request =
-                RenewalCommand { role, step, image: self.image.clone(), force: self.force, why: self.reason.clone() };
+            let request = RenewalCommand {
+                role,
+                step,
+                image: self.image.clone(),
+                force: self.force,
+                why: self.reason.clone(),
+            };
             renewals.insert(role, api.post::<Renewal>("/v1/renew", &request).await?);
         }
+
         if self.json {
             return match self.role {
                 Some(role) => print_json(&renewals[&role]),
                 None => print_json(&renewals),
             };
         }
-        let roles = renewals.keys().map(|role| role.as_str()).collect::<Vec<_>>().join(" and ");
+
+        let roles = renewals
+            .keys()
+            .map(|role| role.as_str())
+            .collect::<Vec<_>>()
+            .join(" and ");
         let role = self.role.map(|role| format!(" {role}")).unwrap_or_default();
-        let which = self.image.map(|image| format!(" that do not run {image}")).unwrap_or_default();
+        let which = self
+            .image
+            .map(|image| format!(" that do not run {image}"))
+            .unwrap_or_default();
         print_text(match step {
             RenewalStep::Stop => {
-                format!("Stopped replacing {roles} instances. Run `mtxfleet renew{role} --continue` to resume.\n")
+                format!(
+                    "Stopped replacing {roles} instances. Run `mtxfleet renew{role} --continue` \
+                     to resume.\n"
+                )
             }
             _ => format!(
                 "Replacing all {roles} instances{which}, one at a time. Run `mtxfleet decisions` to see \
@@ -131,13 +161,23 @@ impl Renew {
 
 /// Returns the roles that have at least one cloud instance.
 fn cloud_roles(fleet: &FleetView) -> BTreeSet<Role> {
-    let facts = fleet.members.iter().filter_map(|member| member.facts.as_ref());
-    facts.filter(|facts| facts.instance.is_some()).map(|facts| facts.role).collect()
+    let facts = fleet
+        .members
+        .iter()
+        .filter_map(|member| member.facts.as_ref());
+    facts
+        .filter(|facts| facts.instance.is_some())
+        .map(|facts| facts.role)
+        .collect()
 }
 
 pub async fn protect(flags: NodeArgs) -> anyhow::Result<()> {
-    set_protection(flags, Method::POST, "is protected: autoscaling will not drain this node, but an operator still can")
-        .await
+    set_protection(
+        flags,
+        Method::POST,
+        "is protected: autoscaling will not drain this node, but an operator still can",
+    )
+    .await
 }
 
 pub async fn unprotect(flags: NodeArgs) -> anyhow::Result<()> {
@@ -145,6 +185,10 @@ pub async fn unprotect(flags: NodeArgs) -> anyhow::Result<()> {
 }
 
 async fn set_protection(flags: NodeArgs, method: Method, message: &str) -> anyhow::Result<()> {
-    let view: MemberView = flags.agent().await?.with_token(method, "/v1/protect").await?;
+    let view: MemberView = flags
+        .agent()
+        .await?
+        .with_token(method, "/v1/protect")
+        .await?;
     print_result(flags.json, &view, format!("{} {message}\n", view.node))
 }

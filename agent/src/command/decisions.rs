@@ -1,11 +1,12 @@
-//! `mtxfleet decisions` prints what the orchestrators decided and why, including decisions to do nothing.
+//! `mtxfleet decisions` prints what the orchestrators decided and why, including decisions to do
+//! nothing.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use mtxfleet_wire::{
-    DecisionEffect, DecisionView, ElectionStatusView, NodeId, OrchestratorView, OutcomeView, PlannedDrain, Role,
-    UnixMillis,
+    DecisionEffect, DecisionView, ElectionStatusView, NodeId, OrchestratorView, OutcomeView,
+    PlannedDrain, Role, UnixMillis,
 };
 
 use super::api::{AgentAccess, Api};
@@ -26,14 +27,16 @@ pub struct Decisions {
     /// Keep running and print each new decision.
     #[arg(long)]
     follow: bool,
-    /// Print the API's JSON response instead of a table. With --follow, print one decision per line.
+    /// Print the API's JSON response instead of a table. With --follow, print one decision per
+    /// line.
     #[arg(long)]
     json: bool,
     #[command(flatten)]
     access: AgentAccess,
 }
 
-/// Identifies a scaling decision by its leader election term, the orchestrator's node and its sequence number.
+/// Identifies a scaling decision by its leader election term, the orchestrator's node and its
+/// sequence number.
 type Key = (Option<u64>, NodeId, u64);
 
 fn key(view: &DecisionView) -> Key {
@@ -44,13 +47,25 @@ impl Decisions {
     pub async fn run(self) -> anyhow::Result<()> {
         let api = Api::new(&self.access)?;
         let (orchestrators, all) = self.fetch(&api).await?;
-        let newest = |of_role: &'_ Vec<DecisionView>| of_role[of_role.len().saturating_sub(self.last)..].to_vec();
+        let newest = |of_role: &'_ Vec<DecisionView>| {
+            of_role[of_role.len().saturating_sub(self.last)..].to_vec()
+        };
         let shown = by_time(all.iter().flat_map(newest));
         if self.json && !self.follow {
             return print_json(&shown);
         }
-        print_text(if self.json { lines(&shown)? } else { render(&orchestrators, &shown) })?;
-        if self.follow { self.follow_new(&api, all.iter().flatten().map(key).collect()).await } else { Ok(()) }
+
+        print_text(if self.json {
+            lines(&shown)?
+        } else {
+            render(&orchestrators, &shown)
+        })?;
+        if self.follow {
+            self.follow_new(&api, all.iter().flatten().map(key).collect())
+                .await
+        } else {
+            Ok(())
+        }
     }
 
     /// Prints new decisions until the command is interrupted.
@@ -58,17 +73,31 @@ impl Decisions {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             // Ignore errors, because the agent may be restarting.
-            let Ok((_, all)) = self.fetch(api).await else { continue };
-            let new = by_time(all.into_iter().flatten().filter(|view| known.insert(key(view))));
+            let Ok((_, all)) = self.fetch(api).await else {
+                continue;
+            };
+
+            let new = by_time(
+                all.into_iter()
+                    .flatten()
+                    .filter(|view| known.insert(key(view))),
+            );
             if !new.is_empty() {
-                print_text(if self.json { lines(&new)? } else { table(&new, false) })?;
+                print_text(if self.json {
+                    lines(&new)?
+                } else {
+                    table(&new, false)
+                })?;
             }
         }
     }
 
-    /// Returns each orchestrator and its decisions. Queries the leader directly if it is reachable, because it keeps a
-    /// longer history than it gossips.
-    async fn fetch(&self, api: &Api) -> anyhow::Result<(Vec<OrchestratorView>, Vec<Vec<DecisionView>>)> {
+    /// Returns each orchestrator and its decisions. Queries the leader directly if it is reachable,
+    /// because it keeps a longer history than it gossips.
+    async fn fetch(
+        &self,
+        api: &Api,
+    ) -> anyhow::Result<(Vec<OrchestratorView>, Vec<Vec<DecisionView>>)> {
         let mut orchestrators: Vec<OrchestratorView> = api.get("/v1/orchestrators").await?;
         orchestrators.retain(|view| self.role.is_none_or(|role| role == view.role));
         let mut all = Vec::new();
@@ -76,7 +105,10 @@ impl Decisions {
             // The API returns decisions oldest first.
             let path = format!("/v1/decisions?role={}", view.role);
             let of_leader = async {
-                let leader = view.leader.as_ref().filter(|_| view.standing != ElectionStatusView::Acting)?;
+                let leader = view
+                    .leader
+                    .as_ref()
+                    .filter(|_| view.standing != ElectionStatusView::Acting)?;
                 api.for_node(Some(leader)).await.ok()?.get(&path).await.ok()
             };
             all.push(match of_leader.await {
@@ -84,6 +116,7 @@ impl Decisions {
                 None => api.get(&path).await?,
             });
         }
+
         Ok((orchestrators, all))
     }
 }
@@ -96,7 +129,10 @@ fn by_time(decisions: impl Iterator<Item = DecisionView>) -> Vec<DecisionView> {
 
 /// Formats the decisions as JSON, one per line.
 fn lines(decisions: &[DecisionView]) -> serde_json::Result<String> {
-    decisions.iter().map(|view| Ok(serde_json::to_string(view)? + "\n")).collect()
+    decisions
+        .iter()
+        .map(|view| Ok(serde_json::to_string(view)? + "\n"))
+        .collect()
 }
 
 fn render(orchestrators: &[OrchestratorView], decisions: &[DecisionView]) -> String {
@@ -109,46 +145,93 @@ fn render(orchestrators: &[OrchestratorView], decisions: &[DecisionView]) -> Str
 fn heading(view: &OrchestratorView) -> String {
     let status = match (&view.leader, view.epoch) {
         (Some(leader), Some(epoch)) => format!("{leader} is the orchestrator (term {epoch})"),
-        (Some(leader), None) => format!("Redis is unreachable, so orchestrator {leader} can only add nodes"),
+        (Some(leader), None) => {
+            format!("Redis is unreachable, so orchestrator {leader} can only add nodes")
+        }
         (None, _) if view.off => "autoscaling is off".to_owned(),
         (None, _) if view.why.is_empty() => "no orchestrator is elected".to_owned(),
-        (None, _) => format!("this agent knows of no orchestrator ({reason})", reason = view.why),
+        (None, _) => format!(
+            "this agent knows of no orchestrator ({reason})",
+            reason = view.why
+        ),
     };
-    let dry = if view.dry_run { "; dry run, no actions are taken" } else { "" };
+
+    let dry = if view.dry_run {
+        "; dry run, no actions are taken"
+    } else {
+        ""
+    };
     let paused = view.paused.as_ref().map(|control| {
-        let why = if control.why.is_empty() { String::new() } else { format!(" ({})", control.why) };
+        let why = if control.why.is_empty() {
+            String::new()
+        } else {
+            format!(" ({})", control.why)
+        };
         format!("; paused via {}{why}", control.by)
     });
+
     let plan = view.plan.as_ref().map(|plan| {
-        let drains =
-            if plan.drains.is_empty() { String::new() } else { format!(", drains {}", describe_drains(&plan.drains)) };
-        format!("; plan {}: {}{drains}", plan.id, super::output::counted(plan.size, "node"))
+        let drains = if plan.drains.is_empty() {
+            String::new()
+        } else {
+            format!(", drains {}", describe_drains(&plan.drains))
+        };
+        format!(
+            "; plan {}: {}{drains}",
+            plan.id,
+            super::output::counted(plan.size, "node")
+        )
     });
-    format!("{}: {status}{dry}{}{}\n", view.role, paused.unwrap_or_default(), plan.unwrap_or_default())
+
+    format!(
+        "{}: {status}{dry}{}{}\n",
+        view.role,
+        paused.unwrap_or_default(),
+        plan.unwrap_or_default()
+    )
 }
 
 fn table(decisions: &[DecisionView], with_heading: bool) -> String {
     let mut table = if with_heading {
-        Table::new(&["TIME (UTC)", "ROLE", "OUTCOME", "RULE", "NODES", "WANTED", "WHY"])
+        Table::new(&[
+            "TIME (UTC)",
+            "ROLE",
+            "OUTCOME",
+            "RULE",
+            "NODES",
+            "WANTED",
+            "WHY",
+        ])
     } else {
         Table::headless()
     };
+
     for view in decisions {
         table.row(row(view));
     }
-    if decisions.is_empty() { format!("{table}(none yet)\n") } else { table.to_string() }
+    if decisions.is_empty() {
+        format!("{table}(none yet)\n")
+    } else {
+        table.to_string()
+    }
 }
 
 fn row(view: &DecisionView) -> Vec<String> {
     let outcome = match view.outcome {
         OutcomeView::Nothing => "nothing".to_owned(),
         OutcomeView::Grow { cancel: 0, launch } => format!("grow by {launch}"),
-        OutcomeView::Grow { cancel, launch: 0 } => format!("cancel {}", super::output::counted(cancel, "drain")),
+        OutcomeView::Grow { cancel, launch: 0 } => {
+            format!("cancel {}", super::output::counted(cancel, "drain"))
+        }
         OutcomeView::Grow { cancel, launch } => {
-            format!("cancel {}, grow by {launch}", super::output::counted(cancel, "drain"))
+            format!(
+                "cancel {}, grow by {launch}",
+                super::output::counted(cancel, "drain")
+            )
         }
         OutcomeView::Shrink { drain } => format!("drain {drain}"),
     };
+
     let mode = match view.effect {
         DecisionEffect::Live => "",
         DecisionEffect::DryRun => " (dry run)",
@@ -156,35 +239,56 @@ fn row(view: &DecisionView) -> Vec<String> {
         DecisionEffect::GrowOnly => " (no Redis)",
     };
     let seen = &view.inputs;
-    let other_states = [("launching", seen.launching), ("draining", seen.draining), ("unhealthy", seen.unhealthy)];
-    let other_states =
-        other_states.iter().filter(|(_, count)| *count > 0).map(|(what, count)| format!(", {count} {what}"));
+    let other_states = [
+        ("launching", seen.launching),
+        ("draining", seen.draining),
+        ("unhealthy", seen.unhealthy),
+    ];
+    let other_states = other_states
+        .iter()
+        .filter(|(_, count)| *count > 0)
+        .map(|(what, count)| format!(", {count} {what}"));
     let mut why = view.reasons.join("; ");
+
     if !view.victims.is_empty() {
         why = format!("{}; {why}", describe_drains(&view.victims));
     }
     if view.count > 1 {
         why = format!("{why} [{} times since {}]", view.count, clock(view.first));
     }
+
     vec![
         clock(view.last),
         view.role.to_string(),
         format!("{outcome}{mode}"),
         view.rule.clone(),
-        format!("{} serving{}", seen.serving, other_states.collect::<String>()),
+        format!(
+            "{} serving{}",
+            seen.serving,
+            other_states.collect::<String>()
+        ),
         view.wanted.to_string(),
         why,
     ]
 }
 
 fn describe_drains(drains: &[PlannedDrain]) -> String {
-    drains.iter().map(|drain| format!("{} ({})", drain.node, drain.why)).collect::<Vec<_>>().join(", ")
+    drains
+        .iter()
+        .map(|drain| format!("{} ({})", drain.node, drain.why))
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 /// Formats the UTC time of day, such as `18:20:01`.
 fn clock(at: UnixMillis) -> String {
     let seconds = at.0 / 1_000 % 86_400;
-    format!("{:02}:{:02}:{:02}", seconds / 3_600, seconds / 60 % 60, seconds % 60)
+    format!(
+        "{:02}:{:02}:{:02}",
+        seconds / 3_600,
+        seconds / 60 % 60,
+        seconds % 60
+    )
 }
 
 #[cfg(test)]
@@ -206,15 +310,25 @@ mod tests {
             outcome: OutcomeView::Nothing,
             rule: "window".into(),
             wanted: 2,
-            inputs: InputsView { serving: 4, draining: 1, ..InputsView::default() },
-            reasons: vec!["scale-in window has 539 s left".into(), "12 readers need 1 node".into()],
+            inputs: InputsView {
+                serving: 4,
+                draining: 1,
+                ..InputsView::default()
+            },
+            reasons: vec![
+                "scale-in window has 539 s left".into(),
+                "12 readers need 1 node".into(),
+            ],
             victims: Vec::new(),
         }
     }
 
     #[test]
     fn table_shows_reasons_and_repeat_counts() {
-        let victims = vec![PlannedDrain { node: decision().by, why: "fewest clients to move: 2".into() }];
+        let victims = vec![PlannedDrain {
+            node: decision().by,
+            why: "fewest clients to move: 2".into(),
+        }];
         let shrink = DecisionView {
             outcome: OutcomeView::Shrink { drain: 1 },
             effect: DecisionEffect::DryRun,
@@ -223,6 +337,7 @@ mod tests {
             victims,
             ..decision()
         };
+
         let expected = "\
 TIME (UTC)  ROLE          OUTCOME            RULE    NODES                  WANTED  WHY
 01:01:01    distribution  nothing            window  4 serving, 1 draining  2       scale-in window has 539 s left; 12 readers need 1 node [122 times since 01:00:00]
@@ -245,17 +360,25 @@ TIME (UTC)  ROLE          OUTCOME            RULE    NODES                  WANT
             paused: None,
             renewal: None,
             plan: Some(PlanView {
-                id: PlanId { epoch: 7, number: 3 },
+                id: PlanId {
+                    epoch: 7,
+                    number: 3,
+                },
                 size: 3,
-                drains: vec![PlannedDrain { node: decision().by, why: "it is unhealthy".into() }],
+                drains: vec![PlannedDrain {
+                    node: decision().by,
+                    why: "it is unhealthy".into(),
+                }],
                 rule: "load".into(),
                 reasons: Vec::new(),
             }),
             decisions: Vec::new(),
         };
+
         let text = "distribution: dist-2 is the orchestrator (term 7); plan 7.3: 3 nodes, drains dist-2 (it is \
              unhealthy)\n";
         assert_eq!(heading(&view), text);
+
         view.plan = None;
         view.dry_run = true;
         view.paused = Some(Control {
@@ -267,11 +390,22 @@ TIME (UTC)  ROLE          OUTCOME            RULE    NODES                  WANT
             at: UnixMillis(0),
             renewal: None,
         });
+
         let text = "distribution: dist-2 is the orchestrator (term 7); dry run, no actions are taken; paused via \
          dist-2 (load test)\n";
         assert_eq!(heading(&view), text);
-        view = OrchestratorView { leader: None, epoch: None, dry_run: false, paused: None, ..view };
+
+        view = OrchestratorView {
+            leader: None,
+            epoch: None,
+            dry_run: false,
+            paused: None,
+            ..view
+        };
         assert_eq!(heading(&view), "distribution: no orchestrator is elected\n");
-        assert_eq!(heading(&OrchestratorView { off: true, ..view }), "distribution: autoscaling is off\n");
+        assert_eq!(
+            heading(&OrchestratorView { off: true, ..view }),
+            "distribution: autoscaling is off\n"
+        );
     }
 }

@@ -1,12 +1,13 @@
-//! `mtxfleet drain` asks a node to drain, and can preview the drain or follow its five phases. Balancers are handled
-//! by [`super::balancer_drain`].
+//! `mtxfleet drain` asks a node to drain, and can preview the drain or follow its five phases.
+//! Balancers are handled by [`super::balancer_drain`].
 
 use std::time::Duration;
 
 use anyhow::Context as _;
 use mtxfleet_wire::{
-    BalancerDrainCommand, BalancerRecord, CameraEnd, CameraOutcome, CameraSource, DrainCommand, DrainId, DrainOutcome,
-    DrainPreview, DrainRecord, DrainRefusal, DrainView, MoveReason, NodeId, Phase, StreamName,
+    BalancerDrainCommand, BalancerRecord, CameraEnd, CameraOutcome, CameraSource, DrainCommand,
+    DrainId, DrainOutcome, DrainPreview, DrainRecord, DrainRefusal, DrainView, MoveReason, NodeId,
+    Phase, StreamName,
 };
 
 use super::api::{AGENT_RESTART_TIMEOUT, AgentAccess, Api, POLL_INTERVAL, wait_for};
@@ -32,15 +33,16 @@ pub struct Drain {
     /// Drain even if too few nodes or no balancer would remain, or if Redis is unreachable.
     #[arg(long)]
     force: bool,
-    /// Keep the drained machine until `mtxfleet undrain`. Otherwise a cloud instance terminates itself. Also applies to
-    /// a drain in progress.
+    /// Keep the drained machine until `mtxfleet undrain`. Otherwise a cloud instance terminates
+    /// itself. Also applies to a drain in progress.
     #[arg(long)]
     keep: bool,
-    /// Finish within this time, such as 30s, because the machine is about to go down. Workers move first. Also applies
-    /// to a drain in progress.
+    /// Finish within this time, such as 30s, because the machine is about to go down. Workers move
+    /// first. Also applies to a drain in progress.
     #[arg(long, value_name = "TIME", value_parser = units::duration)]
     within: Option<Duration>,
-    /// Show whether the drain would be allowed and which clients would move or be disconnected, without draining.
+    /// Show whether the drain would be allowed and which clients would move or be disconnected,
+    /// without draining.
     #[arg(long, conflicts_with = "wait")]
     dry_run: bool,
     /// Show each phase and wait until the drain ends. Also attaches to a drain in progress.
@@ -59,16 +61,34 @@ pub struct Drain {
 impl Drain {
     pub async fn run(self) -> anyhow::Result<()> {
         let api = Api::new(&self.access)?;
-        let (force, keep, dry_run, reason) = (self.force, self.keep, self.dry_run, self.reason);
-        let within_seconds = self.within.map(|within| within.as_secs().try_into().unwrap_or(u32::MAX));
+        let force = self.force;
+        let keep = self.keep;
+        let dry_run = self.dry_run;
+        let reason = self.reason;
+        let within_seconds = self
+            .within
+            .map(|within| within.as_secs().try_into().unwrap_or(u32::MAX));
         if let Some(balancer) = Balancer::find(&api, self.node.as_ref(), self.balancer).await? {
-            let command =
-                BalancerDrainCommand { force, dry_run, reason, within_seconds, ..BalancerDrainCommand::default() };
+            let command = BalancerDrainCommand {
+                force,
+                dry_run,
+                reason,
+                within_seconds,
+                ..BalancerDrainCommand::default()
+            };
             return balancer.drain(command, self.wait, self.json).await;
         }
+
         let node = api.for_node(self.node.as_ref()).await?;
         let mut what = "Draining";
-        let request = DrainCommand { force, keep, reason, dry_run, within_seconds, ..DrainCommand::default() };
+        let request = DrainCommand {
+            force,
+            keep,
+            reason,
+            dry_run,
+            within_seconds,
+            ..DrainCommand::default()
+        };
         let view = match node.request_drain(&request).await? {
             Ok(view) => view,
             // The agent has applied the new deadline and `keep` flag to the drain in progress.
@@ -80,14 +100,19 @@ impl Drain {
             }
             Err(refusal) => return refused("cannot drain", &refusal, self.json),
         };
+
         let begun = format!("{what} {} (drain {}).\n", view.node, view.drain);
         if !self.wait {
             let text = match &view.outlook {
                 Some(preview) => describe_preview(&view, preview, &node.balancers().await),
-                None => format!("{begun}To follow the drain, run `mtxfleet drain {node} --wait`.\n", node = view.node),
+                None => format!(
+                    "{begun}To follow the drain, run `mtxfleet drain {node} --wait`.\n",
+                    node = view.node
+                ),
             };
             return print_result(self.json, &view, text);
         }
+
         if !self.json {
             print_text(begun)?;
         }
@@ -100,8 +125,8 @@ pub(super) async fn join(node: &Api, drain: &DrainId) -> anyhow::Result<DrainVie
     let in_progress = node.drain().await?.filter(|view| view.drain == *drain);
     in_progress.ok_or_else(|| {
         Exit::Busy.with(format!(
-            "drain {drain} has not started yet, because the nodes are still checking that it is safe; run the command \
-             again"
+            "drain {drain} has not started yet, because the nodes are still checking that it is \
+             safe; run the command again"
         ))
     })
 }
@@ -115,15 +140,28 @@ pub fn refused(what: &str, refusal: &DrainRefusal, json: bool) -> anyhow::Result
 }
 
 /// Describes what a drain would do if it started now.
-fn describe_preview(view: &DrainView, preview: &DrainPreview, balancers: &[BalancerRecord]) -> String {
+fn describe_preview(
+    view: &DrainView,
+    preview: &DrainPreview,
+    balancers: &[BalancerRecord],
+) -> String {
     let mut text = format!("{} can be drained now:\n", view.node);
     for leg in &preview.legs {
-        let to: Vec<&str> = leg.candidates.iter().map(|candidate| candidate.node.as_str()).collect();
+        let to: Vec<&str> = leg
+            .candidates
+            .iter()
+            .map(|candidate| candidate.node.as_str())
+            .collect();
         let how = match (leg.reason, to.is_empty()) {
-            (MoveReason::CameraLeaves, _) => "would lose the stream until the camera has reconnected".to_owned(),
-            (_, true) => "would move as soon as another node receives the camera's stream".to_owned(),
+            (MoveReason::CameraLeaves, _) => {
+                "would lose the stream until the camera has reconnected".to_owned()
+            }
+            (_, true) => {
+                "would move as soon as another node receives the camera's stream".to_owned()
+            }
             (_, false) => format!("would move to {}", to.join(" or ")),
         };
+
         let reader = match leg.worker.balancer_among(balancers) {
             Some(balancer) => {
                 let viewers = counted(viewers_behind(balancer, &leg.stream, balancers), "viewer");
@@ -133,32 +171,50 @@ fn describe_preview(view: &DrainView, preview: &DrainPreview, balancers: &[Balan
         };
         text += &format!("  {reader} {how}\n");
     }
-    let is_held = |stream: &StreamName| balancers.iter().any(|record| record.cameras.contains(stream));
+
+    let is_held = |stream: &StreamName| {
+        balancers
+            .iter()
+            .any(|record| record.cameras.contains(stream))
+    };
     for camera in &view.cameras {
         let how = match camera.source {
             CameraSource::Pulled => {
-                "would move to another node, which connects to the camera before this node disconnects"
+                "would move to another node, which connects to the camera before this node \
+                 disconnects"
             }
-            CameraSource::Pushed if is_held(&camera.stream) => "would be moved by its balancer and stay connected",
-            CameraSource::Pushed => "would have to reconnect, unless `mtxfleet balancer` can move it",
+            CameraSource::Pushed if is_held(&camera.stream) => {
+                "would be moved by its balancer and stay connected"
+            }
+            CameraSource::Pushed => {
+                "would have to reconnect, unless `mtxfleet balancer` can move it"
+            }
         };
+
         text += &format!("  camera {} {how}\n", camera.stream);
     }
+
     if preview.readers > 0 {
         let readers = counted(preview.readers, "other RTSP reader");
         text += &format!("  {readers} would be disconnected after the AI workers have moved\n");
     }
     if preview.readers_elsewhere > 0 {
         let readers = counted(preview.readers_elsewhere, "reader");
-        text += &format!("  {readers} watching these cameras through distribution nodes would have to reconnect\n");
+        text += &format!(
+            "  {readers} watching these cameras through distribution nodes would have to \
+             reconnect\n"
+        );
     }
     if view.viewers > 0 {
-        let (viewers, seconds) = (counted(view.viewers, "viewer"), preview.viewer_window);
-        text += &format!("  {viewers} would have {seconds:.0} s to leave before being disconnected\n");
+        let viewers = counted(view.viewers, "viewer");
+        let seconds = preview.viewer_window;
+        text +=
+            &format!("  {viewers} would have {seconds:.0} s to leave before being disconnected\n");
     }
     if text.lines().count() == 1 {
         text += "  no clients are connected\n";
     }
+
     text
 }
 
@@ -178,16 +234,24 @@ pub(super) async fn watch(node: &Api, mut view: DrainView, json: bool) -> anyhow
         if let Some(record) = &view.record {
             print_result(json, record, summary(record, &balancers))?;
             let is_drained = record.outcome == DrainOutcome::Completed;
-            return if is_drained { Ok(()) } else { Err(Exit::Refused.with("the drain was cancelled")) };
+            return if is_drained {
+                Ok(())
+            } else {
+                Err(Exit::Refused.with("the drain was cancelled"))
+            };
         }
+
         tokio::time::sleep(POLL_INTERVAL).await;
         let poll = async || node.drain().await.ok()?.filter(|next| next.drain == id);
-        view = wait_for(AGENT_RESTART_TIMEOUT, poll).await.ok().with_context(|| {
-            format!(
-                "the agent has not reported the progress of drain {id} for {AGENT_RESTART_TIMEOUT:?}; check the node \
-                 with `mtxfleet status`"
-            )
-        })?;
+        view = wait_for(AGENT_RESTART_TIMEOUT, poll)
+            .await
+            .ok()
+            .with_context(|| {
+                format!(
+                    "the agent has not reported the progress of drain {id} for \
+                 {AGENT_RESTART_TIMEOUT:?}; check the node with `mtxfleet status`"
+                )
+            })?;
     }
 }
 
@@ -200,22 +264,35 @@ struct Progress {
 }
 
 impl Progress {
-    /// Returns the lines to print: one for each phase that has ended, and what a slow phase is waiting for.
+    /// Returns the lines to print: one for each phase that has ended, and what a slow phase is
+    /// waiting for.
     fn update(&mut self, view: &DrainView) -> String {
         let mut text = String::new();
         for phase in view.phases.iter().skip(self.ended) {
             let how = if phase.timed_out { "timed out" } else { "done" };
             text += &phase_line(phase.phase, &format!("{how} after {:.1} s", phase.seconds));
-            text.extend(phase.waiting_for.iter().map(|reason| format!("        still waiting: {reason}\n")));
+            text.extend(
+                phase
+                    .waiting_for
+                    .iter()
+                    .map(|reason| format!("        still waiting: {reason}\n")),
+            );
             self.waiting_for.clear();
         }
+
         self.ended = view.phases.len();
-        let slow_phase = view.phase.filter(|_| view.seconds_in_phase >= SLOW_PHASE_SECONDS);
-        let (Some(phase), Some(first)) = (slow_phase, view.waiting_for.first()) else { return text };
+        let slow_phase = view
+            .phase
+            .filter(|_| view.seconds_in_phase >= SLOW_PHASE_SECONDS);
+        let (Some(phase), Some(first)) = (slow_phase, view.waiting_for.first()) else {
+            return text;
+        };
+
         let line = match view.waiting_for.len() - 1 {
             0 => first.clone(),
             more => format!("{first} (and {more} more)"),
         };
+
         // Limit how often a line is repeated when only its numbers change, as in a countdown.
         let is_numeric = |c: char| c.is_ascii_digit() || c == '.';
         let same = self.waiting_for.replace(is_numeric, "") == line.replace(is_numeric, "");
@@ -241,34 +318,50 @@ fn summary(record: &DrainRecord, balancers: &[BalancerRecord]) -> String {
         DrainOutcome::Cancelled => "remains in service",
     };
     let clients = clients(record, balancers);
-    let balancer_phase = record.phases.iter().find(|phase| phase.phase == Phase::LoadBalancer);
+    let balancer_phase = record
+        .phases
+        .iter()
+        .find(|phase| phase.phase == Phase::LoadBalancer);
     let removal = match (record.out_of_balancer_seconds, balancer_phase) {
-        (Some(seconds), _) => format!("Load balancers stopped sending new clients to the node after {seconds:.1} s."),
+        (Some(seconds), _) => {
+            format!("Load balancers stopped sending new clients to the node after {seconds:.1} s.")
+        }
         (None, Some(phase)) if !phase.timed_out => "No load balancer polls this node.".to_owned(),
-        (None, _) => "Load balancers did not confirm that they stopped sending new clients to the node.".to_owned(),
+        (None, _) => {
+            "Load balancers did not confirm that they stopped sending new clients to the node."
+                .to_owned()
+        }
     };
+
     let cameras: String = record.cameras.iter().map(camera_line).collect();
-    format!("{} {outcome} after {seconds:.1} s. {clients}\n{removal}\n{cameras}", record.node)
+    format!(
+        "{} {outcome} after {seconds:.1} s. {clients}\n{removal}\n{cameras}",
+        record.node
+    )
 }
 
-/// Describes where a camera ended up. A pulled camera that moved to another node gets no line, because it was not
-/// interrupted.
+/// Describes where a camera ended up. A pulled camera that moved to another node gets no line,
+/// because it was not interrupted.
 fn camera_line(camera: &CameraOutcome) -> String {
     let stream = &camera.stream;
     match (&camera.how, camera.source) {
         (CameraEnd::At(_), CameraSource::Pulled) => String::new(),
         (CameraEnd::At(node), CameraSource::Pushed) => {
-            let downtime = camera.away_ms.map_or_else(String::new, |ms| format!(" after {:.1} s", ms as f64 / 1e3));
+            let downtime = camera
+                .away_ms
+                .map_or_else(String::new, |ms| format!(" after {:.1} s", ms as f64 / 1e3));
             let frames = match (camera.frames_not_sent, camera.frames_missed) {
                 (Some(not_sent), Some(missed)) => {
-                    let (not_sent, missed) = (counted(not_sent, "frame"), counted(missed, "frame"));
+                    let not_sent = counted(not_sent, "frame");
+                    let missed = counted(missed, "frame");
                     format!(
-                        "; the camera did not send {not_sent} while disconnected, and AI workers missed {missed} \
-                         before resuming"
+                        "; the camera did not send {not_sent} while disconnected, and AI \
+                         workers missed {missed} before resuming"
                     )
                 }
                 _ => String::new(),
             };
+
             format!("  {stream} now publishes to {node}{downtime}{frames}\n")
         }
         (CameraEnd::NotSeenElsewhere, _) => {

@@ -1,5 +1,5 @@
-//! Exit codes other than 0 (success) and 1 (failure, with the reason on standard error). `docs/ref/commands.md` lists
-//! them all.
+//! Exit codes other than 0 (success) and 1 (failure, with the reason on standard error).
+//! `docs/ref/commands.md` lists them all.
 
 /// An exit code. Code 2 is absent because clap uses it for an invalid command line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -11,12 +11,13 @@ pub enum Exit {
     Warning = 4,
     /// `status --check` found that frames are being lost or that streams are unavailable.
     Critical = 5,
-    /// The agent is temporarily unable to respond. This is `EX_TEMPFAIL` from `sysexits.h`, as used in
-    /// `docs/ref/cloud.md`.
+    /// The agent is temporarily unable to respond. This is `EX_TEMPFAIL` from `sysexits.h`, as used
+    /// in `docs/ref/cloud.md`.
     Busy = 75,
 }
 
-/// An error that carries a specific exit code. It reports an expected outcome rather than a fault in the program.
+/// An error that carries a specific exit code. It reports an expected outcome rather than a fault
+/// in the program.
 #[derive(Debug, thiserror::Error)]
 #[error("{text}")]
 pub struct ExitError {
@@ -33,6 +34,10 @@ pub fn of(error: &anyhow::Error) -> Option<Exit> {
 impl Exit {
     /// Wraps the exit code in an error, so that `?` can propagate it.
     pub fn with(self, text: impl Into<String>) -> anyhow::Error {
-        ExitError { exit: self, text: text.into() }.into()
+        ExitError {
+            exit: self,
+            text: text.into(),
+        }
+        .into()
     }
 }

@@ -1,4 +1,5 @@
-//! `mtxfleet forget` tells all agents to stop reporting a decommissioned camera or load balancer as missing.
+//! `mtxfleet forget` tells all agents to stop reporting a decommissioned camera or load balancer as
+//! missing.
 
 use anyhow::ensure;
 use mtxfleet_wire::{ForgetCommand, Forgotten, StreamName};
@@ -7,12 +8,13 @@ use super::api::{AgentAccess, Api};
 use super::exit::{self, Exit};
 use super::output::print_result;
 
-/// Each agent tracks missing cameras separately, so this command contacts all of them. An agent that is down learns of
-/// the change from its peers when it starts.
+/// Each agent tracks missing cameras separately, so this command contacts all of them. An agent
+/// that is down learns of the change from its peers when it starts.
 #[derive(Debug, clap::Args)]
 pub struct Forget {
     /// The camera or load balancer, as named by `mtxfleet status`.
-    // Stream names cannot contain colons, so a balancer that is identified by an IPv6 address uses `~` in their place.
+    // Stream names cannot contain colons, so a balancer that is identified by an IPv6 address uses
+    // `~` in their place.
     #[arg(value_parser = |name: &str| name.replace(':', "~").parse::<StreamName>())]
     name: StreamName,
     /// Print each agent's JSON response instead of text.
@@ -26,7 +28,8 @@ impl Forget {
     pub async fn run(self) -> anyhow::Result<()> {
         let request = ForgetCommand { stream: self.name };
         let ask = async |agent: Api| agent.post::<Forgotten>("/v1/forget", &request).await;
-        let (mut answered, mut failed) = (Vec::new(), Vec::new());
+        let mut answered = Vec::new();
+        let mut failed = Vec::new();
         for (node, answer) in Api::new(&self.access)?.call_all(ask).await? {
             match answer {
                 Ok(answer) => answered.push(answer),
@@ -35,9 +38,18 @@ impl Forget {
                 Err(error) => failed.push(format!("{node}: {error:#}")),
             }
         }
-        let (name, knew) = (&request.stream, answered.iter().filter(|agent| agent.was_known).count());
-        let done = format!("{name} was forgotten by {}\n", super::output::counted(knew, "agent"));
-        print_result(self.json, &answered, if knew > 0 { done } else { String::new() })?;
+
+        let name = &request.stream;
+        let knew = answered.iter().filter(|agent| agent.was_known).count();
+        let done = format!(
+            "{name} was forgotten by {}\n",
+            super::output::counted(knew, "agent")
+        );
+        print_result(
+            self.json,
+            &answered,
+            if knew > 0 { done } else { String::new() },
+        )?;
         ensure!(
             failed.is_empty(),
             "the request failed on these agents, which may still report {name} as missing; run the command \
@@ -46,8 +58,10 @@ impl Forget {
         );
         ensure!(
             knew > 0,
-            "no agent knows a camera or load balancer named {name}; run `mtxfleet status` to see the names that are reported as missing"
+            "no agent knows a camera or load balancer named {name}; run `mtxfleet status` to \
+             see the names that are reported as missing"
         );
+
         Ok(())
     }
 }

@@ -11,12 +11,21 @@ pub fn render(view: &HealthView) -> String {
             0 => String::new(),
             more => format!(" and {more} more"),
         };
-        let Problem { severity, problem, explanation: means, remedy: helps, .. } = problem;
+        let Problem {
+            severity,
+            problem,
+            explanation: means,
+            remedy: helps,
+            ..
+        } = problem;
+
         text += &format!(
-            "\n{severity:<8}  {problem}: {}{more}\n          {means}\n          Next step: {helps}\n",
+            "\n\
+             {severity:<8}  {problem}: {}{more}\n          {means}\n          Next step: {helps}\n",
             subjects.join(", ")
         );
     }
+
     text
 }
 
@@ -33,7 +42,12 @@ mod tests {
             seen_by: NodeId::new("d1").expect("valid"),
             at: UnixMillis(1),
             healthy: problems.is_empty(),
-            summary: if problems.is_empty() { "All well." } else { "Problems found: 1 critical." }.to_owned(),
+            summary: if problems.is_empty() {
+                "All well."
+            } else {
+                "Problems found: 1 critical."
+            }
+            .to_owned(),
             problems,
         }
     }
@@ -41,7 +55,12 @@ mod tests {
     #[test]
     fn healthy_is_one_line_and_problems_show_subject_meaning_and_remedy() {
         assert_eq!(render(&view(Vec::new())), "All well.\n");
-        let concerns = (1..=7).map(|n| Subject { name: format!("cam{n}"), why: String::new() }).collect();
+        let concerns = (1..=7)
+            .map(|n| Subject {
+                name: format!("cam{n}"),
+                why: String::new(),
+            })
+            .collect();
         let problem = Problem {
             problem: "camera_gone".to_owned(),
             severity: Severity::Critical,
@@ -51,6 +70,7 @@ mod tests {
             remedy: "mtxfleet streams".to_owned(),
             since: UnixMillis(1),
         };
+
         let expected = "Problems found: 1 critical.\n\n\
                         critical  camera_gone: cam1, cam2, cam3, cam4, cam5, cam6, cam7 and 3 more\n          \
                         No node has the camera.\n          Next step: mtxfleet streams\n";

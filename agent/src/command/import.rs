@@ -1,5 +1,5 @@
-//! `mtxfleet import` shows what a `mediamtx.yml` or a spreadsheet would change in the fleet settings, asks, and then
-//! makes all changes as one version.
+//! `mtxfleet import` shows what a `mediamtx.yml` or a spreadsheet would change in the fleet
+//! settings, asks, and then makes all changes as one version.
 
 mod old_recordings;
 
@@ -24,8 +24,8 @@ use crate::import::plan::{self, Change, InvalidEntries};
 use crate::import::retentions::Retentions;
 use crate::import::{self, Source};
 
-/// The size limit for an imported file. It is far more than needed for the number of cameras that fit in the fleet
-/// settings.
+/// The size limit for an imported file. It is far more than needed for the number of cameras that
+/// fit in the fleet settings.
 const MAX_FILE_BYTES: u64 = 16 << 20;
 
 /// The number of additions of one kind that are listed without `--dry-run`.
@@ -50,7 +50,8 @@ pub struct Import {
     /// Directory that holds the old server's recordings [default: from recordPath].
     #[arg(long, value_name = "DIRECTORY")]
     recordings: Option<PathBuf>,
-    /// Configuration file of the node that takes over the old recordings [default: /etc/mtxfleet/agent.toml].
+    /// Configuration file of the node that takes over the old recordings [default:
+    /// /etc/mtxfleet/agent.toml].
     #[arg(long)]
     config: Option<PathBuf>,
     #[command(flatten)]
@@ -72,38 +73,71 @@ impl Import {
         let (fleet, current) = match api.fleet().await {
             Ok(fleet) => (Some(fleet), api.settings(None).await?),
             Err(_) if self.dry_run => {
-                eprintln!("note: no agent is reachable, so the file is compared with an empty fleet");
-                (None, SettingsView { version: None, text: "[access]\nopen = false\n".to_owned(), own: Vec::new() })
+                eprintln!(
+                    "note: no agent is reachable, so the file is compared with an empty fleet"
+                );
+                (
+                    None,
+                    SettingsView {
+                        version: None,
+                        text: "[access]\nopen = false\n".to_owned(),
+                        own: Vec::new(),
+                    },
+                )
             }
             Err(error) => return Err(error),
         };
-        let node = fleet.as_ref().map(|fleet| local::node_of(self.config.as_deref(), fleet)).transpose()?.flatten();
+
+        let node = fleet
+            .as_ref()
+            .map(|fleet| local::node_of(self.config.as_deref(), fleet))
+            .transpose()?
+            .flatten();
         let node = node.map(|(_, config)| config);
-        let own_settings =
-            node.as_ref().and_then(|node| node.mediamtx.rendered.own_settings.as_ref()?.canonicalize().ok());
-        let is_own_settings = own_settings.is_some() && own_settings == self.file.canonicalize().ok();
-        let options = Options { allow_anonymous: self.allow_anonymous, is_own_settings };
-        let mut source = import::read(&bytes, options).map_err(|problem| anyhow!("cannot import {file}: {problem}"))?;
+        let own_settings = node.as_ref().and_then(|node| {
+            node.mediamtx
+                .rendered
+                .own_settings
+                .as_ref()?
+                .canonicalize()
+                .ok()
+        });
+
+        let is_own_settings =
+            own_settings.is_some() && own_settings == self.file.canonicalize().ok();
+        let options = Options {
+            allow_anonymous: self.allow_anonymous,
+            is_own_settings,
+        };
+        let mut source = import::read(&bytes, options)
+            .map_err(|problem| anyhow!("cannot import {file}: {problem}"))?;
 
         let apply = |source: &Source, current: &SettingsView, document: &mut DocumentMut| {
-            self.apply(source, fleet.as_ref(), current, document).map_err(|error| {
-                match error.downcast::<InvalidEntries>() {
+            self.apply(source, fleet.as_ref(), current, document)
+                .map_err(|error| match error.downcast::<InvalidEntries>() {
                     Ok(InvalidEntries(errors)) => {
-                        let list: String = errors.iter().map(|error| format!("\n  {error}")).collect();
+                        let list: String =
+                            errors.iter().map(|error| format!("\n  {error}")).collect();
                         Exit::Refused.with(format!(
                             "nothing was imported, because {file} has {error_count}:{list}",
                             error_count = counted(errors.len(), "error")
                         ))
                     }
                     Err(error) => error,
-                }
-            })
+                })
         };
+
         let mut planned = document(&current)?;
         let outcome = apply(&source, &current, &mut planned)?;
         let recordings = OldRecordings::find(&self, &mut source, node.as_ref(), &planned)?;
-        let changes: Vec<Change> = outcome.changes.iter().cloned().chain(recordings.change()).collect();
+        let changes: Vec<Change> = outcome
+            .changes
+            .iter()
+            .cloned()
+            .chain(recordings.change())
+            .collect();
         print_text(report(&changes, &source, &outcome.notes, self.dry_run))?;
+
         if self.dry_run || changes.is_empty() {
             return Ok(());
         }
@@ -114,7 +148,8 @@ impl Import {
                 let is_as_shown = apply(&source, now, document)? == outcome;
                 ensure!(
                     is_as_shown,
-                    "the fleet settings have just changed, so nothing was imported; run the command again"
+                    "the fleet settings have just changed, so nothing was imported; run the \
+                     command again"
                 );
                 Ok(())
             };
@@ -122,13 +157,12 @@ impl Import {
             let ((), rollout) = change(&api, &format!("imported {name}"), edit).await?;
             print_text(format!("Imported {file}. {rollout}\n"))?;
         }
-        // Link the old recordings only after the new retention is in effect. Otherwise MediaMTX would delete the links
-        // after five minutes.
-        print_text(
-            recordings
-                .link()
-                .context("the settings are imported, but the old recordings are not; run the command again")?,
-        )
+
+        // Link the old recordings only after the new retention is in effect. Otherwise MediaMTX
+        // would delete the links after five minutes.
+        print_text(recordings.link().context(
+            "the settings are imported, but the old recordings are not; run the command again",
+        )?)
     }
 
     fn apply(
@@ -138,11 +172,19 @@ impl Import {
         current: &SettingsView,
         document: &mut DocumentMut,
     ) -> anyhow::Result<Outcome> {
-        if source.cameras.iter().any(|camera| camera.fields.iter().any(|(key, _)| *key == "url")) {
+        if source
+            .cameras
+            .iter()
+            .any(|camera| camera.fields.iter().any(|(key, _)| *key == "url"))
+        {
             camera::require_fleet_inventory(current)?;
         }
-        let changes_access =
-            !source.users.is_empty() || source.settings.iter().any(|(key, _)| key.starts_with("access."));
+
+        let changes_access = !source.users.is_empty()
+            || source
+                .settings
+                .iter()
+                .any(|(key, _)| key.starts_with("access."));
         let was_open = changes_access
             && user::is_open(current, document)?
             && !fleet.is_some_and(|fleet| user::is_waiting(fleet, current));
@@ -150,42 +192,70 @@ impl Import {
         let mut changes = plan::apply(source, document)?;
         let mut notes = Vec::from_iter(before.warning(&Retentions::of(document)));
         if was_open {
-            // Keep the fleet open to anonymous clients, as `user add` does. Adding the first users must not lock out
-            // clients that have no credentials yet.
+            // Keep the fleet open to anonymous clients, as `user add` does. Adding the first users
+            // must not lock out clients that have no credentials yet.
             *item_at(document, "access.open")? = value(true);
             notes.push(
-                "The fleet still accepts clients without credentials. Run `mtxfleet require-auth` to require authentication."
+                "The fleet still accepts clients without credentials. Run `mtxfleet \
+                 require-auth` to require authentication."
                     .to_owned(),
             );
         }
+
         let limited = source.users.iter().filter(|user| !user.networks.is_empty());
-        let limited: Vec<&str> =
-            limited.map(|user| user.credentials.as_ref().map_or("(no credentials)", |(name, _)| name)).collect();
+        let limited: Vec<&str> = limited
+            .map(|user| {
+                user.credentials
+                    .as_ref()
+                    .map_or("(no credentials)", |(name, _)| name)
+            })
+            .collect();
         if !limited.is_empty() {
             changes.extend(self.add_balancers(document)?);
             notes.push(format!(
-                "These users may connect only from certain networks: {users}. Behind a load balancer, nodes see the \
-                 balancer's address instead of the client's. Add each balancer to access.balancers (or pass \
-                 --balancer ADDRESS), run `mtxfleet apply`, and then start the balancer with --send-proxy.",
+                "These users may connect only from certain networks: {users}. Behind a load \
+                 balancer, nodes see the balancer's address instead of the client's. Add each \
+                 balancer to access.balancers (or pass --balancer ADDRESS), run `mtxfleet \
+                 apply`, and then start the balancer with --send-proxy.",
                 users = import::abbreviate(&limited)
             ));
         }
+
         Ok(Outcome { changes, notes })
     }
 
-    /// Adds `access.balancers` to the settings. Agents require that key as soon as any user is limited to networks,
-    /// even if the list of balancers is empty.
+    /// Adds `access.balancers` to the settings. Agents require that key as soon as any user is
+    /// limited to networks, even if the list of balancers is empty.
     fn add_balancers(&self, document: &mut DocumentMut) -> anyhow::Result<Option<Change>> {
         let item = item_at(document, "access.balancers")?;
-        let known: Vec<&str> = item.as_array().into_iter().flatten().filter_map(|address| address.as_str()).collect();
-        let is_new = |balancer: &&Network| !known.iter().any(|known| known.parse().as_ref() == Ok(*balancer));
-        let new: Vec<String> = self.balancer.iter().filter(is_new).map(ToString::to_string).collect();
+        let known: Vec<&str> = item
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(|address| address.as_str())
+            .collect();
+        let is_new = |balancer: &&Network| {
+            !known
+                .iter()
+                .any(|known| known.parse().as_ref() == Ok(*balancer))
+        };
+        let new: Vec<String> = self
+            .balancer
+            .iter()
+            .filter(is_new)
+            .map(ToString::to_string)
+            .collect();
+
         if new.is_empty() && !item.is_none() {
             return Ok(None);
         }
         let all: Array = known.into_iter().map(str::to_owned).chain(new).collect();
-        let change =
-            Change { verb: "set", kind: "setting", name: "access.balancers".to_owned(), details: all.to_string() };
+        let change = Change {
+            verb: "set",
+            kind: "setting",
+            name: "access.balancers".to_owned(),
+            details: all.to_string(),
+        };
         *item = value(all);
         Ok(Some(change))
     }
@@ -200,9 +270,12 @@ fn report(changes: &[Change], source: &Source, notes: &[String], lists_all: bool
     for (heading, lines) in [("Not imported", &source.skipped), ("Notes", &notes)] {
         if !lines.is_empty() {
             _ = writeln!(text, "\n{heading}:");
-            lines.iter().for_each(|line| _ = writeln!(text, "  - {line}"));
+            lines
+                .iter()
+                .for_each(|line| _ = writeln!(text, "  - {line}"));
         }
     }
+
     text + "\n"
 }
 
@@ -210,14 +283,32 @@ fn report(changes: &[Change], source: &Source, notes: &[String], lists_all: bool
 pub(super) fn changes_table(changes: &[Change], lists_all: bool) -> String {
     let mut table = Table::new(&["CHANGE", "NAME", "DETAILS"]);
     for run in changes.chunk_by(|a, b| (a.verb, a.kind) == (b.verb, b.kind)) {
-        let listed = if lists_all || run[0].verb != "add" { run.len() } else { run.len().min(MAX_LISTED) };
-        let what = if run[0].verb == "set" { "set".to_owned() } else { format!("{} {}", run[0].verb, run[0].kind) };
+        let listed = if lists_all || run[0].verb != "add" {
+            run.len()
+        } else {
+            run.len().min(MAX_LISTED)
+        };
+        let what = if run[0].verb == "set" {
+            "set".to_owned()
+        } else {
+            format!("{} {}", run[0].verb, run[0].kind)
+        };
         for change in &run[..listed] {
-            table.row(vec![what.clone(), change.name.clone(), change.details.clone()]);
+            table.row(vec![
+                what.clone(),
+                change.name.clone(),
+                change.details.clone(),
+            ]);
         }
+
         if listed < run.len() {
-            table.row(vec![what, format!("and {} more", run.len() - listed), "--dry-run lists them all".to_owned()]);
+            table.row(vec![
+                what,
+                format!("and {} more", run.len() - listed),
+                "--dry-run lists them all".to_owned(),
+            ]);
         }
     }
+
     table.to_string()
 }

@@ -19,10 +19,16 @@ pub fn bytes(file: &Path, max_bytes: u64) -> anyhow::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     let read = match file == Path::new("-") {
         true => io::stdin().take(max_bytes + 1).read_to_end(&mut bytes),
-        false => std::fs::File::open(file).and_then(|file| file.take(max_bytes + 1).read_to_end(&mut bytes)),
+        false => std::fs::File::open(file)
+            .and_then(|file| file.take(max_bytes + 1).read_to_end(&mut bytes)),
     };
     read.with_context(|| format!("cannot read {}", file.display()))?;
-    anyhow::ensure!(bytes.len() as u64 <= max_bytes, "{} is larger than {} KiB", file.display(), max_bytes >> 10);
+    anyhow::ensure!(
+        bytes.len() as u64 <= max_bytes,
+        "{} is larger than {} KiB",
+        file.display(),
+        max_bytes >> 10
+    );
     Ok(bytes)
 }
 
@@ -33,18 +39,24 @@ pub(super) fn confirm(question: &str, yes: bool) -> anyhow::Result<()> {
     }
     if !io::stdin().is_terminal() {
         return Err(Exit::Refused.with(
-            "nothing was changed, because this command needs confirmation and there is no terminal; pass --yes to \
-             confirm",
+            "nothing was changed, because this command needs confirmation and there is no \
+             terminal; pass --yes to confirm",
         ));
     }
-    match answer(&format!("{question} [y/N] "))?.unwrap_or_default().trim().to_lowercase().as_str() {
+
+    match answer(&format!("{question} [y/N] "))?
+        .unwrap_or_default()
+        .trim()
+        .to_lowercase()
+        .as_str()
+    {
         "y" | "yes" => Ok(()),
         _ => Err(Exit::Refused.with("nothing was changed")),
     }
 }
 
-/// Reads one line without its line ending, or returns `None` at the end of input. The prompt is printed only on a
-/// terminal.
+/// Reads one line without its line ending, or returns `None` at the end of input. The prompt is
+/// printed only on a terminal.
 pub(super) fn answer(question: &str) -> io::Result<Option<String>> {
     if io::stdin().is_terminal() {
         eprint!("{question}");
@@ -54,7 +66,9 @@ pub(super) fn answer(question: &str) -> io::Result<Option<String>> {
 
 /// Reads a non-empty password. `advice` is appended to the error if none is given.
 fn password(question: &str, advice: &str) -> anyhow::Result<String> {
-    let line = answer(question).context("cannot read the password")?.unwrap_or_default();
+    let line = answer(question)
+        .context("cannot read the password")?
+        .unwrap_or_default();
     let password = line.trim_end_matches('\r');
     anyhow::ensure!(!password.is_empty(), "no password was given; {advice}");
     Ok(password.to_owned())
@@ -69,6 +83,7 @@ pub(super) fn hidden_password(question: &str, advice: &str) -> anyhow::Result<St
         no_echo.local_modes.remove(LocalModes::ECHO);
         tcsetattr(&stdin, OptionalActions::Now, &no_echo)?;
     }
+
     let password = password(question, advice);
     if let Some(before) = &before {
         tcsetattr(&stdin, OptionalActions::Now, before)?;

@@ -1,4 +1,5 @@
-//! `mtxfleet local-cloud` emulates autoscaling groups by running nodes as processes on this machine.
+//! `mtxfleet local-cloud` emulates autoscaling groups by running nodes as processes on this
+//! machine.
 
 use std::path::PathBuf;
 
@@ -33,13 +34,23 @@ mod tests {
 
     #[test]
     fn documented_example_produces_a_valid_agent_config() {
-        let file = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/ref/local-cloud.toml"));
-        let group = LocalCloudSettings::load(file).unwrap_or_else(|errors| panic!("{errors}")).groups.swap_remove(0);
-        let (instance, node) = (InstanceId::new("i-7").expect("valid"), NodeId::new("dist-7").expect("valid"));
-        let agent =
-            fill(&group.files[0].text, &group.placeholders(&instance, &node, 0, Path::new("/tmp/fleet/dist-7")));
+        let file = Path::new(concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/../docs/ref/local-cloud.toml"
+        ));
+        let group = LocalCloudSettings::load(file)
+            .unwrap_or_else(|errors| panic!("{errors}"))
+            .groups
+            .swap_remove(0);
+        let instance = InstanceId::new("i-7").expect("valid");
+        let node = NodeId::new("dist-7").expect("valid");
+        let agent = fill(
+            &group.files[0].text,
+            &group.placeholders(&instance, &node, 0, Path::new("/tmp/fleet/dist-7")),
+        );
         let key = format!("key = \"{}\"", "0f".repeat(32));
         let agent = agent.replace("key_file = \"/etc/mtxfleet/cluster.key\"", &key);
+
         Config::parse(&agent, "agent.toml").unwrap_or_else(|errors| panic!("{errors}"));
     }
 }

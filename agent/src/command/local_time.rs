@@ -1,4 +1,5 @@
-//! Parses and formats times the way an operator writes them: in the machine's time zone, or relative to now.
+//! Parses and formats times the way an operator writes them: in the machine's time zone, or
+//! relative to now.
 
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use mtxfleet_wire::UnixMillis;
 use crate::config::units;
 
 const EXAMPLES: &str = "use for example \"10m ago\", \"14:30\", \"yesterday 22:15\", \"2026-01-31 14:30:05\" or \
-                        \"2026-01-31T13:30:05Z\"";
+     \"2026-01-31T13:30:05Z\"";
 
 #[derive(Debug, Clone)]
 pub struct LocalTime {
@@ -25,15 +26,24 @@ impl LocalTime {
     /// # Errors
     /// Fails if `TZ` does not name a time zone.
     pub fn of_machine(now: UnixMillis) -> anyhow::Result<Self> {
-        // Read the time zone file here. `jiff` is built without file access, because crates that must perform no I/O
-        // use it too.
+        // Read the time zone file here. `jiff` is built without file access, because crates that
+        // must perform no I/O use it too.
         let read = |path: &str| TimeZone::tzif("local", &std::fs::read(path).ok()?).ok();
-        let zone = match std::env::var("TZ").as_deref().map(|name| name.trim_start_matches(':')) {
+        let zone = match std::env::var("TZ")
+            .as_deref()
+            .map(|name| name.trim_start_matches(':'))
+        {
             Err(_) => read("/etc/localtime").unwrap_or(TimeZone::UTC),
             Ok("") => TimeZone::UTC,
-            Ok(name) => (TimeZone::get(name).or_else(|_| TimeZone::posix(name)).ok().or_else(|| read(name)))
-                .with_context(|| format!("TZ={name} is not a time zone; use a name such as Europe/Berlin"))?,
+            Ok(name) => (TimeZone::get(name)
+                .or_else(|_| TimeZone::posix(name))
+                .ok()
+                .or_else(|| read(name)))
+            .with_context(|| {
+                format!("TZ={name} is not a time zone; use a name such as Europe/Berlin")
+            })?,
         };
+
         Ok(Self { zone, now })
     }
 
@@ -42,7 +52,8 @@ impl LocalTime {
     /// # Errors
     /// Fails with examples of valid times.
     pub fn parse(&self, text: &str) -> anyhow::Result<UnixMillis> {
-        self.try_parse(text.trim()).with_context(|| format!("{text:?} is not a valid time; {EXAMPLES}"))
+        self.try_parse(text.trim())
+            .with_context(|| format!("{text:?} is not a valid time; {EXAMPLES}"))
     }
 
     fn try_parse(&self, text: &str) -> Option<UnixMillis> {
@@ -50,8 +61,13 @@ impl LocalTime {
             return Some(self.now);
         }
         if let Some(ago) = text.strip_suffix("ago") {
-            return self.now.0.checked_sub(duration(ago).ok()?.as_millis() as u64).map(UnixMillis);
+            return self
+                .now
+                .0
+                .checked_sub(duration(ago).ok()?.as_millis() as u64)
+                .map(UnixMillis);
         }
+
         let millis = |time: Timestamp| u64::try_from(time.as_millisecond()).ok().map(UnixMillis);
         let local = |time: DateTime| millis(self.zone.to_timestamp(time).ok()?);
         if let Ok(absolute) = text.parse::<Timestamp>() {
@@ -60,11 +76,22 @@ impl LocalTime {
         if let Ok(time) = text.parse::<DateTime>() {
             return local(time);
         }
+
         let today = self.zoned(self.now).date();
         let (day, time) = text.split_once(' ').unwrap_or(("", text));
-        // Accept 9:30 as well as 09:30, but not a bare number, which may have been meant as seconds.
-        let time: Time = format!("{}{time}", "0".repeat(2_usize.saturating_sub(time.find(':')?))).parse().ok()?;
-        let (today, yesterday) = (local(today.to_datetime(time)), local(today.yesterday().ok()?.to_datetime(time)));
+        // Accept 9:30 as well as 09:30, but not a bare number, which may have been meant as
+        // seconds.
+        let time: Time = format!(
+            "{}{time}",
+            "0".repeat(2_usize.saturating_sub(time.find(':')?))
+        )
+        .parse()
+        .ok()?;
+        let (today, yesterday) = (
+            local(today.to_datetime(time)),
+            local(today.yesterday().ok()?.to_datetime(time)),
+        );
+
         match day {
             "today" => today,
             "yesterday" => yesterday,
@@ -84,7 +111,9 @@ impl LocalTime {
     }
 
     fn zoned(&self, time: UnixMillis) -> Zoned {
-        let time = i64::try_from(time.0).ok().and_then(|time| Timestamp::from_millisecond(time).ok());
+        let time = i64::try_from(time.0)
+            .ok()
+            .and_then(|time| Timestamp::from_millisecond(time).ok());
         time.unwrap_or(Timestamp::MAX).to_zoned(self.zone.clone())
     }
 }
@@ -95,9 +124,17 @@ impl LocalTime {
 /// Fails if a number has no unit or an unknown one.
 pub fn duration(text: &str) -> Result<Duration, String> {
     let text = text.replace(' ', "");
-    let parts = text.as_bytes().chunk_by(|before, after| !(before.is_ascii_alphabetic() && after.is_ascii_digit()));
-    let total = parts.map(|part| units::duration(&String::from_utf8_lossy(part))).sum::<Result<Duration, _>>()?;
-    if total.is_zero() { Err("must be longer than zero, for example 30s".to_owned()) } else { Ok(total) }
+    let parts = text
+        .as_bytes()
+        .chunk_by(|before, after| !(before.is_ascii_alphabetic() && after.is_ascii_digit()));
+    let total = parts
+        .map(|part| units::duration(&String::from_utf8_lossy(part)))
+        .sum::<Result<Duration, _>>()?;
+    if total.is_zero() {
+        Err("must be longer than zero, for example 30s".to_owned())
+    } else {
+        Ok(total)
+    }
 }
 
 /// Formats a duration with its two largest units, such as `2h 5m`, or with tenths if it is short.
@@ -116,7 +153,10 @@ mod tests {
 
     /// 12:00 in Berlin on the day when the clocks went forward.
     fn berlin() -> LocalTime {
-        LocalTime { zone: TimeZone::get("Europe/Berlin").expect("a zone"), now: UnixMillis(1_774_778_400_000) }
+        LocalTime {
+            zone: TimeZone::get("Europe/Berlin").expect("a zone"),
+            now: UnixMillis(1_774_778_400_000),
+        }
     }
 
     #[test]
@@ -136,14 +176,34 @@ mod tests {
         ] {
             let parsed = berlin().parse(text).expect(text);
             assert_eq!(&parsed.to_rfc3339()[..19], expected, "{text}");
-            assert_eq!(berlin().parse(&berlin().format(parsed)).expect(text), parsed);
+            assert_eq!(
+                berlin().parse(&berlin().format(parsed)).expect(text),
+                parsed
+            );
         }
     }
 
     #[test]
     fn invalid_times_get_examples() {
-        for text in ["", "10", "10 ago", "ago", "25:00", "tomorrow 10:00", "31.01.2026", "1969-01-01", "99999d ago"] {
-            assert!(berlin().parse(text).expect_err(text).to_string().contains("10m ago"), "{text}");
+        for text in [
+            "",
+            "10",
+            "10 ago",
+            "ago",
+            "25:00",
+            "tomorrow 10:00",
+            "31.01.2026",
+            "1969-01-01",
+            "99999d ago",
+        ] {
+            assert!(
+                berlin()
+                    .parse(text)
+                    .expect_err(text)
+                    .to_string()
+                    .contains("10m ago"),
+                "{text}"
+            );
         }
     }
 }

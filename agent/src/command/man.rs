@@ -30,12 +30,32 @@ mod tests {
         let folder = tempfile::tempdir().expect("a directory");
         let program = clap::Command::new("mtxfleet")
             .about("Takes servers out of service.")
-            .subcommand(Man::augment_args(clap::Command::new("man").about("Write manual pages.")));
-        Man { folder: folder.path().to_owned() }.run(program.clone()).expect("written");
+            .subcommand(Man::augment_args(
+                clap::Command::new("man").about("Write manual pages."),
+            ));
+        Man {
+            folder: folder.path().to_owned(),
+        }
+        .run(program.clone())
+        .expect("written");
+
         let page = |name: &str| std::fs::read_to_string(folder.path().join(name)).expect(name);
-        assert!(page("mtxfleet.1").contains("mtxfleet\\-man(1)"), "{}", page("mtxfleet.1"));
+        assert!(
+            page("mtxfleet.1").contains("mtxfleet\\-man(1)"),
+            "{}",
+            page("mtxfleet.1")
+        );
         assert!(page("mtxfleet-man.1").contains("Output directory"));
-        let nowhere = Man { folder: folder.path().join("absent") };
-        assert!(nowhere.run(program).expect_err("no folder").to_string().contains("absent"));
+
+        let nowhere = Man {
+            folder: folder.path().join("absent"),
+        };
+        assert!(
+            nowhere
+                .run(program)
+                .expect_err("no folder")
+                .to_string()
+                .contains("absent")
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! The subcommands, one per module, and the helpers that they share. `command_line.rs` dispatches to them, and
-//! implements the few that need only a single call.
+//! The subcommands, one per module, and the helpers that they share. `command_line.rs` dispatches
+//! to them, and implements the few that need only a single call.
 
 mod account;
 mod adopt;

@@ -1,4 +1,5 @@
-//! `mtxfleet node-relay` is the relay process of a distribution node. The agent normally starts it through [`settings`].
+//! `mtxfleet node-relay` is the relay process of a distribution node. The agent normally starts it
+//! through [`settings`].
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -16,8 +17,9 @@ use crate::config::{Config, Log, LogFormat};
 /// The executable of this process, even if the file has been replaced or removed since.
 const OWN_EXECUTABLE: &str = "/proc/self/exe";
 
-/// The agent starts this process automatically. Run it yourself only in a container next to the agent's, so that viewers
-/// stay connected when the agent's container restarts. Both need the same user, network and state directory.
+/// The agent starts this process automatically. Run it yourself only in a container next to the
+/// agent's, so that viewers stay connected when the agent's container restarts. Both need the same
+/// user, network and state directory.
 #[derive(Debug, clap::Args)]
 pub struct NodeRelay {
     /// The agent's `node.state_dir`.
@@ -36,17 +38,32 @@ pub struct NodeRelay {
 
 impl NodeRelay {
     pub async fn run(self) -> anyhow::Result<()> {
-        // Handle SIGHUP so that it does not stop the relay. It is meant for the agent, or comes from a terminal that
-        // was closed.
-        let (_hangup, stop) = (signal(SignalKind::hangup())?, stop_signal()?);
+        // Handle SIGHUP so that it does not stop the relay. It is meant for the agent, or comes
+        // from a terminal that was closed.
+        let _hangup = signal(SignalKind::hangup())?;
+        let stop = stop_signal()?;
+
         // Name the process, because `top` would otherwise show it as "exe".
         _ = rustix::thread::set_name(c"mtxfleet-relay");
-        let format = if self.log_json { LogFormat::Json } else { LogFormat::Text };
-        _ = init_logging(&Log { level: self.log_level, format });
+        let format = if self.log_json {
+            LogFormat::Json
+        } else {
+            LogFormat::Text
+        };
+        _ = init_logging(&Log {
+            level: self.log_level,
+            format,
+        });
         mtxfleet_rtsp::threads::start(None).context("cannot start the media threads")?;
-        let lifetime = if self.started_by_agent { Lifetime::WhileNeeded } else { Lifetime::Service };
+
+        let lifetime = if self.started_by_agent {
+            Lifetime::WhileNeeded
+        } else {
+            Lifetime::Service
+        };
         let dir = self.state_dir.join(SUBDIRECTORY);
         tracing::info!(pid = std::process::id(), "relay started");
+
         tokio::select! {
             ended = relay::run(&dir, executable_id(), lifetime) => {
                 ended.with_context(|| format!("cannot create the relay's socket in {}", dir.display()))?;
@@ -62,15 +79,18 @@ impl NodeRelay {
 /// The directory of the relays' sockets, within the state directory.
 const SUBDIRECTORY: &str = "relay";
 
-/// The file in the state directory through which a relay in its own container reports its CPU and memory usage.
+/// The file in the state directory through which a relay in its own container reports its CPU and
+/// memory usage.
 pub(super) const USAGE_FILE: &str = "relay-usage.json";
 const USAGE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Reports this container's usage to the agent, and never returns.
 async fn report_usage(state_dir: &Path) {
-    let (clock, mut cgroup) = (Clock::start(), Cgroup::current());
+    let clock = Clock::start();
+    let mut cgroup = Cgroup::current();
     loop {
-        let (usage, file) = (cgroup.sample(clock.mono()), state_dir.join(USAGE_FILE));
+        let usage = cgroup.sample(clock.mono());
+        let file = state_dir.join(USAGE_FILE);
         // If the write fails, the agent measures only the other containers.
         _ = tokio::task::spawn_blocking(move || usage.write(&file, Clock::wall())).await;
         tokio::time::sleep(USAGE_INTERVAL).await;
@@ -83,13 +103,23 @@ fn executable_id() -> String {
 
 /// Returns how the agent finds and starts its relay.
 pub(super) fn settings(config: &Config) -> RelaySettings {
-    let (state_dir, log) = (config.node.state_dir.clone(), config.log.clone());
+    let state_dir = config.node.state_dir.clone();
+    let log = config.log.clone();
     let launch: Launch = Box::new(move || {
         let mut command = tokio::process::Command::new(OWN_EXECUTABLE);
-        command.arg0("mtxfleet").args(["node-relay", "--started-by-agent", "--state-dir"]).arg(&state_dir);
-        command.args(["--log-level", &log.level]).args((log.format == LogFormat::Json).then_some("--log-json"));
+        command
+            .arg0("mtxfleet")
+            .args(["node-relay", "--started-by-agent", "--state-dir"])
+            .arg(&state_dir);
+        command
+            .args(["--log-level", &log.level])
+            .args((log.format == LogFormat::Json).then_some("--log-json"));
+
         // In its own process group, the relay does not receive the agent's Ctrl-C.
-        command.process_group(0).stdin(Stdio::null()).stdout(Stdio::null());
+        command
+            .process_group(0)
+            .stdin(Stdio::null())
+            .stdout(Stdio::null());
         Box::pin(async move {
             match command.status().await {
                 Ok(status) => format!("the relay process exited ({status})"),
@@ -97,5 +127,10 @@ pub(super) fn settings(config: &Config) -> RelaySettings {
             }
         })
     });
-    RelaySettings { dir: config.node.state_dir.join(SUBDIRECTORY), program: executable_id(), launch }
+
+    RelaySettings {
+        dir: config.node.state_dir.join(SUBDIRECTORY),
+        program: executable_id(),
+        launch,
+    }
 }

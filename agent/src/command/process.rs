@@ -11,19 +11,24 @@ pub(super) type LogLevel = Box<dyn Fn(&str) + Send + Sync>;
 
 /// Sets up default logging, for commands that have no `agent.toml`.
 pub(super) fn init_default_logging() {
-    _ = init_logging(&Log { level: "info".to_owned(), format: LogFormat::Text });
+    _ = init_logging(&Log {
+        level: "info".to_owned(),
+        format: LogFormat::Text,
+    });
 }
 
 pub(super) fn init_logging(settings: &Log) -> LogLevel {
     let from_env = EnvFilter::try_from_default_env().ok();
     let is_fixed = from_env.is_some();
-    let (filter, handle) = reload::Layer::new(from_env.unwrap_or_else(|| EnvFilter::new(&settings.level)));
+    let (filter, handle) =
+        reload::Layer::new(from_env.unwrap_or_else(|| EnvFilter::new(&settings.level)));
     let log = tracing_subscriber::registry().with(filter);
     let lines = fmt::layer().with_writer(std::io::stderr);
     match settings.format {
         LogFormat::Json => log.with(lines.json()).init(),
         LogFormat::Text => log.with(lines.with_ansi(false)).init(),
     }
+
     Box::new(move |level| {
         if is_fixed {
             tracing::info!("log.level is ignored because RUST_LOG is set");

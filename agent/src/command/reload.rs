@@ -6,29 +6,61 @@ use mtxfleet_wire::ReloadView;
 use super::api::{AGENT_RESTART_TIMEOUT, NodeArgs, wait_for};
 use super::output::print_result;
 
-/// Requests the reload, and waits for the agent if a change makes it restart. An invalid file changes nothing.
+/// Requests the reload, and waits for the agent if a change makes it restart. An invalid file
+/// changes nothing.
 pub async fn run(flags: NodeArgs) -> anyhow::Result<()> {
     let agent = flags.agent().await?;
     let before = agent.started().await?;
     let view = agent.request_reload().await?;
     if !view.triggers_restart.is_empty() {
         // Look the agent up again on each poll, because a new cluster key changes its certificate.
-        let back = async || flags.agent().await.ok()?.started().await.ok()?.filter(|now| Some(*now) != before);
-        let timeout_error = || {
-            format!("the agent of {node} is not responding after its restart; check the agent's log", node = view.node)
+        let back = async || {
+            flags
+                .agent()
+                .await
+                .ok()?
+                .started()
+                .await
+                .ok()?
+                .filter(|now| Some(*now) != before)
         };
-        wait_for(AGENT_RESTART_TIMEOUT, back).await.with_context(timeout_error)?;
+        let timeout_error = || {
+            format!(
+                "the agent of {node} is not responding after its restart; check the agent's log",
+                node = view.node
+            )
+        };
+
+        wait_for(AGENT_RESTART_TIMEOUT, back)
+            .await
+            .with_context(timeout_error)?;
     }
+
     print_result(flags.json, &view, describe(&view))
 }
 
 fn describe(view: &ReloadView) -> String {
-    let ReloadView { node, applied: taken, needs_restart, triggers_restart: starts_anew } = view;
+    let ReloadView {
+        node,
+        applied: taken,
+        needs_restart,
+        triggers_restart: starts_anew,
+    } = view;
     if taken.is_empty() && starts_anew.is_empty() && needs_restart.is_empty() {
         return format!("{node}: no changes\n");
     }
-    let taken = taken.iter().chain(starts_anew).map(|key| format!("{node}: {key} is now in effect\n"));
-    taken.chain(needs_restart.iter().map(|key| format!("{node}: {key} requires an agent restart\n"))).collect()
+
+    let taken = taken
+        .iter()
+        .chain(starts_anew)
+        .map(|key| format!("{node}: {key} is now in effect\n"));
+    taken
+        .chain(
+            needs_restart
+                .iter()
+                .map(|key| format!("{node}: {key} requires an agent restart\n")),
+        )
+        .collect()
 }
 
 #[cfg(test)]
@@ -46,7 +78,11 @@ mod tests {
             needs_restart: needs_restart.iter().map(ToString::to_string).collect(),
         };
         assert_eq!(describe(&view(&[], &[])), "i1: no changes\n");
+
         let output = describe(&view(&["drain.notice"], &["http.listen"]));
-        assert_eq!(output, "i1: drain.notice is now in effect\ni1: http.listen requires an agent restart\n");
+        assert_eq!(
+            output,
+            "i1: drain.notice is now in effect\ni1: http.listen requires an agent restart\n"
+        );
     }
 }

@@ -45,87 +45,143 @@ impl Restore {
             size = backup.settings.len().div_ceil(1024),
             max = MAX_TEXT_BYTES >> 10
         );
+
         let api = Api::new(&self.access)?;
         let current = api.settings(None).await?;
-        let restored = with_current_tokens(&keep_closed(&current.text, backup.settings.clone()), &current.text)?;
+        let restored = with_current_tokens(
+            &keep_closed(&current.text, backup.settings.clone()),
+            &current.text,
+        )?;
         let changes = differences(&current.text.parse()?, &restored.to_string().parse()?);
-        print_text(format!("Backup of fleet {}, made at {}.\n", backup.fleet, backup.created))?;
+        print_text(format!(
+            "Backup of fleet {}, made at {}.\n",
+            backup.fleet, backup.created
+        ))?;
+
         if changes.is_empty() && current.version.is_some() {
             return print_text("The fleet already has these settings.\n");
         }
-        print_text(format!("\n{}\n{}", changes_table(&changes, self.dry_run), notes(&backup, &current)))?;
-        if let Some(warning) = Retentions::of(&current.text.parse()?).warning(&Retentions::of(&restored)) {
+        print_text(format!(
+            "\n{}\n{}",
+            changes_table(&changes, self.dry_run),
+            notes(&backup, &current)
+        ))?;
+        if let Some(warning) =
+            Retentions::of(&current.text.parse()?).warning(&Retentions::of(&restored))
+        {
             print_text(format!("{warning}\n"))?;
         }
+
         if self.dry_run {
             return Ok(());
         }
         input::confirm("Restore this backup?", self.yes)?;
+
         let replace = |now: &SettingsView, document: &mut DocumentMut| {
             ensure!(
                 now.text == current.text,
-                "the fleet settings have just changed, so nothing was restored; run the command again"
+                "the fleet settings have just changed, so nothing was restored; run the command \
+                 again"
             );
             document.clone_from(&restored);
             Ok(())
         };
-        let ((), rollout) = change(&api, &format!("restored the backup from {}", backup.created), replace).await?;
+        let ((), rollout) = change(
+            &api,
+            &format!("restored the backup from {}", backup.created),
+            replace,
+        )
+        .await?;
         let undo = current.version.map(|before| {
-            format!("To undo it, run `mtxfleet settings restore {version}`.\n", version = before.version)
+            format!(
+                "To undo it, run `mtxfleet settings restore {version}`.\n",
+                version = before.version
+            )
         });
-        print_text(format!("Restored the backup. {rollout}\n{}", undo.unwrap_or_default()))
+
+        print_text(format!(
+            "Restored the backup. {rollout}\n{}",
+            undo.unwrap_or_default()
+        ))
     }
 }
 
-/// Adds the fleet's current API tokens to those in the backup. Otherwise a restore would lock out the operator who
-/// runs it, and every balancer and worker that was set up since.
+/// Adds the fleet's current API tokens to those in the backup. Otherwise a restore would lock out
+/// the operator who runs it, and every balancer and worker that was set up since.
 fn with_current_tokens(backup: &str, current: &str) -> anyhow::Result<DocumentMut> {
-    let (mut restored, current): (DocumentMut, DocumentMut) = (backup.parse()?, current.parse()?);
+    let mut restored: DocumentMut = backup.parse()?;
+    let current: DocumentMut = current.parse()?;
     for key in ["token", "worker_token"] {
         missing::add_tokens(&mut restored, key, missing::tokens(&current, key));
     }
     Ok(restored)
 }
 
-/// Lists the cameras, users and other keys that differ. Values are left out, because many are secret.
+/// Lists the cameras, users and other keys that differ. Values are left out, because many are
+/// secret.
 fn differences(old: &toml::Table, new: &toml::Table) -> Vec<Change> {
-    let (old, new) = (entries(old), entries(new));
+    let old = entries(old);
+    let new = entries(new);
     let change = |entry: &(&'static str, String)| {
         let (verb, details) = match (old.get(entry), new.get(entry)) {
             (old, new) if old == new => return None,
-            (Some(_), Some(_)) if entry.1.ends_with("token") => {
-                ("change", "the fleet will accept both the backup's token and the current one")
-            }
+            (Some(_), Some(_)) if entry.1.ends_with("token") => (
+                "change",
+                "the fleet will accept both the backup's token and the current one",
+            ),
             (Some(_), Some(_)) => ("change", ""),
             (None, _) => ("add", ""),
             (_, None) => ("remove", ""),
         };
-        Some(Change { verb, kind: entry.0, name: entry.1.clone(), details: details.to_owned() })
+        Some(Change {
+            verb,
+            kind: entry.0,
+            name: entry.1.clone(),
+            details: details.to_owned(),
+        })
     };
-    old.keys().chain(new.keys()).collect::<BTreeSet<_>>().into_iter().filter_map(change).collect()
+
+    old.keys()
+        .chain(new.keys())
+        .collect::<BTreeSet<_>>()
+        .into_iter()
+        .filter_map(change)
+        .collect()
 }
 
 /// Indexes settings by kind and name. A user can have several entries.
 fn entries(settings: &toml::Table) -> BTreeMap<(&'static str, String), Vec<&Value>> {
     let mut all: BTreeMap<_, Vec<_>> = BTreeMap::new();
-    let mut pending: Vec<(String, &Value)> = settings.iter().map(|(key, value)| (key.clone(), value)).collect();
+    let mut pending: Vec<(String, &Value)> = settings
+        .iter()
+        .map(|(key, value)| (key.clone(), value))
+        .collect();
     while let Some((key, value)) = pending.pop() {
         match (key.as_str(), value) {
-            (_, Value::Table(table)) => {
-                pending.extend(table.iter().map(|(inner, value)| (format!("{key}.{inner}"), value)))
-            }
+            (_, Value::Table(table)) => pending.extend(
+                table
+                    .iter()
+                    .map(|(inner, value)| (format!("{key}.{inner}"), value)),
+            ),
             ("camera" | "access.user", Value::Array(tables)) => {
                 for table in tables {
-                    let name = table.get("name").and_then(Value::as_str).unwrap_or("(no credentials)");
-                    all.entry((if key == "camera" { "camera" } else { "user" }, name.to_owned()))
-                        .or_default()
-                        .push(table);
+                    let name = table
+                        .get("name")
+                        .and_then(Value::as_str)
+                        .unwrap_or("(no credentials)");
+                    all.entry((
+                        if key == "camera" { "camera" } else { "user" },
+                        name.to_owned(),
+                    ))
+                    .or_default()
+                    .push(table);
                 }
             }
             (_, Value::Array(values)) => _ = all.insert(("setting", key), values.iter().collect()),
             _ => _ = all.insert(("setting", key), vec![value]),
         }
     }
+
     all
 }
 
@@ -136,7 +192,10 @@ fn notes(backup: &Backup, current: &SettingsView) -> String {
              restore. To set up the first node of a new fleet with those settings, run `mtxfleet init --from FILE`.\n";
     }
     if !current.own.is_empty() {
-        notes += &format!("This node's agent.toml overrides these settings: {keys}.\n", keys = current.own.join(", "));
+        notes += &format!(
+            "This node's agent.toml overrides these settings: {keys}.\n",
+            keys = current.own.join(", ")
+        );
     }
     notes
 }
@@ -147,16 +206,29 @@ mod tests {
 
     #[test]
     fn restore_keeps_current_tokens_and_changes_nothing_the_second_time() {
-        let backup = "[http]\ntoken = \"old\"\nworker_token = \"same\"\n[[camera]]\nname = \"gate\"\n[[access.user]]\nname = \"a\"\nwatch = [\"*\"]\n";
-        let current = "http.token = \"new\"\nhttp.worker_token = \"same\"\n[[camera]]\nname = \"yard\"\n[[access.user]]\nname = \"a\"\n";
-        let restore = |current: &str| with_current_tokens(backup, current).expect("valid").to_string();
+        let backup = "[http]\ntoken = \"old\"\nworker_token = \"same\"\n[[camera]]\nname = \"gate\"\n\
+             [[access.user]]\nname = \"a\"\nwatch = [\"*\"]\n";
+        let current = "http.token = \"new\"\nhttp.worker_token = \"same\"\n[[camera]]\nname = \"yard\"\n\
+             [[access.user]]\nname = \"a\"\n";
+        let restore = |current: &str| {
+            with_current_tokens(backup, current)
+                .expect("valid")
+                .to_string()
+        };
         let changes = |old: &str, new: &str| {
             let changes = differences(&old.parse().expect("TOML"), &new.parse().expect("TOML"));
-            changes.iter().map(|change| format!("{} {}", change.verb, change.name)).collect::<Vec<_>>()
+            changes
+                .iter()
+                .map(|change| format!("{} {}", change.verb, change.name))
+                .collect::<Vec<_>>()
         };
+
         let once = restore(current);
         assert!(once.contains("token = [\"new\", \"old\"]"), "{once}");
-        assert_eq!(changes(current, &once), ["add gate", "remove yard", "change http.token", "change a"]);
+        assert_eq!(
+            changes(current, &once),
+            ["add gate", "remove yard", "change http.token", "change a"]
+        );
         assert_eq!(restore(&once), once);
     }
 }

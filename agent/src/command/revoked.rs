@@ -1,4 +1,5 @@
-//! Waits until a change of the users has ended their sessions, and reports how many it ended across the fleet.
+//! Waits until a change of the users has ended their sessions, and reports how many it ended across
+//! the fleet.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,8 +17,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Debug, Default)]
 pub struct Ended {
     pub count: usize,
-    /// The nodes that have not confirmed ending the revoked sessions, because they did not respond, run an earlier
-    /// release, or had not finished.
+    /// The nodes that have not confirmed ending the revoked sessions, because they did not respond,
+    /// run an earlier release, or had not finished.
     unconfirmed: Vec<String>,
 }
 
@@ -26,26 +27,41 @@ impl Ended {
     pub async fn wait(api: &Api, began: Instant, user: Option<&str>) -> Self {
         let deadline = Instant::now() + TIMEOUT;
         let ask = async |agent: Api| {
-            let mut view: RevocationsView = agent.with_token(Method::GET, "/v1/revocations").await?;
-            // Compare ages instead of timestamps, because the agent's clock may differ from this machine's.
+            let mut view: RevocationsView =
+                agent.with_token(Method::GET, "/v1/revocations").await?;
+            // Compare ages instead of timestamps, because the agent's clock may differ from this
+            // machine's.
             view.ended.retain(|ended| {
-                view.at.since(ended.at) <= began.elapsed() && user.is_none_or(|user| user == ended.user)
+                view.at.since(ended.at) <= began.elapsed()
+                    && user.is_none_or(|user| user == ended.user)
             });
             Ok(view)
         };
+
         loop {
             let Ok(views) = api.call_all(ask).await else {
-                return Self { count: 0, unconfirmed: vec!["any node".to_owned()] };
+                return Self {
+                    count: 0,
+                    unconfirmed: vec!["any node".to_owned()],
+                };
             };
             if Instant::now() < deadline
-                && views.iter().any(|(_, view)| view.as_ref().is_ok_and(|view| view.in_progress))
+                && views
+                    .iter()
+                    .any(|(_, view)| view.as_ref().is_ok_and(|view| view.in_progress))
             {
                 tokio::time::sleep(POLL_INTERVAL).await;
                 continue;
             }
-            let unconfirmed = views.iter().filter(|(_, view)| !view.as_ref().is_ok_and(|view| !view.in_progress));
-            let ended: Vec<&EndedSession> =
-                views.iter().flat_map(|(_, view)| view).flat_map(|view| &view.ended).collect();
+
+            let unconfirmed = views
+                .iter()
+                .filter(|(_, view)| !view.as_ref().is_ok_and(|view| !view.in_progress));
+            let ended: Vec<&EndedSession> = views
+                .iter()
+                .flat_map(|(_, view)| view)
+                .flat_map(|view| &view.ended)
+                .collect();
             return Self {
                 count: count_clients(&ended),
                 unconfirmed: unconfirmed.map(|(node, _)| node.to_string()).collect(),
@@ -56,30 +72,53 @@ impl Ended {
 
 impl std::fmt::Display for Ended {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Ended {} session{}.", self.count, if self.count == 1 { "" } else { "s" })?;
+        write!(
+            f,
+            "Ended {} session{}.",
+            self.count,
+            if self.count == 1 { "" } else { "s" }
+        )?;
         if !self.unconfirmed.is_empty() {
             let nodes = self.unconfirmed.join(", ");
             write!(
                 f,
-                " No confirmation from {nodes} that the revoked sessions have ended. Clients stay connected to a \
-                 node whose agent is down or runs an earlier mtxfleet release."
+                " No confirmation from {nodes} that the revoked sessions have ended. Clients \
+                 stay connected to a node whose agent is down or runs an earlier mtxfleet \
+                 release."
             )?;
         }
+
         Ok(())
     }
 }
 
-/// Counts the clients whose sessions were ended. A client of a balancer can be reported twice: by the balancer, and by
-/// the node that the balancer was connected to.
+/// Counts the clients whose sessions were ended. A client of a balancer can be reported twice: by
+/// the balancer, and by the node that the balancer was connected to.
 fn count_clients(ended: &[&EndedSession]) -> usize {
     let (cameras, viewers): (Vec<&EndedSession>, Vec<&EndedSession>) =
         ended.iter().partition(|session| session.publishes);
-    let cameras: BTreeSet<&str> = cameras.iter().map(|camera| camera.stream.as_str()).collect();
-    let balancers: BTreeSet<&str> = viewers.iter().filter_map(|viewer| viewer.balancer.as_deref()).collect();
+    let cameras: BTreeSet<&str> = cameras
+        .iter()
+        .map(|camera| camera.stream.as_str())
+        .collect();
+    let balancers: BTreeSet<&str> = viewers
+        .iter()
+        .filter_map(|viewer| viewer.balancer.as_deref())
+        .collect();
+
     // A balancer reads as the worker `NAME-PID.STREAM`.
-    let is_balancer =
-        |worker: &str| balancers.iter().any(|name| worker.strip_prefix(name).is_some_and(|rest| rest.starts_with('-')));
-    cameras.len() + viewers.iter().filter(|viewer| !viewer.worker.as_deref().is_some_and(is_balancer)).count()
+    let is_balancer = |worker: &str| {
+        balancers.iter().any(|name| {
+            worker
+                .strip_prefix(name)
+                .is_some_and(|rest| rest.starts_with('-'))
+        })
+    };
+    cameras.len()
+        + viewers
+            .iter()
+            .filter(|viewer| !viewer.worker.as_deref().is_some_and(is_balancer))
+            .count()
 }
 
 #[cfg(test)]
@@ -99,8 +138,18 @@ mod tests {
             worker: worker.map(str::to_owned),
         };
         let camera = [session(true, Some("lb-1"), None), session(true, None, None)];
-        let viewer = [session(false, Some("lb-1"), None), session(false, None, Some("lb-1-77.cam1"))];
-        let at_node = [session(false, None, None), session(false, None, Some("plates"))];
-        assert_eq!([camera, viewer, at_node].map(|ended| count_clients(&ended.each_ref())), [1, 1, 2]);
+        let viewer = [
+            session(false, Some("lb-1"), None),
+            session(false, None, Some("lb-1-77.cam1")),
+        ];
+        let at_node = [
+            session(false, None, None),
+            session(false, None, Some("plates")),
+        ];
+
+        assert_eq!(
+            [camera, viewer, at_node].map(|ended| count_clients(&ended.each_ref())),
+            [1, 1, 2]
+        );
     }
 }

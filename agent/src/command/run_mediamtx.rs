@@ -1,5 +1,6 @@
-//! `mtxfleet run-mediamtx` is the first process of MediaMTX's container. It does what systemd does on a machine, and
-//! communicates with the agent through files in its working directory, which both containers mount.
+//! `mtxfleet run-mediamtx` is the first process of MediaMTX's container. It does what systemd does
+//! on a machine, and communicates with the agent through files in its working directory, which both
+//! containers mount.
 
 use std::path::{Path, PathBuf};
 use std::pin::pin;
@@ -38,31 +39,42 @@ impl RunMediamtx {
         self.supervise(Path::new("."), stop_signal()?).await
     }
 
-    /// Runs MediaMTX until `stop` completes. Fails if MediaMTX exits, so that the container runtime reports and
-    /// restarts it.
-    async fn supervise(&self, directory: &Path, stop: impl Future<Output = ()>) -> anyhow::Result<()> {
+    /// Runs MediaMTX until `stop` completes. Fails if MediaMTX exits, so that the container runtime
+    /// reports and restarts it.
+    async fn supervise(
+        &self,
+        directory: &Path,
+        stop: impl Future<Output = ()>,
+    ) -> anyhow::Result<()> {
         let mut stop = pin!(stop);
         if !self.file.exists() {
             tracing::info!("waiting for the agent to write {}", self.file.display());
         }
+
         while !self.file.exists() {
             tokio::select! {
                 () = &mut stop => return Ok(()),
                 () = tokio::time::sleep(CONFIG_POLL_INTERVAL) => {}
             }
         }
+
         let take_restart_request = || std::fs::remove_file(directory.join(RESTART_FILE)).is_ok();
         take_restart_request();
-        let (clock, mut cgroup) = (Clock::start(), Cgroup::current());
+        let clock = Clock::start();
+        let mut cgroup = Cgroup::current();
         let mut mediamtx = self.spawn()?;
         loop {
             // A full disk fails this write. The agent then reports the usage as unknown.
-            _ = cgroup.sample(clock.mono()).write(&directory.join(USAGE_FILE), Clock::wall());
+            _ = cgroup
+                .sample(clock.mono())
+                .write(&directory.join(USAGE_FILE), Clock::wall());
+
             tokio::select! {
                 () = &mut stop => return terminate(&mut mediamtx).await,
                 status = mediamtx.wait() => bail!("MediaMTX exited unexpectedly ({})", status?),
                 () = tokio::time::sleep(POLL_INTERVAL) => {}
             }
+
             if take_restart_request() {
                 tracing::warn!("restarting MediaMTX at the agent's request");
                 terminate(&mut mediamtx).await?;
@@ -73,7 +85,11 @@ impl RunMediamtx {
 
     fn spawn(&self) -> anyhow::Result<Child> {
         // MediaMTX names recording files by its local time.
-        let spawned = Command::new(&self.program).arg(&self.file).env("TZ", "UTC").kill_on_drop(true).spawn();
+        let spawned = Command::new(&self.program)
+            .arg(&self.file)
+            .env("TZ", "UTC")
+            .kill_on_drop(true)
+            .spawn();
         spawned.with_context(|| format!("cannot start {}", self.program.display()))
     }
 }
@@ -82,7 +98,10 @@ async fn terminate(child: &mut Child) -> anyhow::Result<()> {
     if let Some(pid) = child.id().and_then(|id| Pid::from_raw(id.cast_signed())) {
         kill_process(pid, Signal::TERM)?;
     }
-    if tokio::time::timeout(STOP_TIMEOUT, child.wait()).await.is_err() {
+    if tokio::time::timeout(STOP_TIMEOUT, child.wait())
+        .await
+        .is_err()
+    {
         child.kill().await?;
     }
     Ok(())
@@ -96,23 +115,36 @@ mod tests {
 
     /// Uses `sh` in place of MediaMTX, so that the configuration file is a script.
     fn runner(directory: &Path) -> RunMediamtx {
-        RunMediamtx { file: directory.join("mediamtx.yml"), program: "sh".into() }
+        RunMediamtx {
+            file: directory.join("mediamtx.yml"),
+            program: "sh".into(),
+        }
     }
 
     #[tokio::test]
     async fn mediamtx_starts_with_its_file_and_restarts_on_request() {
         let directory = tempfile::tempdir().unwrap();
-        let (path, runner) = (directory.path(), runner(directory.path()));
+        let path = directory.path();
+        let runner = runner(directory.path());
         let pids = || std::fs::read_to_string(path.join("pids")).unwrap_or_default();
         let agent = async {
             tokio::time::sleep(2 * CONFIG_POLL_INTERVAL).await;
-            std::fs::write(&runner.file, format!("echo $$ >>{}/pids; exec sleep 100", path.display())).unwrap();
+            std::fs::write(
+                &runner.file,
+                format!("echo $$ >>{}/pids; exec sleep 100", path.display()),
+            )
+            .unwrap();
             wait_for("the first start", async || pids().lines().count() == 1).await;
             std::fs::write(path.join(RESTART_FILE), "").unwrap();
             wait_for("the restart", async || pids().lines().count() == 2).await;
         };
+
         runner.supervise(path, agent).await.unwrap();
-        assert!(pids().lines().all(|pid| !Path::new("/proc").join(pid).exists()));
+        assert!(
+            pids()
+                .lines()
+                .all(|pid| !Path::new("/proc").join(pid).exists())
+        );
         assert!(path.join(USAGE_FILE).exists());
     }
 
@@ -121,7 +153,13 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let runner = runner(directory.path());
         std::fs::write(&runner.file, "exit 3").unwrap();
-        let error = runner.supervise(directory.path(), std::future::pending()).await.unwrap_err();
-        assert_eq!(error.to_string(), "MediaMTX exited unexpectedly (exit status: 3)");
+        let error = runner
+            .supervise(directory.path(), std::future::pending())
+            .await
+            .unwrap_err();
+        assert_eq!(
+            error.to_string(),
+            "MediaMTX exited unexpectedly (exit status: 3)"
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! `mtxfleet settings` shows, edits and rolls back the fleet settings. Any agent accepts a change and replicates it to
-//! the others.
+//! `mtxfleet settings` shows, edits and rolls back the fleet settings. Any agent accepts a change
+//! and replicates it to the others.
 
 mod file;
 mod secrets;
@@ -25,7 +25,8 @@ use crate::adapter::settings::closed;
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Settings {
-    /// Print the settings or an earlier version, with secrets hidden. `settings edit --from` accepts the output.
+    /// Print the settings or an earlier version, with secrets hidden. `settings edit --from`
+    /// accepts the output.
     Show {
         /// A version from `mtxfleet settings history` [default: the latest].
         version: Option<String>,
@@ -37,14 +38,21 @@ pub enum Settings {
     },
     /// Edit the fleet settings in $VISUAL, $EDITOR or vi.
     Edit {
-        /// Replace the settings with this file instead of opening an editor. Use `-` for standard input.
+        /// Replace the settings with this file instead of opening an editor. Use `-` for standard
+        /// input.
         #[arg(long, value_name = "FILE")]
         from: Option<PathBuf>,
         /// Apply the file even if the settings have changed since `settings show` printed it.
         #[arg(long, requires = "from")]
         force: bool,
         /// Reason to record in the history.
-        #[arg(long = "reason", alias = "why", value_name = "TEXT", default_value = "", hide_default_value = true)]
+        #[arg(
+            long = "reason",
+            alias = "why",
+            value_name = "TEXT",
+            default_value = "",
+            hide_default_value = true
+        )]
         why: String,
         #[command(flatten)]
         access: AgentAccess,
@@ -68,10 +76,20 @@ pub enum Settings {
 impl Settings {
     pub async fn run(self) -> anyhow::Result<()> {
         match self {
-            Self::Show { version, secrets, access } => {
-                print_text(file::render(&Api::new(&access)?.settings(version.as_deref()).await?, secrets))
-            }
-            Self::Edit { from, force, why, access } => edit(&Api::new(&access)?, from, force, why).await,
+            Self::Show {
+                version,
+                secrets,
+                access,
+            } => print_text(file::render(
+                &Api::new(&access)?.settings(version.as_deref()).await?,
+                secrets,
+            )),
+            Self::Edit {
+                from,
+                force,
+                why,
+                access,
+            } => edit(&Api::new(&access)?, from, force, why).await,
             Self::History(Listing { json, access }) => history(&Api::new(&access)?, json).await,
             Self::Restore { version, access } => restore(&Api::new(&access)?, &version).await,
             Self::DiscardLost(access) => discard_lost(&Api::new(&access)?).await,
@@ -82,13 +100,19 @@ impl Settings {
 
 async fn edit(api: &Api, file: Option<PathBuf>, force: bool, why: String) -> anyhow::Result<()> {
     // The input is read first, because it may come from a slow pipe.
-    let given = file.map(|file| input::text(&file, MAX_TEXT_BYTES as u64)).transpose()?;
+    let given = file
+        .map(|file| input::text(&file, MAX_TEXT_BYTES as u64))
+        .transpose()?;
     let current = api.settings(None).await?;
     let SettingsView { version, text, own } = current.clone();
     let from = version.map(|version| version.version);
     if !own.is_empty() {
-        eprintln!("note: this node's agent.toml overrides these fleet settings: {keys}", keys = own.join(", "));
+        eprintln!(
+            "note: this node's agent.toml overrides these fleet settings: {keys}",
+            keys = own.join(", ")
+        );
     }
+
     if let Some(file) = given.as_deref().map(SettingsFile::parse) {
         let base = match file.stale_base(&current) {
             Some(base) => api.settings(Some(base)).await.ok().map(|base| base.text),
@@ -98,46 +122,52 @@ async fn edit(api: &Api, file: Option<PathBuf>, force: bool, why: String) -> any
         note_kept_access(&text, &new);
         return submit(api, &text, new_request(from, new, why, Vec::new())).await;
     }
+
     ensure!(
         std::io::stdin().is_terminal(),
         "cannot open an editor without a terminal; pass the new settings with --from FILE"
     );
+
     let file = EditorFile::new(&text)?;
     loop {
         let new = file.edit()?;
         if new == text {
             return print_text("No changes.\n");
         }
+
         note_kept_access(&text, &new);
         let began = Instant::now();
         let request = new_request(from.clone(), new, why.clone(), Vec::new());
         let error = match settings_change::submit(api, &text, &request).await {
             Ok(Some(made)) => return report_rollout(api, &made.version, began).await,
             Ok(None) => {
-                return Err(Exit::Refused
-                    .with(format!("{CONFLICT_MESSAGE}; your edits are saved in {file}", file = file.keep())));
+                return Err(Exit::Refused.with(format!(
+                    "{CONFLICT_MESSAGE}; your edits are saved in {file}",
+                    file = file.keep()
+                )));
             }
             Err(error) => error,
         };
+
         if exit::of(&error) != Some(Exit::Refused) || !confirm_retry(&error)? {
             return Err(error.context(format!("your edits are saved in {}", file.keep())));
         }
     }
 }
 
-/// Tells the operator if the current `[access]` section stays in effect because `new` has none. The agent is what keeps
-/// the section, and this function only prints a note.
+/// Tells the operator if the current `[access]` section stays in effect because `new` has none. The
+/// agent is what keeps the section, and this function only prints a note.
 fn note_kept_access(current: &str, new: &str) {
     if closed::keep_closed(current, new.to_owned()) != new {
         eprintln!(
-            "note: the new settings have no [access] section, so the current [access] section is kept; to allow \
-             clients without credentials, set access.open = true"
+            "note: the new settings have no [access] section, so the current [access] section \
+             is kept; to allow clients without credentials, set access.open = true"
         );
     }
 }
 
-const CONFLICT_MESSAGE: &str = "the settings changed while you were editing, and saving would undo that change; start again from the \
- latest version";
+const CONFLICT_MESSAGE: &str = "the settings changed while you were editing, and saving would undo that change; start \
+     again from the latest version";
 
 /// Prints the error and asks whether to reopen the editor.
 fn confirm_retry(error: &anyhow::Error) -> anyhow::Result<bool> {
@@ -145,8 +175,19 @@ fn confirm_retry(error: &anyhow::Error) -> anyhow::Result<bool> {
     Ok(answer.is_some_and(|line| !line.trim().starts_with(['n', 'N'])))
 }
 
-fn new_request(from: Option<SettingsId>, text: String, why: String, settles: Vec<SettingsId>) -> SettingsCommand {
-    SettingsCommand { from, text, by: author(), why, settles }
+fn new_request(
+    from: Option<SettingsId>,
+    text: String,
+    why: String,
+    settles: Vec<SettingsId>,
+) -> SettingsCommand {
+    SettingsCommand {
+        from,
+        text,
+        by: author(),
+        why,
+        settles,
+    }
 }
 
 async fn submit(api: &Api, current: &str, request: SettingsCommand) -> anyhow::Result<()> {
@@ -162,7 +203,11 @@ async fn report_rollout(api: &Api, version: &SettingsId, began: Instant) -> anyh
         Some(rollout) => {
             print_text(format!("Version {version}. {rollout}\n"))?;
             let ended = Ended::wait(api, began, None).await;
-            if ended.count > 0 { print_text(format!("{ended}\n")) } else { Ok(()) }
+            if ended.count > 0 {
+                print_text(format!("{ended}\n"))
+            } else {
+                Ok(())
+            }
         }
         None => Err(Exit::Refused.with(format!(
             "a concurrent change to the fleet settings took precedence over yours; run \
@@ -176,11 +221,25 @@ async fn history(api: &Api, json: bool) -> anyhow::Result<()> {
     if json {
         return print_json(&all);
     }
+
     let mut table = Table::new(&["VERSION", "TIME", "AUTHOR", "REASON"]);
-    for SettingsVersion { version, at, by, why, lost, .. } in all {
-        let why = if lost { format!("{why} (LOST to a concurrent change)") } else { why };
+    for SettingsVersion {
+        version,
+        at,
+        by,
+        why,
+        lost,
+        ..
+    } in all
+    {
+        let why = if lost {
+            format!("{why} (LOST to a concurrent change)")
+        } else {
+            why
+        };
         table.row(vec![version.to_string(), at.to_rfc3339(), by, why]);
     }
+
     print_text(table)
 }
 
@@ -190,22 +249,51 @@ async fn restore(api: &Api, name: &str) -> anyhow::Result<()> {
     note_kept_access(&current.text, &old.text);
     let from = current.version.map(|version| version.version);
     let Some(SettingsVersion { version, lost, .. }) = old.version else {
-        bail!("there is no version {name} of the fleet settings; run `mtxfleet settings history` to list the versions")
+        bail!(
+            "there is no version {name} of the fleet settings; run `mtxfleet settings history` \
+             to list the versions"
+        )
     };
+
     let why = format!("restored version {version}");
-    submit(api, &current.text, new_request(from, old.text, why, if lost { vec![version] } else { Vec::new() })).await
+    submit(
+        api,
+        &current.text,
+        new_request(
+            from,
+            old.text,
+            why,
+            if lost { vec![version] } else { Vec::new() },
+        ),
+    )
+    .await
 }
 
 async fn discard_lost(api: &Api) -> anyhow::Result<()> {
     let all = api.settings_history().await?;
-    let lost: Vec<SettingsId> = all.into_iter().filter(|version| version.lost).map(|lost| lost.version).collect();
+    let lost: Vec<SettingsId> = all
+        .into_iter()
+        .filter(|version| version.lost)
+        .map(|lost| lost.version)
+        .collect();
     if lost.is_empty() {
         return print_text("There are no lost changes.\n");
     }
+
     let SettingsView { version, text, .. } = api.settings(None).await?;
     let named: Vec<&str> = lost.iter().map(SettingsId::as_str).collect();
     let why = format!("discarded {}", named.join(", "));
-    submit(api, &text, new_request(version.map(|version| version.version), text.clone(), why, lost)).await
+    submit(
+        api,
+        &text,
+        new_request(
+            version.map(|version| version.version),
+            text.clone(),
+            why,
+            lost,
+        ),
+    )
+    .await
 }
 
 /// A temporary file that only the current user can read. It is deleted on drop.
@@ -213,24 +301,40 @@ struct EditorFile(tempfile::TempPath);
 
 impl EditorFile {
     fn new(text: &str) -> anyhow::Result<Self> {
-        let mut file = tempfile::Builder::new().prefix("mtxfleet-settings-").suffix(".toml").tempfile()?;
-        let help =
-            "# Fleet settings apply to all nodes. They use the same keys as agent.toml; see docs/ref/config.md.\n";
+        let mut file = tempfile::Builder::new()
+            .prefix("mtxfleet-settings-")
+            .suffix(".toml")
+            .tempfile()?;
+        let help = "# Fleet settings apply to all nodes. They use the same keys as agent.toml; see \
+             docs/ref/config.md.\n";
         file.write_all(if text.is_empty() { help } else { text }.as_bytes())?;
         Ok(Self(file.into_temp_path()))
     }
 
     fn edit(&self) -> anyhow::Result<String> {
         let named = |key: &str| std::env::var(key).ok().filter(|editor| !editor.is_empty());
-        let editor = named("VISUAL").or_else(|| named("EDITOR")).unwrap_or_else(|| "vi".to_owned());
+        let editor = named("VISUAL")
+            .or_else(|| named("EDITOR"))
+            .unwrap_or_else(|| "vi".to_owned());
+
         // Use a shell, because the editor command may have arguments, as in `code --wait`.
-        let ended = Command::new("sh").arg("-c").arg(format!("{editor} \"$1\"")).arg("sh").arg(&self.0).status()?;
-        ensure!(ended.success(), "the editor {editor} failed, so nothing was changed");
+        let ended = Command::new("sh")
+            .arg("-c")
+            .arg(format!("{editor} \"$1\""))
+            .arg("sh")
+            .arg(&self.0)
+            .status()?;
+        ensure!(
+            ended.success(),
+            "the editor {editor} failed, so nothing was changed"
+        );
         Ok(std::fs::read_to_string(&self.0)?)
     }
 
     fn keep(self) -> String {
         let path = self.0.display().to_string();
-        self.0.keep().map_or(path, |kept| kept.display().to_string())
+        self.0
+            .keep()
+            .map_or(path, |kept| kept.display().to_string())
     }
 }

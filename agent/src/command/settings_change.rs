@@ -1,5 +1,5 @@
-//! Helpers for commands that change the fleet settings. A change reads the current version, edits it, submits it, and
-//! waits until every node has applied it.
+//! Helpers for commands that change the fleet settings. A change reads the current version, edits
+//! it, submits it, and waits until every node has applied it.
 
 use std::time::Duration;
 
@@ -17,8 +17,8 @@ const MAX_ATTEMPTS: usize = 8;
 const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Applies `edit` to the fleet settings, and retries if a concurrent change comes first. Returns the result of `edit`
-/// and a sentence that says which nodes have applied the change.
+/// Applies `edit` to the fleet settings, and retries if a concurrent change comes first. Returns
+/// the result of `edit` and a sentence that says which nodes have applied the change.
 ///
 /// # Errors
 /// Fails if `edit` fails, or if the edited settings are invalid.
@@ -40,22 +40,30 @@ pub async fn change<T>(
             why: why.to_owned(),
             settles: settles.clone(),
         };
-        let Some(made) = submit(api, &current.text, &request).await? else { continue };
+        let Some(made) = submit(api, &current.text, &request).await? else {
+            continue;
+        };
+
         match wait_for_rollout(api, &made.version).await? {
             Some(rollout) => return Ok((result, rollout)),
-            // A simultaneous change on another node overrode this version. Try again, and mark this version as resolved
-            // in the next attempt.
+            // A simultaneous change on another node overrode this version. Try again, and mark this
+            // version as resolved in the next attempt.
             None => settles.push(made.version),
         }
     }
+
     bail!("another command keeps changing the fleet settings at the same time; try again")
 }
 
-/// Submits a version that replaces the text `current`, and warns if a node will ignore part of the change. Returns
-/// `None` if the request is not based on the current version.
-pub async fn submit(api: &Api, current: &str, request: &SettingsCommand) -> anyhow::Result<Option<SettingsVersion>> {
-    // Check for nodes of older releases before submitting, because the change may revoke the token that this command
-    // uses.
+/// Submits a version that replaces the text `current`, and warns if a node will ignore part of the
+/// change. Returns `None` if the request is not based on the current version.
+pub async fn submit(
+    api: &Api,
+    current: &str,
+    request: &SettingsCommand,
+) -> anyhow::Result<Option<SettingsVersion>> {
+    // Check for nodes of older releases before submitting, because the change may revoke the token
+    // that this command uses.
     let warning = older_nodes_warning(api, current, &request.text).await;
     let made = api.update_settings(request).await?;
     if let Some(warning) = warning.filter(|_| made.is_some()) {
@@ -68,46 +76,71 @@ async fn older_nodes_warning(api: &Api, old: &str, new: &str) -> Option<String> 
     if ignored_by_older_agents(new).is_subset(&ignored_by_older_agents(old)) {
         return None;
     }
-    // Detect older agents by their lack of `/v1/revocations`. That route was added in the same release as the settings
-    // that they would ignore.
-    let answers = api.call_all(async |agent| agent.has_route("/v1/revocations").await).await.ok()?;
-    let older: Vec<&str> =
-        answers.iter().filter(|(_, answer)| matches!(answer, Ok(false))).map(|(node, _)| node.as_str()).collect();
+
+    // Detect older agents by their lack of `/v1/revocations`. That route was added in the same
+    // release as the settings that they would ignore.
+    let answers = api
+        .call_all(async |agent| agent.has_route("/v1/revocations").await)
+        .await
+        .ok()?;
+    let older: Vec<&str> = answers
+        .iter()
+        .filter(|(_, answer)| matches!(answer, Ok(false)))
+        .map(|(node, _)| node.as_str())
+        .collect();
     (!older.is_empty()).then(|| {
         format!(
-            "upgrade mtxfleet on {nodes}. The older release there ignores the retention in [recording], and ignores \
-             user permissions that are regular expressions.",
+            "upgrade mtxfleet on {nodes}. The older release there ignores the retention in \
+             [recording], and ignores user permissions that are regular expressions.",
             nodes = older.join(", ")
         )
     })
 }
 
-/// Waits for all nodes to apply `version`, and describes the outcome. Returns `None` if the version lost to a
-/// concurrent change.
+/// Waits for all nodes to apply `version`, and describes the outcome. Returns `None` if the version
+/// lost to a concurrent change.
 pub async fn wait_for_rollout(api: &Api, version: &SettingsId) -> anyhow::Result<Option<String>> {
     let until = Instant::now() + ROLLOUT_TIMEOUT;
     loop {
         let fleet = api.fleet().await?;
         // Ignore errors, because the change may have revoked the token that this command uses.
         let history = api.settings_history().await.unwrap_or_default();
+
         // A version that descends from this one also contains the change.
         let mut descendants = vec![version];
         for later in history.iter().rev() {
-            if later.from.as_ref().is_some_and(|from| descendants.contains(&from)) {
+            if later
+                .from
+                .as_ref()
+                .is_some_and(|from| descendants.contains(&from))
+            {
                 descendants.push(&later.version);
             }
         }
-        if history.first().is_some_and(|newest| !descendants.contains(&&newest.version)) {
+
+        if history
+            .first()
+            .is_some_and(|newest| !descendants.contains(&&newest.version))
+        {
             return Ok(None);
         }
-        let pending: Vec<String> =
-            live_members(&fleet).filter_map(|member| pending_reason(member, &descendants)).collect();
+
+        let pending: Vec<String> = live_members(&fleet)
+            .filter_map(|member| pending_reason(member, &descendants))
+            .collect();
         if pending.is_empty() {
-            return Ok(Some(format!("In effect on {}.", super::output::counted(live_members(&fleet).count(), "node"))));
+            return Ok(Some(format!(
+                "In effect on {}.",
+                super::output::counted(live_members(&fleet).count(), "node")
+            )));
         }
         if Instant::now() >= until {
-            return Ok(Some(format!("Not yet in effect on {nodes}.", nodes = pending.join(", "))));
+            return Ok(Some(format!(
+                "Not yet in effect on {nodes}.",
+                nodes = pending.join(", ")
+            )));
         }
+
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
@@ -116,32 +149,48 @@ pub async fn wait_for_rollout(api: &Api, version: &SettingsId) -> anyhow::Result
 fn pending_reason(member: &MemberView, versions: &[&SettingsId]) -> Option<String> {
     let why = match &member.settings {
         None => "that node runs an older release of mtxfleet",
-        Some(settings) if settings.version.as_ref().is_none_or(|has| !versions.contains(&has)) => {
+        Some(settings)
+            if settings
+                .version
+                .as_ref()
+                .is_none_or(|has| !versions.contains(&has)) =>
+        {
             "that node has not received the change"
         }
         Some(settings) if settings.refused => {
             "the new fleet settings conflict with that node's agent.toml; see `mtxfleet status`"
         }
-        Some(settings) if settings.unwritten => "that node's mediamtx.yml is not updated yet; see `mtxfleet status`",
+        Some(settings) if settings.unwritten => {
+            "that node's mediamtx.yml is not updated yet; see `mtxfleet status`"
+        }
         Some(_) => return None,
     };
+
     Some(format!("{} ({why})", member.node))
 }
 
 /// Returns `user@host`, which the settings history records as the author.
 pub fn author() -> String {
     let name = |key: &str| std::env::var(key).ok().filter(|name| !name.is_empty());
-    let user = name("SUDO_USER").or_else(|| name("USER")).unwrap_or_else(|| "unknown".to_owned());
-    format!("{user}@{}", sysinfo::System::host_name().unwrap_or_default())
+    let user = name("SUDO_USER")
+        .or_else(|| name("USER"))
+        .unwrap_or_else(|| "unknown".to_owned());
+    format!(
+        "{user}@{}",
+        sysinfo::System::host_name().unwrap_or_default()
+    )
 }
 
 /// Parses the settings text into an editable document.
 pub fn document(settings: &SettingsView) -> anyhow::Result<DocumentMut> {
-    settings.text.parse().context("the fleet settings are not valid TOML")
+    settings
+        .text
+        .parse()
+        .context("the fleet settings are not valid TOML")
 }
 
-/// Returns the item at a dotted key such as `access.user`, creating any missing parent tables. The item itself may be
-/// empty.
+/// Returns the item at a dotted key such as `access.user`, creating any missing parent tables. The
+/// item itself may be empty.
 pub fn item_at<'a>(document: &'a mut DocumentMut, key: &str) -> anyhow::Result<&'a mut Item> {
     let (sections, name) = key.rsplit_once('.').unwrap_or(("", key));
     let mut table = document.as_table_mut();
@@ -151,19 +200,26 @@ pub fn item_at<'a>(document: &'a mut DocumentMut, key: &str) -> anyhow::Result<&
         let item = table.entry(section).or_insert(Item::Table(new));
         table = item.as_table_mut().with_context(|| {
             format!(
-                "cannot edit [{sections}] because it is not a standard TOML table; rewrite it with `mtxfleet \
-         settings edit`"
+                "cannot edit [{sections}] because it is not a standard TOML table; rewrite it \
+                 with `mtxfleet settings edit`"
             )
         })?;
     }
+
     Ok(&mut table[name])
 }
 
 /// Returns the `[[key]]` array of tables, creating it if necessary.
-pub fn tables<'a>(document: &'a mut DocumentMut, key: &str) -> anyhow::Result<&'a mut ArrayOfTables> {
+pub fn tables<'a>(
+    document: &'a mut DocumentMut,
+    key: &str,
+) -> anyhow::Result<&'a mut ArrayOfTables> {
     let item = item_at(document, key)?.or_insert(toml_edit::array());
     item.as_array_of_tables_mut().with_context(|| {
-        format!("cannot edit {key} because it is not a TOML array of tables; rewrite it with `mtxfleet settings edit`")
+        format!(
+            "cannot edit {key} because it is not a TOML array of tables; rewrite it with \
+             `mtxfleet settings edit`"
+        )
     })
 }
 
@@ -172,7 +228,8 @@ pub fn text<'a>(table: &'a Table, key: &str) -> Option<&'a str> {
     table.get(key)?.as_str()
 }
 
-/// Compares two items by value, including nested tables. Formatting, comments and key order are ignored.
+/// Compares two items by value, including nested tables. Formatting, comments and key order are
+/// ignored.
 pub fn same(a: &Item, b: &Item) -> bool {
     if let Some((a, b)) = a.as_str().zip(b.as_str()) {
         return a == b;
@@ -206,44 +263,79 @@ pub(super) mod tests {
     use crate::adapter::http::example;
     use crate::command::api::AgentAccess;
 
-    /// Starts a mock agent for a one-node fleet whose MediaMTX is down. Returns its address and its current settings
-    /// text.
+    /// Starts a mock agent for a one-node fleet whose MediaMTX is down. Returns its address and its
+    /// current settings text.
     pub async fn agent(text: &str) -> (AgentAccess, Arc<Mutex<String>>) {
         agent_reporting(text, false).await
     }
 
-    /// Starts a mock agent for a one-node fleet, like [`agent`]. If `waits` is true, the node reports that it is
-    /// waiting for the fleet settings.
+    /// Starts a mock agent for a one-node fleet, like [`agent`]. If `waits` is true, the node
+    /// reports that it is waiting for the fleet settings.
     pub async fn agent_reporting(text: &str, waits: bool) -> (AgentAccess, Arc<Mutex<String>>) {
         let text = Arc::new(Mutex::new(text.to_owned()));
-        let (read, written, version) = (Arc::clone(&text), Arc::clone(&text), SettingsId::new("2-a").expect("valid"));
+        let read = Arc::clone(&text);
+        let written = Arc::clone(&text);
+        let version = SettingsId::new("2-a").expect("valid");
         let mut fleet = example::full_snapshot().fleet;
-        fleet.members[0].settings =
-            Some(SettingsReport { version: Some(version.clone()), waits, ..Default::default() });
+        fleet.members[0].settings = Some(SettingsReport {
+            version: Some(version.clone()),
+            waits,
+            ..Default::default()
+        });
+
         let show = async move || {
-            Json(SettingsView { version: None, text: read.lock().expect("not poisoned").clone(), own: Vec::new() })
+            Json(SettingsView {
+                version: None,
+                text: read.lock().expect("not poisoned").clone(),
+                own: Vec::new(),
+            })
         };
-        let change = async move |Json(SettingsCommand { text, by, why, from, .. })| {
+        let change = async move |Json(SettingsCommand {
+                                     text,
+                                     by,
+                                     why,
+                                     from,
+                                     ..
+                                 })| {
             *written.lock().expect("not poisoned") = text;
-            Json(SettingsVersion { version, from, at: UnixMillis(1), by, why, lost: false })
+            Json(SettingsVersion {
+                version,
+                from,
+                at: UnixMillis(1),
+                by,
+                why,
+                lost: false,
+            })
         };
+
         let routes = Router::new()
             .route("/v1/fleet", get(async move || Json(fleet)))
             .route("/v1/settings", get(show).post(change))
-            .route("/v1/strangers", get(async || StatusCode::SERVICE_UNAVAILABLE));
+            .route(
+                "/v1/strangers",
+                get(async || StatusCode::SERVICE_UNAVAILABLE),
+            );
         (serve(routes).await, text)
     }
 
     async fn serve(routes: Router) -> AgentAccess {
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0")
+            .await
+            .expect("a port");
         let agent = Some(listener.local_addr().expect("bound").to_string());
         tokio::spawn(async move { axum::serve(listener, routes).await });
-        AgentAccess { agent, token_file: None }
+        AgentAccess {
+            agent,
+            token_file: None,
+        }
     }
 
-    /// Waits for the rollout of version `2-a` on a mock agent. `versions` is the agent's history as (version, parent)
-    /// pairs, newest first.
-    async fn rollout_status(versions: &[(&str, &str)], history_status: StatusCode) -> Option<String> {
+    /// Waits for the rollout of version `2-a` on a mock agent. `versions` is the agent's history as
+    /// (version, parent) pairs, newest first.
+    async fn rollout_status(
+        versions: &[(&str, &str)],
+        history_status: StatusCode,
+    ) -> Option<String> {
         let id = |name: &str| SettingsId::new(name).expect("valid");
         let version = |(version, from): &(&str, &str)| SettingsVersion {
             version: id(version),
@@ -255,21 +347,40 @@ pub(super) mod tests {
         };
         let history: Vec<_> = versions.iter().map(version).collect();
         let mut fleet = example::full_snapshot().fleet;
-        fleet.members[0].settings = Some(SettingsReport { version: Some(id(versions[0].0)), ..Default::default() });
+        fleet.members[0].settings = Some(SettingsReport {
+            version: Some(id(versions[0].0)),
+            ..Default::default()
+        });
+
         let routes = Router::new()
             .route("/v1/fleet", get(async move || Json(fleet)))
-            .route("/v1/settings/history", get(async move || (history_status, Json(history))));
-        wait_for_rollout(&Api::new(&serve(routes).await).expect("made"), &id("2-a")).await.expect("the agent responds")
+            .route(
+                "/v1/settings/history",
+                get(async move || (history_status, Json(history))),
+            );
+        wait_for_rollout(&Api::new(&serve(routes).await).expect("made"), &id("2-a"))
+            .await
+            .expect("the agent responds")
     }
 
     #[tokio::test]
     async fn older_node_is_named_when_a_change_adds_something_that_it_ignores() {
         // The mock lacks the routes of this release.
         let api = Api::new(&agent("").await.0).expect("made");
-        let (plain, regex) = ("[[access.user]]\nwatch = ['a*']\n", "[[access.user]]\nwatch = ['~a+']\n");
+        let plain = "[[access.user]]\nwatch = ['a*']\n";
+        let regex = "[[access.user]]\nwatch = ['~a+']\n";
         let week = "recording.retention = '7d'\n";
-        for (old, new, warns) in [(plain, regex, true), ("", week, true), ("", plain, false), (regex, regex, false)] {
-            assert_eq!(older_nodes_warning(&api, old, new).await.is_some(), warns, "{new}");
+        for (old, new, warns) in [
+            (plain, regex, true),
+            ("", week, true),
+            ("", plain, false),
+            (regex, regex, false),
+        ] {
+            assert_eq!(
+                older_nodes_warning(&api, old, new).await.is_some(),
+                warns,
+                "{new}"
+            );
         }
     }
 
@@ -281,13 +392,22 @@ pub(super) mod tests {
 
     #[tokio::test]
     async fn change_is_in_effect_if_a_descendant_is() {
-        let status = rollout_status(&[("4-b", "3-b"), ("3-b", "2-a"), ("2-a", "1-a")], StatusCode::OK).await;
+        let status = rollout_status(
+            &[("4-b", "3-b"), ("3-b", "2-a"), ("2-a", "1-a")],
+            StatusCode::OK,
+        )
+        .await;
         assert_eq!(status.as_deref(), Some("In effect on 1 node."));
     }
 
     #[tokio::test]
     async fn change_is_lost_if_its_whole_branch_lost() {
-        let versions = [("3-b", "2-b"), ("3-a", "2-a"), ("2-b", "1-a"), ("2-a", "1-a")];
+        let versions = [
+            ("3-b", "2-b"),
+            ("3-a", "2-a"),
+            ("2-b", "1-a"),
+            ("2-a", "1-a"),
+        ];
         assert_eq!(rollout_status(&versions, StatusCode::OK).await, None);
     }
 }

@@ -1,11 +1,12 @@
-//! `mtxfleet status` prints the fleet's health summary and a table of its nodes, as one agent sees them.
+//! `mtxfleet status` prints the fleet's health summary and a table of its nodes, as one agent sees
+//! them.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use mtxfleet_wire::{
-    BalancerClients, BalancerState, BalancerView, FleetView, HealthView, Liveness, LoadReport, MemberView,
-    ServerHealth, Severity,
+    BalancerClients, BalancerState, BalancerView, FleetView, HealthView, Liveness, LoadReport,
+    MemberView, ServerHealth, Severity,
 };
 
 use super::api::{Api, Listing};
@@ -21,7 +22,8 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 pub struct Status {
     #[command(flatten)]
     listing: Listing,
-    /// Print only the health summary. Exit with 0 if healthy, 4 on a warning and 5 on a critical problem.
+    /// Print only the health summary. Exit with 0 if healthy, 4 on a warning and 5 on a critical
+    /// problem.
     #[arg(long, conflicts_with = "watch")]
     check: bool,
     /// Refresh every second until interrupted.
@@ -49,7 +51,11 @@ impl Status {
 async fn watch(api: &Api, interval: Duration) -> anyhow::Result<()> {
     loop {
         // Show the error and continue, because the agent may be restarting.
-        redraw(fetch_status(api).await.unwrap_or_else(|error| format!("{error:#}\n")))?;
+        redraw(
+            fetch_status(api)
+                .await
+                .unwrap_or_else(|error| format!("{error:#}\n")),
+        )?;
         tokio::time::sleep(interval).await;
     }
 }
@@ -66,44 +72,72 @@ fn check(health: &HealthView, json: bool) -> anyhow::Result<()> {
 }
 
 async fn fetch_status(api: &Api) -> anyhow::Result<String> {
-    let (fleet, health, balancers, states) =
-        tokio::join!(api.fleet(), api.health(), api.balancers(), api.balancer_states());
+    let (fleet, health, balancers, states) = tokio::join!(
+        api.fleet(),
+        api.health(),
+        api.balancers(),
+        api.balancer_states()
+    );
     let summary = health.map_or_else(
         |error| format!("health summary unavailable: {error:#}\n\n"),
         |health| health::render(&health) + "\n",
     );
-    Ok(summary + &render(&fleet?) + &balancer_table(&BalancerClients::of(&balancers, None), &states))
+    Ok(summary
+        + &render(&fleet?)
+        + &balancer_table(&BalancerClients::of(&balancers, None), &states))
 }
 
 fn balancer_table(through: &BalancerClients<'_>, states: &[BalancerView]) -> String {
     let mut table = Table::new(&["BALANCER", "CAMERAS", "RTSP VIEWERS", "STATE"]);
-    let names: BTreeSet<&str> =
-        through.viewers.keys().copied().chain(states.iter().map(|view| &*view.status.balancer)).collect();
+    let names: BTreeSet<&str> = through
+        .viewers
+        .keys()
+        .copied()
+        .chain(states.iter().map(|view| &*view.status.balancer))
+        .collect();
     for name in &names {
-        let state = states.iter().find(|view| view.status.balancer == *name).map(|view| match view.status.state {
-            state if view.responding || state == BalancerState::Drained => state.as_str(),
-            _ => "down",
-        });
-        let [cameras, viewers] = [&through.cameras, &through.viewers].map(|counts| or_dash(counts.get(name)));
+        let state = states
+            .iter()
+            .find(|view| view.status.balancer == *name)
+            .map(|view| match view.status.state {
+                state if view.responding || state == BalancerState::Drained => state.as_str(),
+                _ => "down",
+            });
+        let [cameras, viewers] =
+            [&through.cameras, &through.viewers].map(|counts| or_dash(counts.get(name)));
         table.row(vec![(*name).to_owned(), cameras, viewers, or_dash(state)]);
     }
-    if names.is_empty() { String::new() } else { format!("\n{table}") }
+
+    if names.is_empty() {
+        String::new()
+    } else {
+        format!("\n{table}")
+    }
 }
 
 fn render(fleet: &FleetView) -> String {
     let shown = Table::of(&fleet.members)
         .column("NODE", |member| &member.node)
-        .column("ROLE", |member| or_dash(member.facts.as_ref().map(|facts| facts.role)))
+        .column("ROLE", |member| {
+            or_dash(member.facts.as_ref().map(|facts| facts.role))
+        })
         .column("STATE", state)
-        .column("MEDIAMTX", |member| metric(member, |load| Some(server(&load.server))))
+        .column("MEDIAMTX", |member| {
+            metric(member, |load| Some(server(&load.server)))
+        })
         .column("CAMERAS", |member| metric(member, |load| load.cameras))
         .column("WORKERS", |member| metric(member, |load| load.workers))
         .column("VIEWERS", |member| metric(member, |load| load.viewers))
         .column("IN", |member| metric(member, |load| load.inbound))
         .column("OUT", |member| metric(member, |load| load.outbound))
-        .column("CPU", |member| metric(member, |load| Some(format!("{:.0} %", load.cpu? * 100.0))))
-        .column("REDIS", |member| metric(member, |load| Some(if load.redis? { "yes" } else { "no" })))
+        .column("CPU", |member| {
+            metric(member, |load| Some(format!("{:.0} %", load.cpu? * 100.0)))
+        })
+        .column("REDIS", |member| {
+            metric(member, |load| Some(if load.redis? { "yes" } else { "no" }))
+        })
         .column("DRAIN", |member| or_dash(drain(member)));
+
     let nodes = super::output::counted(fleet.members.len(), "node");
     format!(
         "The fleet \"{fleet}\" has {nodes}, as seen by {node}.\n\n{table}",
@@ -113,9 +147,16 @@ fn render(fleet: &FleetView) -> String {
     )
 }
 
-/// Formats one metric of a node. A dead node's last report is stale, so its metrics are shown as unknown.
+/// Formats one metric of a node. A dead node's last report is stale, so its metrics are shown as
+/// unknown.
 fn metric<T: std::fmt::Display>(member: &MemberView, of: fn(&LoadReport) -> Option<T>) -> String {
-    or_dash(member.load.as_ref().filter(|_| member.liveness != Liveness::Dead).and_then(of))
+    or_dash(
+        member
+            .load
+            .as_ref()
+            .filter(|_| member.liveness != Liveness::Dead)
+            .and_then(of),
+    )
 }
 
 fn state(member: &MemberView) -> String {
@@ -137,8 +178,16 @@ const fn server(health: &ServerHealth) -> &'static str {
 }
 
 fn drain(member: &MemberView) -> Option<String> {
-    let phase = member.drain.as_ref().map(|drain| format!("{}/5 {}", drain.phase.number(), drain.phase));
-    phase.or_else(|| member.moves.as_ref().map(|_| "handing over cameras".to_owned()))
+    let phase = member
+        .drain
+        .as_ref()
+        .map(|drain| format!("{}/5 {}", drain.phase.number(), drain.phase));
+    phase.or_else(|| {
+        member
+            .moves
+            .as_ref()
+            .map(|_| "handing over cameras".to_owned())
+    })
 }
 
 #[cfg(test)]
@@ -154,16 +203,25 @@ mod tests {
     use crate::command::api::AgentAccess;
 
     async fn agent(router: Router) -> Api {
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0")
+            .await
+            .expect("a port");
         let agent = Some(format!("http://{}", listener.local_addr().expect("bound")));
         tokio::spawn(async move { axum::serve(listener, router).await });
-        Api::new(&AgentAccess { agent, token_file: None }).expect("made")
+        Api::new(&AgentAccess {
+            agent,
+            token_file: None,
+        })
+        .expect("made")
     }
 
     #[tokio::test]
     async fn fleet_is_shown_when_the_health_summary_is_unavailable() {
-        let fleet = async || Json(json!({ "cluster": "a", "seen_by": "d1", "at": 1, "members": [] }));
-        let shown = fetch_status(&agent(Router::new().route("/v1/fleet", get(fleet))).await).await.expect("it answers");
+        let fleet =
+            async || Json(json!({ "cluster": "a", "seen_by": "d1", "at": 1, "members": [] }));
+        let shown = fetch_status(&agent(Router::new().route("/v1/fleet", get(fleet))).await)
+            .await
+            .expect("it answers");
         assert!(
             shown.starts_with("health summary unavailable: the agent returned 404")
                 && shown.contains("has 0 nodes, as seen by d1"),
@@ -179,6 +237,7 @@ mod tests {
             StatusCode::INTERNAL_SERVER_ERROR
         };
         let api = agent(Router::new().fallback(fails).with_state(asked)).await;
+
         // Each refresh makes four requests.
         let three_refreshes = async {
             for _ in 0..12 {

@@ -16,7 +16,8 @@ use crate::node::drain::summary::viewers_behind;
 struct Row<'a> {
     #[serde(flatten)]
     view: &'a StreamView,
-    /// The stream's clients that a drain would disconnect. They are listed only in the row of the stream's owner.
+    /// The stream's clients that a drain would disconnect. They are listed only in the row of the
+    /// stream's owner.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     unprotected: Vec<Unprotected<'a>>,
 }
@@ -29,16 +30,30 @@ struct Unprotected<'a> {
 }
 
 fn unprotected(balancers: &[BalancerRecord]) -> impl Iterator<Item = Unprotected<'_>> {
-    balancers
-        .iter()
-        .flat_map(|record| record.unprotected.iter().map(|clients| Unprotected { balancer: &record.balancer, clients }))
+    balancers.iter().flat_map(|record| {
+        record.unprotected.iter().map(|clients| Unprotected {
+            balancer: &record.balancer,
+            clients,
+        })
+    })
 }
 
 impl std::fmt::Display for Unprotected<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let UnprotectedClients { stream, publishes, reason, count } = self.clients;
-        let (kind, plural) = (if *publishes { "camera" } else { "viewer" }, if *count == 1 { "" } else { "s" });
-        let stream = if stream.is_empty() { "unknown stream" } else { stream };
+        let UnprotectedClients {
+            stream,
+            publishes,
+            reason,
+            count,
+        } = self.clients;
+        let kind = if *publishes { "camera" } else { "viewer" };
+        let plural = if *count == 1 { "" } else { "s" };
+        let stream = if stream.is_empty() {
+            "unknown stream"
+        } else {
+            stream
+        };
+
         write!(
             f,
             "{}: {count} {kind}{plural} at {} ({})",
@@ -52,30 +67,63 @@ impl std::fmt::Display for Unprotected<'_> {
 pub async fn run(Listing { access, json }: Listing) -> anyhow::Result<()> {
     let api = Api::new(&access)?;
     let mut streams: Vec<StreamView> = api.get("/v1/streams").await?;
-    let (balancers, now) = (api.balancers().await, Clock::wall());
+    let balancers = api.balancers().await;
+    let now = Clock::wall();
     if json {
         let of_stream = |view: &StreamView| {
-            let is_of_row =
-                |found: &Unprotected<'_>| view.stream.owned && found.clients.stream == view.stream.name.as_str();
+            let is_of_row = |found: &Unprotected<'_>| {
+                view.stream.owned && found.clients.stream == view.stream.name.as_str()
+            };
             unprotected(&balancers).filter(is_of_row).collect()
         };
-        return print_json(&streams.iter().map(|view| Row { view, unprotected: of_stream(view) }).collect::<Vec<_>>());
+        return print_json(
+            &streams
+                .iter()
+                .map(|view| Row {
+                    view,
+                    unprotected: of_stream(view),
+                })
+                .collect::<Vec<_>>(),
+        );
     }
-    streams.sort_by_key(|view| (view.stream.name.clone(), !view.stream.owned, !view.stream.ready, view.node.clone()));
+
+    streams.sort_by_key(|view| {
+        (
+            view.stream.name.clone(),
+            !view.stream.owned,
+            !view.stream.ready,
+            view.node.clone(),
+        )
+    });
+
     // For a camera that sends no data, the owner is the node that is trying to pull it.
     let has = |view: &&StreamView| view.stream.owned || view.why.is_some();
-    let owner = |name: &StreamName| streams.iter().filter(has).find(|v| v.stream.name == *name).map(|v| &v.node);
+    let owner = |name: &StreamName| {
+        streams
+            .iter()
+            .filter(has)
+            .find(|v| v.stream.name == *name)
+            .map(|v| &v.node)
+    };
     let through = |view: &StreamView| {
         let through = BalancerClients::of(&balancers, Some(&view.stream.name)).to_string();
         (!through.is_empty() && owner(&view.stream.name) == Some(&view.node)).then_some(through)
     };
+
     // A balancer reads a stream from one node for all of its viewers.
     let viewers = |view: &StreamView| {
-        let reading: BTreeSet<&str> =
-            view.stream.legs.iter().filter_map(|leg| leg.worker.balancer_among(&balancers)).collect();
-        let behind = reading.into_iter().map(|balancer| viewers_behind(balancer, &view.stream.name, &balancers));
+        let reading: BTreeSet<&str> = view
+            .stream
+            .legs
+            .iter()
+            .filter_map(|leg| leg.worker.balancer_among(&balancers))
+            .collect();
+        let behind = reading
+            .into_iter()
+            .map(|balancer| viewers_behind(balancer, &view.stream.name, &balancers));
         behind.fold(view.stream.readers, u32::saturating_add)
     };
+
     let yes = |what: bool| if what { "yes" } else { "no" };
     let shown = Table::of(&streams)
         .column("STREAM", |view| &view.stream.name)
@@ -85,17 +133,33 @@ pub async fn run(Listing { access, json }: Listing) -> anyhow::Result<()> {
         .column("FLOWING", |view| yes(view.stream.flowing))
         .column("BITRATE", |view| or_dash(view.stream.bitrate))
         .column("WORKERS", |view| {
-            view.stream.legs.iter().filter(|leg| leg.worker.balancer_among(&balancers).is_none()).count()
+            view.stream
+                .legs
+                .iter()
+                .filter(|leg| leg.worker.balancer_among(&balancers).is_none())
+                .count()
         })
         .column("VIEWERS", viewers)
-        .column("AGE", |view| or_dash((view.stream.since.0 > 0).then(|| age(now.since(view.stream.since)))))
+        .column("AGE", |view| {
+            or_dash((view.stream.since.0 > 0).then(|| age(now.since(view.stream.since))))
+        })
         .column("BALANCERS", |view| or_dash(through(view)))
-        .column("PROBLEM", |view| view.why.as_ref().map(ToString::to_string).unwrap_or_default());
+        .column("PROBLEM", |view| {
+            view.why
+                .as_ref()
+                .map(ToString::to_string)
+                .unwrap_or_default()
+        });
+
     print_text(shown.table)?;
-    let lines: String = unprotected(&balancers).map(|clients| format!("\n  {clients}")).collect();
+    let lines: String = unprotected(&balancers)
+        .map(|clients| format!("\n  {clients}"))
+        .collect();
     if lines.is_empty() {
         Ok(())
     } else {
-        print_text(format!("\nThese clients cannot be moved, so a drain will disconnect them:{lines}"))
+        print_text(format!(
+            "\nThese clients cannot be moved, so a drain will disconnect them:{lines}"
+        ))
     }
 }

@@ -1,5 +1,5 @@
-//! `mtxfleet user` manages the users that may publish and watch streams. Users are stored in the fleet settings, so
-//! they apply to all nodes.
+//! `mtxfleet user` manages the users that may publish and watch streams. Users are stored in the
+//! fleet settings, so they apply to all nodes.
 
 use anyhow::{Context as _, anyhow, ensure};
 use mtxfleet_sys::rfc3339;
@@ -16,9 +16,11 @@ use super::{input, table};
 use crate::adapter::clock::Clock;
 use crate::config::{password, units};
 
-/// The alphabet of generated passwords. It omits look-alike characters, and is safe in URLs and camera forms.
+/// The alphabet of generated passwords. It omits look-alike characters, and is safe in URLs and
+/// camera forms.
 const LETTERS: &[u8; 32] = b"abcdefghijkmnpqrstuvwxyz23456789";
-/// The length of generated passwords, which gives 80 bits. Some cameras accept no more than 16 characters.
+/// The length of generated passwords, which gives 80 bits. Some cameras accept no more than 16
+/// characters.
 const LENGTH: usize = 16;
 
 /// The permission keys of a user. Each key lists the streams that it applies to.
@@ -30,7 +32,8 @@ pub enum User {
     Add {
         /// Name of the user.
         name: String,
-        /// Streams that the user may publish, such as gate, 'gate/*', '*', or a regular expression after '~'. Can be repeated.
+        /// Streams that the user may publish, such as gate, 'gate/*', '*', or a regular expression
+        /// after '~'. Can be repeated.
         #[arg(long, value_name = "STREAMS")]
         publish: Vec<String>,
         /// Streams that the user may watch. Can be repeated.
@@ -39,8 +42,8 @@ pub enum User {
         /// Streams whose recordings the user may play. Can be repeated.
         #[arg(long, value_name = "STREAMS")]
         recordings: Vec<String>,
-        /// Read an existing password from standard input instead of generating one. A `sha256:` or `argon2:` hash from
-        /// a mediamtx.yml also works.
+        /// Read an existing password from standard input instead of generating one. A `sha256:` or
+        /// `argon2:` hash from a mediamtx.yml also works.
         #[arg(long)]
         password_stdin: bool,
         #[command(flatten)]
@@ -70,10 +73,25 @@ pub enum User {
 impl User {
     pub async fn run(self) -> anyhow::Result<()> {
         match self {
-            Self::Add { name, publish, watch, recordings, password_stdin, access } => {
-                let advice = format!("run: echo PASSWORD | mtxfleet user add {name} --password-stdin");
-                let given = password_stdin.then(|| input::hidden_password(&format!("Password for {name}: "), &advice));
-                add(&access, &name, given.transpose()?, [publish, watch, recordings]).await
+            Self::Add {
+                name,
+                publish,
+                watch,
+                recordings,
+                password_stdin,
+                access,
+            } => {
+                let advice =
+                    format!("run: echo PASSWORD | mtxfleet user add {name} --password-stdin");
+                let given = password_stdin
+                    .then(|| input::hidden_password(&format!("Password for {name}: "), &advice));
+                add(
+                    &access,
+                    &name,
+                    given.transpose()?,
+                    [publish, watch, recordings],
+                )
+                .await
             }
             Self::List(access) => list(&access).await,
             Self::Remove { name, access } => remove(&access, &name).await,
@@ -90,12 +108,15 @@ async fn add(
 ) -> anyhow::Result<()> {
     ensure!(
         permissions.iter().any(|streams| !streams.is_empty()),
-        "user {name} needs at least one permission; pass an option such as `--publish '{name}/*'` or `--watch '*'`"
+        "user {name} needs at least one permission; pass an option such as `--publish \
+         '{name}/*'` or `--watch '*'`"
     );
+
     let api = Api::new(access)?;
     let secret = given.clone().map_or_else(new_password, Ok)?;
     let hash = match password::is_hash(&secret) {
-        true => password::check(&secret).map_err(|_| anyhow!("the password hash is incomplete or malformed"))?,
+        true => password::check(&secret)
+            .map_err(|_| anyhow!("the password hash is incomplete or malformed"))?,
         false => password::hash(&secret)?,
     };
     let fleet = api.fleet().await?;
@@ -104,27 +125,39 @@ async fn add(
         let users = tables(document, "access.user")?;
         ensure!(
             !has(users, name),
-            "user {name} already exists; run `mtxfleet user password {name}` to give it a new password"
+            "user {name} already exists; run `mtxfleet user password {name}` to give it a new \
+             password"
         );
+
         users.push(entry(name, &hash, &permissions));
         if was_open {
-            // Keep the fleet open, so that adding the first user does not lock out clients without credentials.
+            // Keep the fleet open, so that adding the first user does not lock out clients without
+            // credentials.
             document["access"]["open"] = value(true);
         }
         Ok(was_open)
     };
+
     let (was_open, rollout) = change(&api, &format!("user {name} added"), add).await?;
     let mut text = format!("{name} may {}.", describe_permissions(&permissions));
     text += &match given {
         Some(_) => " ".to_owned(),
         None => {
-            let details = connection_details(&api.fleet().await?, name, &secret, &permissions[0], &permissions[1]);
+            let details = connection_details(
+                &api.fleet().await?,
+                name,
+                &secret,
+                &permissions[0],
+                &permissions[1],
+            );
             format!(" The password is shown only once:\n{details}")
         }
     };
+
     text += &format!("{rollout}\n");
     if was_open {
-        text += "The fleet still accepts clients without credentials. Run `mtxfleet require-auth` to require authentication.\n";
+        text += "The fleet still accepts clients without credentials. Run `mtxfleet require-auth` \
+             to require authentication.\n";
     }
     print_text(text)
 }
@@ -133,13 +166,26 @@ async fn list(access: &AgentAccess) -> anyhow::Result<()> {
     let current = Api::new(access)?.settings(None).await?;
     let mut shown = table::Table::new(&["USER", "PUBLISHES", "WATCHES", "RECORDINGS", "PASSWORD"]);
     for user in tables(&mut document(&current)?, "access.user")?.iter() {
-        let name = text(user, "name").unwrap_or("(anonymous, by network)").to_owned();
-        let [publishes, watches, recordings] = permissions_of(user).map(|streams| streams.join(", "));
+        let name = text(user, "name")
+            .unwrap_or("(anonymous, by network)")
+            .to_owned();
+        let [publishes, watches, recordings] =
+            permissions_of(user).map(|streams| streams.join(", "));
         let until = text(user, "until").map(|until| format!("until {until}"));
-        shown.row(vec![name, publishes, watches, recordings, until.unwrap_or_default()]);
+        shown.row(vec![
+            name,
+            publishes,
+            watches,
+            recordings,
+            until.unwrap_or_default(),
+        ]);
     }
+
     if current.own.iter().any(|key| key == "access") {
-        eprintln!("note: this node defines its own users in agent.toml, so the users listed here do not apply to it");
+        eprintln!(
+            "note: this node defines its own users in agent.toml, so the users listed here do \
+             not apply to it"
+        );
     }
     print_text(shown)
 }
@@ -149,7 +195,11 @@ async fn remove(access: &AgentAccess, name: &str) -> anyhow::Result<()> {
     let remove = |current: &SettingsView, document: &mut DocumentMut| {
         let is_open = is_open(current, document)?;
         let users = tables(document, "access.user")?;
-        ensure!(has(users, name), "there is no user {name}; run `mtxfleet user list` to see all users");
+        ensure!(
+            has(users, name),
+            "there is no user {name}; run `mtxfleet user list` to see all users"
+        );
+
         users.retain(|user| !is_named(user, name));
         // Removing the last user must not turn authentication off.
         if document["access"].get("open").is_none() {
@@ -157,11 +207,13 @@ async fn remove(access: &AgentAccess, name: &str) -> anyhow::Result<()> {
         }
         Ok(is_open)
     };
+
     let began = Instant::now();
     let (is_open, rollout) = change(&api, &format!("user {name} removed"), remove).await?;
     let ended = Ended::wait(&api, began, Some(name)).await;
     let warning = if is_open {
-        "The fleet does not require authentication, so every client still has access. Run `mtxfleet require-auth` to change that.\n"
+        "The fleet does not require authentication, so every client still has access. Run \
+         `mtxfleet require-auth` to change that.\n"
     } else {
         ""
     };
@@ -170,7 +222,9 @@ async fn remove(access: &AgentAccess, name: &str) -> anyhow::Result<()> {
 
 async fn rotate_password(access: &AgentAccess, name: &str, keep: &str) -> anyhow::Result<()> {
     let api = Api::new(access)?;
-    let keep = units::duration(keep).map_err(anyhow::Error::msg).context("--keep")?;
+    let keep = units::duration(keep)
+        .map_err(anyhow::Error::msg)
+        .context("--keep")?;
     let secret = new_password()?;
     let hash = password::hash(&secret)?;
     let end = UnixMillis(Clock::wall().0 + keep.as_millis() as u64);
@@ -178,35 +232,56 @@ async fn rotate_password(access: &AgentAccess, name: &str, keep: &str) -> anyhow
     let renew = |current: &SettingsView, document: &mut DocumentMut| {
         is_open(current, document)?;
         let users = tables(document, "access.user")?;
-        // A user can have several passwords. The newest is in an entry without an expiry, or else in the last entry.
-        let newest = users.iter().filter(|user| is_named(user, name)).max_by_key(|user| !user.contains_key("until"));
+        // A user can have several passwords. The newest is in an entry without an expiry, or else
+        // in the last entry.
+        let newest = users
+            .iter()
+            .filter(|user| is_named(user, name))
+            .max_by_key(|user| !user.contains_key("until"));
         let newest = newest
-            .with_context(|| format!("there is no user {name}; run `mtxfleet user list` to see all users"))?
+            .with_context(|| {
+                format!("there is no user {name}; run `mtxfleet user list` to see all users")
+            })?
             .clone();
-        let is_replaced =
-            |user: &Table| !user.contains_key("until") || text(user, "password") == text(&newest, "password");
+        let is_replaced = |user: &Table| {
+            !user.contains_key("until") || text(user, "password") == text(&newest, "password")
+        };
         let mut new = Vec::new();
-        for old in users.iter_mut().filter(|user| is_named(user, name) && is_replaced(user)) {
+
+        for old in users
+            .iter_mut()
+            .filter(|user| is_named(user, name) && is_replaced(user))
+        {
             new.push(old.clone());
-            if text(old, "until").and_then(rfc3339::parse).is_none_or(|expiry| expiry > end) {
+            if text(old, "until")
+                .and_then(rfc3339::parse)
+                .is_none_or(|expiry| expiry > end)
+            {
                 old["until"] = value(&until);
             }
         }
+
         users.retain(|user| !keep.is_zero() || !is_named(user, name));
-        new.iter_mut().for_each(|new| new["password"] = value(&hash));
+        new.iter_mut()
+            .for_each(|new| new["password"] = value(&hash));
         users.extend(new);
         Ok(permissions_of(&newest))
     };
+
     let began = Instant::now();
-    let ([publishes, watches, _], rollout) = change(&api, &format!("password of {name} changed"), renew).await?;
+    let ([publishes, watches, _], rollout) =
+        change(&api, &format!("password of {name} changed"), renew).await?;
     let fleet = api.fleet().await?;
     let mut text = format!("{name} has a new password. It is shown only once:\n");
     text += &connection_details(&fleet, name, &secret, &publishes, &watches);
+
     if !keep.is_zero() {
         return print_text(format!(
-            "{text}The old password is valid until {until}. Clients that still use it are then disconnected.\n{rollout}\n"
+            "{text}The old password is valid until {until}. Clients that still use it are then \
+             disconnected.\n{rollout}\n"
         ));
     }
+
     // The password is printed first, so that it is not lost if the wait is interrupted.
     print_text(format!("{text}{rollout}\n"))?;
     print_text(format!("{}\n", Ended::wait(&api, began, Some(name)).await))
@@ -214,7 +289,8 @@ async fn rotate_password(access: &AgentAccess, name: &str, keep: &str) -> anyhow
 
 /// `mtxfleet hash-password` reads a password and prints the hash to use in `[[access.user]]`.
 pub fn hash_password() -> anyhow::Result<()> {
-    let given = input::hidden_password("Password: ", "run: echo PASSWORD | mtxfleet hash-password")?;
+    let given =
+        input::hidden_password("Password: ", "run: echo PASSWORD | mtxfleet hash-password")?;
     print_text(format!("{}\n", password::hash(&given)?))
 }
 
@@ -225,18 +301,24 @@ pub fn hash_password() -> anyhow::Result<()> {
 pub fn is_open(current: &SettingsView, document: &DocumentMut) -> anyhow::Result<bool> {
     ensure!(
         !current.own.iter().any(|key| key == "access"),
-        "users are defined in the [access] section of each node's agent.toml, which overrides the fleet settings; \
-         run `mtxfleet settings adopt` to move them to the fleet settings"
+        "users are defined in the [access] section of each node's agent.toml, which overrides \
+         the fleet settings; run `mtxfleet settings adopt` to move them to the fleet settings"
     );
     let access = document.get("access");
-    let open = access.and_then(|access| access.get("open")).and_then(|open| open.as_bool());
+    let open = access
+        .and_then(|access| access.get("open"))
+        .and_then(|open| open.as_bool());
     Ok(open.unwrap_or(access.is_none()))
 }
 
-/// Whether the node is still waiting for the fleet settings. It then has none to show, but admits no client.
+/// Whether the node is still waiting for the fleet settings. It then has none to show, but admits
+/// no client.
 pub fn is_waiting(fleet: &FleetView, current: &SettingsView) -> bool {
-    let report =
-        fleet.members.iter().find(|member| member.node == fleet.seen_by).and_then(|member| member.settings.as_ref());
+    let report = fleet
+        .members
+        .iter()
+        .find(|member| member.node == fleet.seen_by)
+        .and_then(|member| member.settings.as_ref());
     current.version.is_none() && report.is_none_or(|report| report.waits)
 }
 
@@ -255,16 +337,28 @@ pub fn entry(name: &str, hash: &str, permissions: &[Vec<String>; 3]) -> Table {
 /// Returns the user's streams for each of [`PERMISSIONS`].
 fn permissions_of(user: &Table) -> [Vec<String>; 3] {
     PERMISSIONS.map(|right| {
-        let streams = user.get(right).and_then(|streams| streams.as_array()).into_iter().flatten();
-        streams.filter_map(|streams| Some(streams.as_str()?.to_owned())).collect()
+        let streams = user
+            .get(right)
+            .and_then(|streams| streams.as_array())
+            .into_iter()
+            .flatten();
+        streams
+            .filter_map(|streams| Some(streams.as_str()?.to_owned()))
+            .collect()
     })
 }
 
 pub fn describe_permissions(permissions: &[Vec<String>; 3]) -> String {
-    let of =
-        |(what, streams): (&str, &Vec<String>)| (!streams.is_empty()).then(|| format!("{what} {}", streams.join(", ")));
+    let of = |(what, streams): (&str, &Vec<String>)| {
+        (!streams.is_empty()).then(|| format!("{what} {}", streams.join(", ")))
+    };
     let verbs = ["publish", "watch", "play recordings of"];
-    verbs.into_iter().zip(permissions).filter_map(of).collect::<Vec<_>>().join(", and ")
+    verbs
+        .into_iter()
+        .zip(permissions)
+        .filter_map(of)
+        .collect::<Vec<_>>()
+        .join(", and ")
 }
 
 /// Generates a random password for a user.
@@ -275,28 +369,64 @@ pub fn describe_permissions(permissions: &[Vec<String>; 3]) -> String {
 pub fn new_password() -> anyhow::Result<String> {
     let mut bytes = [0; LENGTH];
     getrandom::fill(&mut bytes).context("cannot get random bytes from the operating system")?;
-    Ok(bytes.iter().map(|byte| char::from(LETTERS[usize::from(byte % 32)])).collect())
+    Ok(bytes
+        .iter()
+        .map(|byte| char::from(LETTERS[usize::from(byte % 32)]))
+        .collect())
 }
 
-/// Returns a URL with credentials for each stream, or only the password if the user can only play recordings.
-fn connection_details(fleet: &FleetView, name: &str, secret: &str, publishes: &[String], watches: &[String]) -> String {
+/// Returns a URL with credentials for each stream, or only the password if the user can only play
+/// recordings.
+fn connection_details(
+    fleet: &FleetView,
+    name: &str,
+    secret: &str,
+    publishes: &[String],
+    watches: &[String],
+) -> String {
     let mut text = String::new();
     for (role, streams) in [(Role::Ingestion, publishes), (Role::Distribution, watches)] {
-        text.extend(streams.iter().map(|streams| format!("  {}\n", url(fleet, role, name, secret, streams))));
+        text.extend(
+            streams
+                .iter()
+                .map(|streams| format!("  {}\n", url(fleet, role, name, secret, streams))),
+        );
     }
-    if text.is_empty() { format!("  {secret}\n") } else { text }
+
+    if text.is_empty() {
+        format!("  {secret}\n")
+    } else {
+        text
+    }
 }
 
 /// Builds an example URL that points at the first live node of `role`.
 fn url(fleet: &FleetView, role: Role, name: &str, secret: &str, streams: &str) -> String {
-    let has_role = |member: &&MemberView| member.facts.as_ref().is_some_and(|facts| facts.role == role);
-    let first = live_members(fleet).filter(has_role).min_by_key(|member| &member.node);
-    let at = first.and_then(|member| member.facts.as_ref()).map_or("HOST:8554", |facts| &facts.rtsp);
+    let has_role = |member: &&MemberView| {
+        member
+            .facts
+            .as_ref()
+            .is_some_and(|facts| facts.role == role)
+    };
+    let first = live_members(fleet)
+        .filter(has_role)
+        .min_by_key(|member| &member.node);
+    let at = first
+        .and_then(|member| member.facts.as_ref())
+        .map_or("HOST:8554", |facts| &facts.rtsp);
     let plain = format!(
         "rtsp://{at}/{}",
-        if streams.starts_with('~') { "STREAM".to_owned() } else { streams.replace('*', "cam1") }
+        if streams.starts_with('~') {
+            "STREAM".to_owned()
+        } else {
+            streams.replace('*', "cam1")
+        }
     );
-    let Ok(mut url) = Url::parse(&plain) else { return plain };
+
+    let Ok(mut url) = Url::parse(&plain) else {
+        return plain;
+    };
+
     // These calls cannot fail, because the URL has a host.
     _ = (url.set_username(name), url.set_password(Some(secret)));
     url.into()
@@ -311,39 +441,97 @@ mod tests {
     async fn first_user_leaves_an_open_fleet_open_and_a_waiting_fleet_closed() {
         for waits in [false, true] {
             let (access, settings) = agent_reporting("", waits).await;
-            add(&access, "gate", None, [vec!["gate".to_owned()], Vec::new(), Vec::new()]).await.expect("added");
-            assert_eq!(crate::adapter::settings::closed::is_closed(&settings.lock().expect("not poisoned")), waits);
+            add(
+                &access,
+                "gate",
+                None,
+                [vec!["gate".to_owned()], Vec::new(), Vec::new()],
+            )
+            .await
+            .expect("added");
+            assert_eq!(
+                crate::adapter::settings::closed::is_closed(
+                    &settings.lock().expect("not poisoned")
+                ),
+                waits
+            );
         }
     }
 
     const SOON: &str = "2001-01-01T00:00:00Z";
     const LATE: &str = "2999-01-01T00:00:00Z";
 
-    /// Gives the user `anna` a new password and returns the resulting entries as password, stream and expiry.
+    /// Gives the user `anna` a new password and returns the resulting entries as password, stream
+    /// and expiry.
     async fn renewed(entries: &[(&str, &str, Option<&str>)], keep: &str) -> Vec<String> {
         let entry = |(password, stream, until): &(&str, &str, Option<&str>)| {
-            let until = until.map(|until| format!("until = {until:?}\n")).unwrap_or_default();
-            format!("[[access.user]]\nname = \"anna\"\npassword = {password:?}\nwatch = [{stream:?}]\n{until}")
+            let until = until
+                .map(|until| format!("until = {until:?}\n"))
+                .unwrap_or_default();
+            format!(
+                "[[access.user]]\nname = \"anna\"\npassword = {password:?}\n\
+                 watch = [{stream:?}]\n{until}"
+            )
         };
         let (access, settings) = agent(&entries.iter().map(entry).collect::<String>()).await;
-        rotate_password(&access, "anna", keep).await.expect("renewed");
-        let mut document: DocumentMut = settings.lock().expect("not poisoned").parse().expect("TOML");
+        rotate_password(&access, "anna", keep)
+            .await
+            .expect("renewed");
+
+        let mut document: DocumentMut = settings
+            .lock()
+            .expect("not poisoned")
+            .parse()
+            .expect("TOML");
         let shown = |user: &Table| {
-            let password = text(user, "password").filter(|hash| !hash.contains(':')).unwrap_or("new");
-            let until = text(user, "until").map(|until| if [SOON, LATE].contains(&until) { until } else { "kept" });
-            format!("{} {password} {}", permissions_of(user)[1][0], until.unwrap_or("permanent"))
+            let password = text(user, "password")
+                .filter(|hash| !hash.contains(':'))
+                .unwrap_or("new");
+            let until = text(user, "until").map(|until| {
+                if [SOON, LATE].contains(&until) {
+                    until
+                } else {
+                    "kept"
+                }
+            });
+            format!(
+                "{} {password} {}",
+                permissions_of(user)[1][0],
+                until.unwrap_or("permanent")
+            )
         };
-        let mut all: Vec<_> = tables(&mut document, "access.user").expect("tables").iter().map(shown).collect();
+
+        let mut all: Vec<_> = tables(&mut document, "access.user")
+            .expect("tables")
+            .iter()
+            .map(shown)
+            .collect();
         all.sort();
         all
     }
 
     #[tokio::test]
     async fn new_password_inherits_current_permissions_only() {
-        let entries = [("a", "gate", None), ("b", "hall", None), ("b", "roof", Some(LATE)), ("c", "yard", Some(LATE))];
-        let new = ["gate new permanent".to_owned(), "hall new permanent".to_owned(), format!("roof new {LATE}")];
+        let entries = [
+            ("a", "gate", None),
+            ("b", "hall", None),
+            ("b", "roof", Some(LATE)),
+            ("c", "yard", Some(LATE)),
+        ];
+        let new = [
+            "gate new permanent".to_owned(),
+            "hall new permanent".to_owned(),
+            format!("roof new {LATE}"),
+        ];
         assert_eq!(renewed(&entries, "0s").await, new);
-        let old = ["gate a kept", "hall b kept", "roof b kept", &format!("yard c {LATE}")].map(str::to_owned);
+
+        let old = [
+            "gate a kept",
+            "hall b kept",
+            "roof b kept",
+            &format!("yard c {LATE}"),
+        ]
+        .map(str::to_owned);
         let mut both = [&new[..], &old].concat();
         both.sort();
         assert_eq!(renewed(&entries, "1h").await, both);
@@ -352,15 +540,26 @@ mod tests {
     #[tokio::test]
     async fn new_password_does_not_extend_a_users_expiry() {
         let renewed = renewed(&[("a", "gate", Some(SOON))], "1h").await;
-        assert_eq!(renewed, [format!("gate a {SOON}"), format!("gate new {SOON}")]);
+        assert_eq!(
+            renewed,
+            [format!("gate a {SOON}"), format!("gate new {SOON}")]
+        );
     }
 
     #[test]
     fn password_is_shown_for_a_recordings_only_user() {
         let seen_by = mtxfleet_wire::NodeId::new("d1").expect("valid");
-        let fleet = FleetView { cluster: "a".to_owned(), seen_by, at: UnixMillis(1), members: Vec::new() };
+        let fleet = FleetView {
+            cluster: "a".to_owned(),
+            seen_by,
+            at: UnixMillis(1),
+            members: Vec::new(),
+        };
         let shown = |watches: &[String]| connection_details(&fleet, "anna", "s3cret", &[], watches);
-        assert_eq!(shown(&["gate/*".to_owned()]), "  rtsp://anna:s3cret@HOST:8554/gate/cam1\n");
+        assert_eq!(
+            shown(&["gate/*".to_owned()]),
+            "  rtsp://anna:s3cret@HOST:8554/gate/cam1\n"
+        );
         assert_eq!(shown(&[]), "  s3cret\n");
     }
 }

@@ -1,4 +1,5 @@
-//! `mtxfleet workers` lists the statistics that AI workers report, such as handovers, losses and backlog.
+//! `mtxfleet workers` lists the statistics that AI workers report, such as handovers, losses and
+//! backlog.
 
 use std::time::Duration;
 
@@ -13,7 +14,9 @@ pub async fn run(Listing { access, json }: Listing) -> anyhow::Result<()> {
     if json {
         return print_json(&view);
     }
-    view.workers.retain(|record| record.worker.balancer_among(&view.balancers).is_none());
+
+    view.workers
+        .retain(|record| record.worker.balancer_among(&view.balancers).is_none());
     let seconds = |ms: u64| format!("{:.3}s", Duration::from_millis(ms).as_secs_f64());
     let shown = Table::of(&view.workers)
         .column("WORKER", |record| &record.worker)
@@ -28,7 +31,14 @@ pub async fn run(Listing { access, json }: Listing) -> anyhow::Result<()> {
         .column("DUPLICATES", |record| record.counters.duplicates_dropped)
         .column("REPLAYED", |record| record.counters.replayed)
         .column("BEHIND", |record| or_dash(record.backlog_ms.map(seconds)))
-        .column("REPORTED", |record| format!("{} ago", age(view.at.since(record.updated))));
-    let more = if view.left_out > 0 { format!("and {} more\n", view.left_out) } else { String::new() };
+        .column("REPORTED", |record| {
+            format!("{} ago", age(view.at.since(record.updated)))
+        });
+
+    let more = if view.left_out > 0 {
+        format!("and {} more\n", view.left_out)
+    } else {
+        String::new()
+    };
     print_text(format!("{}{more}", shown.table))
 }

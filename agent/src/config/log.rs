@@ -23,14 +23,20 @@ pub(super) fn log(section: &Section<'_>) -> Log {
              `info,mtxfleet=debug`. `RUST_LOG` overrides it.",
         )
         .text("info", |text| {
-            let problem = |error: String| format!("{text:?} is not a log level: {error}; use for example \"info\"");
-            let named = ["error", "warn", "info", "debug", "trace", "off"].contains(&text) || text.contains(['=', ',']);
+            let problem = |error: String| {
+                format!("{text:?} is not a log level: {error}; use for example \"info\"")
+            };
+            let named = ["error", "warn", "info", "debug", "trace", "off"].contains(&text)
+                || text.contains(['=', ',']);
             if !named {
                 return Err(problem("unknown name".to_owned()));
             }
-            text.parse::<tracing_subscriber::filter::EnvFilter>().map_err(|error| problem(error.to_string()))?;
+
+            text.parse::<tracing_subscriber::filter::EnvFilter>()
+                .map_err(|error| problem(error.to_string()))?;
             Ok(text.to_owned())
         });
+
     let format = section
         .key("format", "Format of the log lines on standard error.")
         .choice(&[("text", LogFormat::Text), ("json", LogFormat::Json)]);

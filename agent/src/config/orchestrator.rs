@@ -1,4 +1,5 @@
-//! Reads the `[orchestrator]` section, which turns autoscaling on or off, and holds the scaling policies of both roles.
+//! Reads the `[orchestrator]` section, which turns autoscaling on or off, and holds the scaling
+//! policies of both roles.
 
 use mtxfleet_leader::Orchestrator;
 use mtxfleet_leader::engine::Policy;
@@ -32,7 +33,8 @@ impl Policies {
     ///
     /// # Panics
     ///
-    /// Panics if the policy is invalid, which cannot happen for a configuration that was loaded successfully.
+    /// Panics if the policy is invalid, which cannot happen for a configuration that was loaded
+    /// successfully.
     pub fn orchestrator(&self, role: Role) -> Orchestrator {
         Orchestrator::new(role, self.of(role).clone()).expect("the policy was validated on load")
     }
@@ -43,32 +45,42 @@ impl Policies {
     }
 }
 
-/// Reads `[orchestrator]`. `enabled` defaults to `has_cloud`. It requires a registry, because the election uses leases
-/// in Redis.
-pub(super) fn orchestrator(section: &Section<'_>, has_cloud: bool, has_registry: bool) -> OrchestratorSection {
-    section.about("Controls [autoscaling](../operate/autoscaling.md). Use the same values on every node.");
+/// Reads `[orchestrator]`. `enabled` defaults to `has_cloud`. It requires a registry, because the
+/// election uses leases in Redis.
+pub(super) fn orchestrator(
+    section: &Section<'_>,
+    has_cloud: bool,
+    has_registry: bool,
+) -> OrchestratorSection {
+    section.about(
+        "Controls [autoscaling](../operate/autoscaling.md). Use the same values on every node.",
+    );
     let enabled = section
         .key(
             "enabled",
-            "Turn on autoscaling. The nodes of each role elect one agent, the orchestrator, which adds and drains \
-             nodes. Requires Redis (`registry.url`).",
+            "Turn on autoscaling. The nodes of each role elect one agent, the orchestrator, \
+             which adds and drains nodes. Requires Redis (`registry.url`).",
         )
         .otherwise("true if `[cloud]` is configured")
         .flag(has_cloud);
     let dry_run = section
         .key(
             "dry_run",
-            "Record autoscaling decisions without acting on them. No instance is launched, drained, replaced or \
-             terminated.",
+            "Record autoscaling decisions without acting on them. No instance is launched, \
+             drained, replaced or terminated.",
         )
         .flag(false);
+
     if enabled && !has_registry && section.are_valid(&["enabled"]) {
         let cause = if section.has("enabled") {
             "the orchestrator is elected through Redis"
         } else {
             "[cloud] enables autoscaling by default, and autoscaling requires Redis"
         };
-        section.refuse("enabled", format!("{cause}; set registry.url, or set orchestrator.enabled = false"));
+        section.refuse(
+            "enabled",
+            format!("{cause}; set registry.url, or set orchestrator.enabled = false"),
+        );
     }
     OrchestratorSection { enabled, dry_run }
 }

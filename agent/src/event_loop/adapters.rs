@@ -1,5 +1,5 @@
-//! The handles through which the event loop receives events and performs effects. `command/agent/` starts the adapters
-//! behind them.
+//! The handles through which the event loop receives events and performs effects. `command/agent/`
+//! starts the adapters behind them.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
@@ -49,7 +49,8 @@ pub struct Fleet {
     pub registry: Option<RegistryHandle>,
     pub registry_events: Option<mpsc::Receiver<RegistryEvent>>,
     pub cloud: Option<CloudHandle>,
-    /// The resolver, which tells MediaMTX where to pull each stream from. Only distribution nodes have one.
+    /// The resolver, which tells MediaMTX where to pull each stream from. Only distribution nodes
+    /// have one.
     pub resolver: Option<Arc<Resolver>>,
     pub balancers: Vec<Arc<dyn LoadBalancer>>,
     pub polls: mpsc::Receiver<Poll>,

@@ -23,8 +23,8 @@ use crate::adapter::webhook::Webhooks;
 use crate::config::ClusterKey;
 use crate::node::test_harness::settings;
 
-/// Builds an event loop that keeps its state in `dir`. Its peer channel is closed, as it would be after the gossip task
-/// panicked.
+/// Builds an event loop that keeps its state in `dir`. Its peer channel is closed, as it would be
+/// after the gossip task panicked.
 async fn test_event_loop(dir: &Path) -> (EventLoop, Vec<Effect>) {
     crate::adapter::tls::install_crypto();
     let clock = Clock::start();
@@ -44,13 +44,27 @@ async fn test_event_loop(dir: &Path) -> (EventLoop, Vec<Effect>) {
         seed_refresh: Duration::from_secs(30),
         lose_in_1000: 0,
     };
+
     let (gossip, _) = Gossip::start(gossip, UnixMillis(1)).await.expect("starts");
     let api = url::Url::parse("http://127.0.0.1:9").expect("valid");
-    let mediamtx = MediaMtxSettings { api, credentials: None, timeout: Duration::from_secs(1) };
+    let mediamtx = MediaMtxSettings {
+        api,
+        credentials: None,
+        timeout: Duration::from_secs(1),
+    };
     let mediamtx = Arc::new(MediaMtx::new(mediamtx).expect("valid"));
-    let state_dir = StateDir::open(dir, Writer { node: id.clone(), instance: None }).expect("made");
+    let state_dir = StateDir::open(
+        dir,
+        Writer {
+            node: id.clone(),
+            instance: None,
+        },
+    )
+    .expect("made");
+
     let starting = Snapshot::starting("lab", &id, UnixMillis(1));
-    let (counters, advertised) = (gossip.counters(), gossip.advertised());
+    let counters = gossip.counters();
+    let advertised = gossip.advertised();
     let nothing = std::iter::empty();
     let diagnostics = Diagnostics::watch(
         id.clone(),
@@ -61,6 +75,7 @@ async fn test_event_loop(dir: &Path) -> (EventLoop, Vec<Effect>) {
         Vec::new(),
         diagnostics::lookup,
     );
+
     let fleet = Fleet {
         facts: node_settings.facts.clone(),
         gossip,
@@ -71,8 +86,13 @@ async fn test_event_loop(dir: &Path) -> (EventLoop, Vec<Effect>) {
         resolver: None,
         balancers: Vec::new(),
         polls: mpsc::channel(1).1,
-        names: NameMonitor::follow(watch::channel(Default::default()).1, here.ip(), stable_names::system_resolver),
+        names: NameMonitor::follow(
+            watch::channel(Default::default()).1,
+            here.ip(),
+            stable_names::system_resolver,
+        ),
     };
+
     let server = Server {
         removed_paths: RemovedPaths::start(
             Arc::clone(&mediamtx),
@@ -88,11 +108,15 @@ async fn test_event_loop(dir: &Path) -> (EventLoop, Vec<Effect>) {
             max: 1,
         }),
         pulls: None,
-        inventory: inventory::InventoryReader::for_registry("/nowhere".into(), ClusterKey::new([1; 32])),
+        inventory: inventory::InventoryReader::for_registry(
+            "/nowhere".into(),
+            ClusterKey::new([1; 32]),
+        ),
         machine: MachineSampler::new(None),
         restart_command: Vec::new(),
         checked: mpsc::channel(1).0,
     };
+
     let api = Api {
         requests: mpsc::channel(1).1,
         feed: EventFeed::default(),
@@ -108,6 +132,7 @@ async fn test_event_loop(dir: &Path) -> (EventLoop, Vec<Effect>) {
             },
         },
     };
+
     let files = Files {
         drain: StateFile::open(&state_dir, "drain.json").expect("opened"),
         terms: StateFile::open(&state_dir, "terms.json").expect("opened"),
@@ -115,10 +140,31 @@ async fn test_event_loop(dir: &Path) -> (EventLoop, Vec<Effect>) {
         availability: AvailabilityFile::new(&state_dir),
     };
     let snapshot = watch::channel(Arc::new(starting)).0;
-    let adapters = Adapters { fleet, server, api, files, diagnostics, snapshot, events: Events::new() };
-    let now = Now { mono: clock.mono(), wall: Clock::wall() };
+    let adapters = Adapters {
+        fleet,
+        server,
+        api,
+        files,
+        diagnostics,
+        snapshot,
+        events: Events::new(),
+    };
+
+    let now = Now {
+        mono: clock.mono(),
+        wall: Clock::wall(),
+    };
     let (node, first) = Node::start(node_settings, None, now);
-    (EventLoop::new(clock, "lab".to_owned(), node, adapters, watch::channel(Pace::Normal).0), first)
+    (
+        EventLoop::new(
+            clock,
+            "lab".to_owned(),
+            node,
+            adapters,
+            watch::channel(Pace::Normal).0,
+        ),
+        first,
+    )
 }
 
 #[tokio::test]
@@ -126,7 +172,9 @@ async fn agent_exits_with_an_error_when_gossip_stops() {
     let dir = tempfile::tempdir().expect("a directory");
     let (agent, first) = test_event_loop(dir.path()).await;
     let run = agent.run(first, std::future::pending());
-    let ended = tokio::time::timeout(Duration::from_secs(20), run).await.expect("it ends");
+    let ended = tokio::time::timeout(Duration::from_secs(20), run)
+        .await
+        .expect("it ends");
     assert_eq!(ended, Err(GossipEnded));
 }
 
@@ -136,16 +184,30 @@ async fn worker_reports_are_batched_and_saved_before_other_effects() {
     let (mut agent, ..) = test_event_loop(dir.path()).await;
     // Persisting "no drain" removes the file, which makes the write observable.
     let file = dir.path().join("drain.json");
-    let reported = || [Effect::Persist(None), Effect::Publish(OwnReport::Drain(None))];
+    let reported = || {
+        [
+            Effect::Persist(None),
+            Effect::Publish(OwnReport::Drain(None)),
+        ]
+    };
     std::fs::write(&file, "").expect("written");
+
     for _ in 0..300 {
         agent.perform(reported().into()).await;
     }
     assert!(file.exists(), "a report alone must not trigger a write");
+
     agent.save().await;
     assert!(!file.exists());
 
     std::fs::write(&file, "").expect("written");
-    agent.perform(reported().into_iter().chain([Effect::SetPace(Pace::Normal)]).collect()).await;
+    agent
+        .perform(
+            reported()
+                .into_iter()
+                .chain([Effect::SetPace(Pace::Normal)])
+                .collect(),
+        )
+        .await;
     assert!(!file.exists());
 }

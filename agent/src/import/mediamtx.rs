@@ -1,5 +1,5 @@
-//! Reads the `mediamtx.yml` of a standalone server. Defaults and deprecated names follow `internal/conf` of MediaMTX
-//! 1.20.1.
+//! Reads the `mediamtx.yml` of a standalone server. Defaults and deprecated names follow
+//! `internal/conf` of MediaMTX 1.20.1.
 
 mod paths;
 mod retention;
@@ -13,14 +13,22 @@ use super::{MAX_ENTRIES, Source};
 pub struct Options {
     /// Also import permissions that every client has without credentials.
     pub allow_anonymous: bool,
-    /// The file is a node's `mediamtx.overrides`. Keys that it lacks then have the fleet's defaults instead of
-    /// MediaMTX's.
+    /// The file is a node's `mediamtx.overrides`. Keys that it lacks then have the fleet's defaults
+    /// instead of MediaMTX's.
     pub is_own_settings: bool,
 }
 
 /// Whether the text is a MediaMTX configuration rather than a spreadsheet.
 pub(super) fn is_config(text: &str) -> bool {
-    const KEYS: [&str; 6] = ["paths", "pathDefaults", "authInternalUsers", "authMethod", "logLevel", "rtspAddress"];
+    const KEYS: [&str; 6] = [
+        "paths",
+        "pathDefaults",
+        "authInternalUsers",
+        "authMethod",
+        "logLevel",
+        "rtspAddress",
+    ];
+
     let starts_with_key = |line: &str| {
         let key = line.split_once(':').map_or("", |(key, _)| key);
         KEYS.contains(&key.trim_matches([' ', '\t', '{', '"', '\'']))
@@ -36,12 +44,17 @@ pub(super) fn is_config(text: &str) -> bool {
 pub(super) fn read(text: &str, options: Options) -> Result<Source, String> {
     if Document::is_rendered(text) {
         return Err(
-            "mtxfleet generated this file; import the mediamtx.yml of the server that you are replacing".to_owned()
+            "mtxfleet generated this file; import the mediamtx.yml of the server that you are \
+             replacing"
+                .to_owned(),
         );
     }
+
     let document = Document::parse(text)?;
-    let (root, mut source) = (document.settings(), Source::default());
+    let root = document.settings();
+    let mut source = Source::default();
     check_size(root)?;
+
     let paths = paths::all(root, &mut source.errors);
     paths::import(&paths, options, &mut source);
     retention::import(root, &paths, options, &mut source);
@@ -58,13 +71,21 @@ fn check_size(root: &Map) -> Result<(), String> {
     const MAX_INHERITED_BYTES: usize = 32 << 20;
 
     let paths = root.map("paths").entries().count();
-    let defaults = root.entries().filter(|(key, _)| *key == "pathDefaults" || key.starts_with("record"));
+    let defaults = root
+        .entries()
+        .filter(|(key, _)| *key == "pathDefaults" || key.starts_with("record"));
     if paths > MAX_ENTRIES {
         Err(format!("the file has more than {MAX_ENTRIES} paths"))
-    } else if matches!(root.get("authInternalUsers"), Some(Yaml::List(users)) if users.len() > MAX_USERS) {
+    } else if matches!(root.get("authInternalUsers"), Some(Yaml::List(users)) if users.len() > MAX_USERS)
+    {
         Err(format!("the file has more than {MAX_USERS} users"))
-    } else if paths * defaults.map(|(_, value)| text_bytes(value)).sum::<usize>() > MAX_INHERITED_BYTES {
-        Err(format!("the paths inherit more than {} MiB from pathDefaults", MAX_INHERITED_BYTES >> 20))
+    } else if paths * defaults.map(|(_, value)| text_bytes(value)).sum::<usize>()
+        > MAX_INHERITED_BYTES
+    {
+        Err(format!(
+            "the paths inherit more than {} MiB from pathDefaults",
+            MAX_INHERITED_BYTES >> 20
+        ))
     } else {
         Ok(())
     }
@@ -72,7 +93,10 @@ fn check_size(root: &Map) -> Result<(), String> {
 
 fn text_bytes(value: &Yaml) -> usize {
     match value {
-        Yaml::List(items) => items.iter().map(|item| size_of::<String>() + text_bytes(item)).sum(),
+        Yaml::List(items) => items
+            .iter()
+            .map(|item| size_of::<String>() + text_bytes(item))
+            .sum(),
         Yaml::Map(map) => map.entries().map(|(_, value)| text_bytes(value)).sum(),
         scalar => text(Some(scalar)).map_or(0, str::len),
     }
@@ -81,7 +105,9 @@ fn text_bytes(value: &Yaml) -> usize {
 /// Returns a text or a number as it was written, unless it is empty.
 fn text(value: Option<&Yaml>) -> Option<&str> {
     match value? {
-        Yaml::Text(text) | Yaml::Number(text) => Some(text.as_str()).filter(|text| !text.is_empty()),
+        Yaml::Text(text) | Yaml::Number(text) => {
+            Some(text.as_str()).filter(|text| !text.is_empty())
+        }
         _ => None,
     }
 }
@@ -112,7 +138,8 @@ fn list<'a>(value: Option<&'a Yaml>, key: &str) -> Result<&'a [Yaml], String> {
     }
 }
 
-/// Whether the value turns a feature on. MediaMTX's stock file lists every feature with an empty value.
+/// Whether the value turns a feature on. MediaMTX's stock file lists every feature with an empty
+/// value.
 fn is_set(value: &Yaml) -> bool {
     match value {
         Yaml::Null => false,
@@ -123,7 +150,8 @@ fn is_set(value: &Yaml) -> bool {
     }
 }
 
-/// Reports the listeners and hooks that clients may depend on. They are configured per node, not in the fleet settings.
+/// Reports the listeners and hooks that clients may depend on. They are configured per node, not in
+/// the fleet settings.
 fn report_server_settings(root: &Map, skipped: &mut Vec<String>) {
     let is_on = |key: &str| root.get(key).is_some_and(is_set);
     let address = |key: &str, default: &str| match text(root.get(key)).unwrap_or(default) {
@@ -131,53 +159,90 @@ fn report_server_settings(root: &Map, skipped: &mut Vec<String>) {
         address => address.to_owned(),
     };
     let mut keys = Vec::new();
-    for (protocol, default) in [("hls", ":8888"), ("webrtc", ":8889"), ("rtmp", ":1935"), ("srt", ":8890")] {
+    for (protocol, default) in [
+        ("hls", ":8888"),
+        ("webrtc", ":8889"),
+        ("rtmp", ":1935"),
+        ("srt", ":8890"),
+    ] {
         if root.get(protocol).is_none_or(is_set) && !is_on(&format!("{protocol}Disable")) {
-            keys.push(format!("{protocol} = {:?}", address(&format!("{protocol}Address"), default)));
+            keys.push(format!(
+                "{protocol} = {:?}",
+                address(&format!("{protocol}Address"), default)
+            ));
         }
     }
+
     if !keys.is_empty() {
         skipped.push(format!(
-            "Protocols other than RTSP are not enabled. If clients use them, add these settings to [mediamtx] in \
-             agent.toml: {settings}. HLS and WebRTC are served by distribution nodes.",
+            "Protocols other than RTSP are not enabled. If clients use them, add these settings \
+             to [mediamtx] in agent.toml: {settings}. HLS and WebRTC are served by distribution \
+             nodes.",
             settings = keys.join(", ")
         ));
     }
+
     let rtsp = address("rtspAddress", ":8554");
     if let Some((_, port)) = rtsp.rsplit_once(':').filter(|(_, port)| *port != "8554") {
         skipped.push(format!(
-            "The old server's RTSP port {port} is not imported. To make the new MediaMTX listen on that port, set \
-             mediamtx.rtsp = \"127.0.0.1:{port}\" in agent.toml."
+            "The old server's RTSP port {port} is not imported. To make the new MediaMTX listen \
+             on that port, set mediamtx.rtsp = \"127.0.0.1:{port}\" in agent.toml."
         ));
     }
-    let encrypted = ["rtspEncryption", "encryption", "rtmpEncryption", "hlsEncryption", "webrtcEncryption"];
+
+    let encrypted = [
+        "rtspEncryption",
+        "encryption",
+        "rtmpEncryption",
+        "hlsEncryption",
+        "webrtcEncryption",
+    ];
     if encrypted.into_iter().any(is_on) {
         skipped.push(
-            "TLS certificates are not imported. For RTSPS, set mediamtx.rtsps, certificate and certificate_key in agent.toml."
+            "TLS certificates are not imported. For RTSPS, set mediamtx.rtsps, certificate and \
+             certificate_key in agent.toml."
                 .to_owned(),
         );
     }
+
     if is_on("playback") {
         skipped.push(
-            "In the fleet, MediaMTX's playback port is not open to users. Users fetch recordings from \
-                 /v1/playback in the HTTP API of any agent instead."
+            "In the fleet, MediaMTX's playback port is not open to users. Users fetch \
+             recordings from /v1/playback in the HTTP API of any agent instead."
                 .to_owned(),
         );
     }
     if is_on("api") || is_on("metrics") {
         skipped.push(
-            "Only the agent can use MediaMTX's API and metrics. Use the agent's API and metrics on port 8780 instead."
+            "Only the agent can use MediaMTX's API and metrics. Use the agent's API and metrics \
+             on port 8780 instead."
                 .to_owned(),
         );
     }
-    let methods = list(root.get("rtspAuthMethods").or(root.get("authMethods")), "").unwrap_or_default();
-    if methods.iter().any(|method| text(Some(method)) == Some("digest")) {
-        skipped.push("Digest authentication is not supported. Clients must use Basic authentication.".to_owned());
+
+    let methods =
+        list(root.get("rtspAuthMethods").or(root.get("authMethods")), "").unwrap_or_default();
+    if methods
+        .iter()
+        .any(|method| text(Some(method)) == Some("digest"))
+    {
+        skipped.push(
+            "Digest authentication is not supported. Clients must use Basic authentication."
+                .to_owned(),
+        );
     }
-    let hooks: Vec<&str> = ["runOnConnect", "runOnDisconnect"].into_iter().filter(|key| is_on(key)).collect();
-    let examples = hooks.into_iter().chain(["logging", "timeouts"]).collect::<Vec<_>>().join(", ");
+
+    let hooks: Vec<&str> = ["runOnConnect", "runOnDisconnect"]
+        .into_iter()
+        .filter(|key| is_on(key))
+        .collect();
+    let examples = hooks
+        .into_iter()
+        .chain(["logging", "timeouts"])
+        .collect::<Vec<_>>()
+        .join(", ");
     skipped.push(format!(
-        "Other server settings ({examples}) are not imported. If you need them, put them in the file set in \
-         mediamtx.overrides."
+        "Other server settings ({examples}) are not imported. If you need them, put them in the \
+         file set in mediamtx.overrides."
     ));
 }

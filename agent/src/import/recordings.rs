@@ -1,7 +1,9 @@
-//! Makes the recordings of a standalone MediaMTX playable on a node, by linking them into the node's recording
-//! directory. The old files are never changed, so the old server can be started again.
+//! Makes the recordings of a standalone MediaMTX playable on a node, by linking them into the
+//! node's recording directory. The old files are never changed, so the old server can be started
+//! again.
 //!
-//! The links get the fleet's file names, which are in UTC. The old server used its own layout and time zone.
+//! The links get the fleet's file names, which are in UTC. The old server used its own layout and
+//! time zone.
 
 use std::fs::{self, File};
 use std::io;
@@ -16,7 +18,9 @@ use jiff::tz::{Offset, TimeZone};
 use mtxfleet_node::inventory::path_name;
 use mtxfleet_wire::StreamName;
 use regex_lite::{Captures, Regex};
-use rustix::fs::{AtFlags, CWD, Gid, Mode, OFlags, Uid, fchmod, fchown, linkat, mkdirat, openat, symlinkat};
+use rustix::fs::{
+    AtFlags, CWD, Gid, Mode, OFlags, Uid, fchmod, fchown, linkat, mkdirat, openat, symlinkat,
+};
 use rustix::io::Errno;
 
 /// The placeholders of `recordPath`, with the group name and the expression for each.
@@ -43,8 +47,14 @@ impl Segment {
     }
 
     pub fn is_linked(&self, recording_dir: &Path) -> bool {
-        recording_dir.join(self.stream.as_str()).join(self.name()).is_symlink()
-            || recording_dir.join(self.stream.as_str()).join(self.name()).exists()
+        recording_dir
+            .join(self.stream.as_str())
+            .join(self.name())
+            .is_symlink()
+            || recording_dir
+                .join(self.stream.as_str())
+                .join(self.name())
+                .exists()
     }
 }
 
@@ -52,14 +62,26 @@ impl Segment {
 pub fn split(record_path: &str) -> (PathBuf, &str) {
     let fixed = &record_path[..record_path.find('%').unwrap_or(record_path.len())];
     let (directory, pattern) = record_path.split_at(fixed.rfind('/').map_or(0, |slash| slash + 1));
-    (Path::new(directory).components().filter(|part| *part != Component::CurDir).collect(), pattern)
+    (
+        Path::new(directory)
+            .components()
+            .filter(|part| *part != Component::CurDir)
+            .collect(),
+        pattern,
+    )
 }
 
-/// Lists the segments below `directory` whose names match `pattern`. The directory `except` is not searched.
+/// Lists the segments below `directory` whose names match `pattern`. The directory `except` is not
+/// searched.
 ///
 /// # Errors
 /// Fails if a directory cannot be read.
-pub fn find(directory: &Path, pattern: &str, except: &Path, zone: &TimeZone) -> anyhow::Result<Vec<Segment>> {
+pub fn find(
+    directory: &Path,
+    pattern: &str,
+    except: &Path,
+    zone: &TimeZone,
+) -> anyhow::Result<Vec<Segment>> {
     let mut expression = regex_lite::escape(pattern);
     for (name, matches) in PLACEHOLDERS {
         // A placeholder can appear twice, as in `%Y/%Y-%m-%d`, but a group name cannot.
@@ -67,23 +89,41 @@ pub fn find(directory: &Path, pattern: &str, except: &Path, zone: &TimeZone) -> 
         expression = expression.replacen(&placeholder, &format!("(?P<{name}>{matches})"), 1);
         expression = expression.replace(&placeholder, &format!("(?:{matches})"));
     }
-    let expression = Regex::new(&format!(r"^{expression}\.mp4$")).context("recordPath is not valid")?;
+
+    let expression =
+        Regex::new(&format!(r"^{expression}\.mp4$")).context("recordPath is not valid")?;
     let except = fs::canonicalize(except).ok();
-    let (mut segments, mut pending) = (Vec::new(), vec![directory.to_owned()]);
+    let mut segments = Vec::new();
+    let mut pending = vec![directory.to_owned()];
     while let Some(current) = pending.pop() {
         let unreadable = || format!("cannot read {}", current.display());
         for entry in fs::read_dir(&current).with_context(unreadable)? {
             let entry = entry.with_context(unreadable)?;
             // The old server may still be deleting expired files.
-            let (file, Ok(metadata)) = (entry.path(), entry.metadata()) else { continue };
-            if metadata.is_dir() && entry.file_name() != "lost+found" && fs::canonicalize(&file).ok() != except {
+            let (file, Ok(metadata)) = (entry.path(), entry.metadata()) else {
+                continue;
+            };
+
+            if metadata.is_dir()
+                && entry.file_name() != "lost+found"
+                && fs::canonicalize(&file).ok() != except
+            {
                 pending.push(file);
             } else if metadata.is_file() && metadata.len() > 0 {
-                // Empty files are left out, because one of them makes MediaMTX fail to list the whole stream.
+                // Empty files are left out, because one of them makes MediaMTX fail to list the
+                // whole stream.
                 let name = file.strip_prefix(directory)?.to_string_lossy().into_owned();
-                let Some(parts) = expression.captures(&name) else { continue };
-                let stream = parts.name("path").and_then(|stream| path_name(stream.as_str()).ok());
-                let Some((stream, start)) = stream.zip(start(&file, &parts, zone)) else { continue };
+                let Some(parts) = expression.captures(&name) else {
+                    continue;
+                };
+
+                let stream = parts
+                    .name("path")
+                    .and_then(|stream| path_name(stream.as_str()).ok());
+                let Some((stream, start)) = stream.zip(start(&file, &parts, zone)) else {
+                    continue;
+                };
+
                 segments.push(Segment {
                     file,
                     stream,
@@ -94,51 +134,78 @@ pub fn find(directory: &Path, pattern: &str, except: &Path, zone: &TimeZone) -> 
             }
         }
     }
+
     segments.sort_by(|a, b| (&a.stream, a.start).cmp(&(&b.stream, b.start)));
     Ok(segments)
 }
 
-/// Returns a segment's start. Recent versions of MediaMTX store it in the file, which avoids guessing the time zone.
+/// Returns a segment's start. Recent versions of MediaMTX store it in the file, which avoids
+/// guessing the time zone.
 fn start(file: &Path, parts: &Captures<'_>, zone: &TimeZone) -> Option<Timestamp> {
-    let number = |name: &str| parts.name(name).and_then(|digits| digits.as_str().parse::<i64>().ok());
+    let number = |name: &str| {
+        parts
+            .name(name)
+            .and_then(|digits| digits.as_str().parse::<i64>().ok())
+    };
     let micros = number("f").unwrap_or(0);
     if let Ok(Some((head, _))) = mtxfleet_mediamtx::recorded::head(file) {
-        return Timestamp::from_microsecond(i64::try_from(head.start.0).ok()?.checked_mul(1000)? + micros % 1000).ok();
+        return Timestamp::from_microsecond(
+            i64::try_from(head.start.0).ok()?.checked_mul(1000)? + micros % 1000,
+        )
+        .ok();
     }
+
     let seconds = number("s").or_else(|| {
-        let [month, day, hour, minute, second] = ["m", "d", "H", "M", "S"].map(|name| number(name).unwrap_or(0) as i8);
+        let [month, day, hour, minute, second] =
+            ["m", "d", "H", "M", "S"].map(|name| number(name).unwrap_or(0) as i8);
         let time = DateTime::new(number("Y")? as i16, month, day, hour, minute, second, 0).ok()?;
         let written = parts.name("z").map(|_| number("z").unwrap_or(0) as i32);
-        let written = written.and_then(|hhmm| Offset::from_seconds(hhmm / 100 * 3600 + hhmm % 100 * 60).ok());
-        Some(written.map_or_else(|| zone.clone(), TimeZone::fixed).to_timestamp(time).ok()?.as_second())
+        let written =
+            written.and_then(|hhmm| Offset::from_seconds(hhmm / 100 * 3600 + hhmm % 100 * 60).ok());
+        Some(
+            written
+                .map_or_else(|| zone.clone(), TimeZone::fixed)
+                .to_timestamp(time)
+                .ok()?
+                .as_second(),
+        )
     })?;
+
     Timestamp::from_microsecond(seconds * 1_000_000 + micros).ok()
 }
 
-/// Links a segment into `recording_dir`. Returns false if it is on another file system and got a symbolic link.
+/// Links a segment into `recording_dir`. Returns false if it is on another file system and got a
+/// symbolic link.
 ///
 /// # Errors
 /// Fails if the link or its directory cannot be created.
 pub fn link(segment: &Segment, recording_dir: &Path) -> io::Result<bool> {
-    let (directory, name) =
-        (open_directory(&recording_dir.join(segment.stream.as_str()), recording_dir)?, segment.name());
+    let directory = open_directory(&recording_dir.join(segment.stream.as_str()), recording_dir)?;
+    let name = segment.name();
     match linkat(CWD, &segment.file, &directory, &name, AtFlags::empty()) {
         Ok(()) | Err(Errno::EXIST) => Ok(true),
-        // `EPERM` means that the file system has no hard links, or that the file belongs to another user.
+        // `EPERM` means that the file system has no hard links, or that the file belongs to another
+        // user.
         Err(Errno::XDEV | Errno::PERM) => {
-            Ok(symlinkat(std::path::absolute(&segment.file)?, &directory, &name).map(|()| false)?)
+            Ok(
+                symlinkat(std::path::absolute(&segment.file)?, &directory, &name)
+                    .map(|()| false)?,
+            )
         }
         Err(error) => Err(error.into()),
     }
 }
 
-/// Opens the directory `path`, and creates any missing directories on the way. New directories get the owner of the
-/// existing parent, which is MediaMTX's account.
+/// Opens the directory `path`, and creates any missing directories on the way. New directories get
+/// the owner of the existing parent, which is MediaMTX's account.
 ///
-/// Symbolic links below `trusted` are not followed, because MediaMTX's account could otherwise make root write
-/// anywhere.
+/// Symbolic links below `trusted` are not followed, because MediaMTX's account could otherwise make
+/// root write anywhere.
 fn open_directory(path: &Path, trusted: &Path) -> io::Result<OwnedFd> {
-    let base = trusted.ancestors().find(|ancestor| ancestor.is_dir()).ok_or(io::ErrorKind::NotFound)?;
+    let base = trusted
+        .ancestors()
+        .find(|ancestor| ancestor.is_dir())
+        .ok_or(io::ErrorKind::NotFound)?;
     let base_file = File::open(base)?;
     let owner = base_file.metadata()?;
     let mut current = OwnedFd::from(base_file);
@@ -146,13 +213,30 @@ fn open_directory(path: &Path, trusted: &Path) -> io::Result<OwnedFd> {
         let mode = Mode::from_raw_mode(0o750);
         let is_new = mkdirat(&current, part, mode)
             .map(|()| true)
-            .or_else(|error| if error == Errno::EXIST { Ok(false) } else { Err(error) })?;
-        current = openat(&current, part, OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?;
+            .or_else(|error| {
+                if error == Errno::EXIST {
+                    Ok(false)
+                } else {
+                    Err(error)
+                }
+            })?;
+        current = openat(
+            &current,
+            part,
+            OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC,
+            Mode::empty(),
+        )?;
+
         if is_new && rustix::process::geteuid().is_root() {
-            fchown(&current, Some(Uid::from_raw(owner.uid())), Some(Gid::from_raw(owner.gid())))?;
+            fchown(
+                &current,
+                Some(Uid::from_raw(owner.uid())),
+                Some(Gid::from_raw(owner.gid())),
+            )?;
             fchmod(&current, mode)?;
         }
     }
+
     Ok(current)
 }
 
@@ -167,29 +251,51 @@ mod tests {
 
     #[test]
     fn record_path_is_split_before_its_first_placeholder() {
-        assert_eq!(split("/srv/rec/%path/%s"), (PathBuf::from("/srv/rec"), "%path/%s"));
-        assert_eq!(split("./rec/cam-%path_%s"), (PathBuf::from("rec"), "cam-%path_%s"));
+        assert_eq!(
+            split("/srv/rec/%path/%s"),
+            (PathBuf::from("/srv/rec"), "%path/%s")
+        );
+        assert_eq!(
+            split("./rec/cam-%path_%s"),
+            (PathBuf::from("rec"), "cam-%path_%s")
+        );
     }
 
     #[test]
     fn segments_of_any_layout_are_linked_under_utc_names() {
         let berlin = TimeZone::get("Europe/Berlin").expect("a zone");
         for (pattern, name) in [
-            ("%path/%Y-%m-%d_%H-%M-%S-%f", "site/gate/2026-07-01_12-00-00-000250"),
-            ("%Y/%path_%Y%m%d-%H%M%S.%f%z", "2026/site/gate_20260701-063000.000250-0330"),
+            (
+                "%path/%Y-%m-%d_%H-%M-%S-%f",
+                "site/gate/2026-07-01_12-00-00-000250",
+            ),
+            (
+                "%Y/%path_%Y%m%d-%H%M%S.%f%z",
+                "2026/site/gate_20260701-063000.000250-0330",
+            ),
             ("%path/%s-%f", "site/gate/1782900000-000250"),
         ] {
             let old = tempfile::tempdir().expect("a directory");
             let new = old.path().join("mtxfleet");
             write(old.path(), &format!("{name}.mp4"), "video");
-            write(old.path(), &format!("{}.mp4", name.replace("gate", "empty")), "");
+            write(
+                old.path(),
+                &format!("{}.mp4", name.replace("gate", "empty")),
+                "",
+            );
             write(old.path(), "notes.txt", "text");
+
             let found = find(old.path(), pattern, &new, &berlin).expect("readable");
             assert!(found.len() == 1 && !found[0].is_linked(&new), "{found:?}");
             assert!(link(&found[0], &new).expect("linked") && found[0].is_linked(&new));
+
             let linked = fs::read_to_string(new.join("site/gate/2026-07-01_10-00-00-000250.mp4"));
             assert_eq!(linked.expect(pattern), "video");
-            assert_eq!(find(old.path(), pattern, &new, &berlin).expect("readable"), found, "links are not found again");
+            assert_eq!(
+                find(old.path(), pattern, &new, &berlin).expect("readable"),
+                found,
+                "links are not found again"
+            );
         }
     }
 
@@ -198,7 +304,9 @@ mod tests {
         let root = tempfile::tempdir().expect("a directory");
         let [old, new, elsewhere] = ["old", "new", "elsewhere"].map(|name| root.path().join(name));
         write(&old, "gate/1782900000.mp4", "video");
-        [&new, &elsewhere].into_iter().for_each(|directory| fs::create_dir(directory).expect("created"));
+        [&new, &elsewhere]
+            .into_iter()
+            .for_each(|directory| fs::create_dir(directory).expect("created"));
         std::os::unix::fs::symlink(&elsewhere, new.join("gate")).expect("linked");
         let found = find(&old, "%path/%s", &new, &TimeZone::UTC).expect("readable");
         assert!(link(&found[0], &new).is_err());

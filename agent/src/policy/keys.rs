@@ -1,5 +1,6 @@
-//! The table of scaling policy keys. It drives the parsing of `[ingestion]` and `[distribution]`, `mtxfleet simulate
-//! --set`, and `--set help`. To add a key, add a field to [`Policy`] and a line here.
+//! The table of scaling policy keys. It drives the parsing of `[ingestion]` and `[distribution]`,
+//! `mtxfleet simulate --set`, and `--set help`. To add a key, add a field to [`Policy`] and a line
+//! here.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -14,8 +15,8 @@ pub(crate) struct Key {
     field: Field,
 }
 
-/// Where a key's value is stored in a `Policy`, and the range that an agent's configuration allows for it. A simulated
-/// policy may use any value that [`Policy::errors`] accepts.
+/// Where a key's value is stored in a `Policy`, and the range that an agent's configuration allows
+/// for it. A simulated policy may use any value that [`Policy::errors`] accepts.
 enum Field {
     Nodes(fn(&mut Policy) -> &mut u32),
     /// A node count, where 0 means no limit.
@@ -32,7 +33,11 @@ enum Field {
 }
 
 const fn key(name: &'static str, field: Field, meaning: &'static str) -> Key {
-    Key { name, meaning, field }
+    Key {
+        name,
+        meaning,
+        field,
+    }
 }
 
 #[rustfmt::skip]
@@ -42,37 +47,40 @@ pub(crate) static KEYS: [Key; 19] = [
     key("cameras_per_node", Field::Capacity(Metric::Cameras, 1.0..=100_000.0), "Number of cameras that one node can handle."),
     key("readers_per_node", Field::Capacity(Metric::Readers, 1.0..=1_000_000.0), "Number of viewers and AI workers \
         that one node can handle."),
-    key("inbound_per_node", Field::BitrateCapacity(Metric::Inbound), "Bandwidth that one node can receive. \
-        Autoscaling computes the required number of nodes from both bandwidth and the number of clients, and uses \
-        the higher result."),
-    key("outbound_per_node", Field::BitrateCapacity(Metric::Outbound), "Bandwidth that one node can send. \
-        Autoscaling computes the required number of nodes from both bandwidth and the number of clients, and uses \
-        the higher result."),
+    key("inbound_per_node", Field::BitrateCapacity(Metric::Inbound), "Bandwidth that one node can receive. Autoscaling computes the required number of nodes \
+         from both bandwidth and the number of clients, and uses the higher result."),
+    key("outbound_per_node", Field::BitrateCapacity(Metric::Outbound), "Bandwidth that one node can send. Autoscaling computes the required number of nodes \
+         from both bandwidth and the number of clients, and uses the higher result."),
     key("headroom", Field::Number(|p| &mut p.headroom, -0.5..=10.0), "Extra capacity to keep free, as a fraction of the load."),
-    key("tolerance", Field::Number(|p| &mut p.tolerance, 0.0..=0.5), "The orchestrator acts only if the required number of nodes differs from the current number by more than this fraction."),
-    key("up_window", Field::Time(|p| &mut p.up_window), "How long the load must stay high before the orchestrator \
-        launches nodes. For ingestion nodes the minimum is 4 s, because a camera that is moving between two nodes \
-        is briefly counted on both."),
+    key("tolerance", Field::Number(|p| &mut p.tolerance, 0.0..=0.5), "The orchestrator acts only if the required number of nodes differs from the current \
+         number by more than this fraction."),
+    key("up_window", Field::Time(|p| &mut p.up_window), "How long the load must stay high before the orchestrator launches nodes. For ingestion \
+         nodes the minimum is 4 s, because a camera that is moving between two nodes is briefly \
+         counted on both."),
     key("down_window", Field::Time(|p| &mut p.down_window), "How long the load must stay low before the orchestrator drains a node."),
-    key("assumed_lead", Field::Time(|p| &mut p.lead.assumed), "How long a new node takes from its launch until it serves clients. The orchestrator uses this estimate until it has measured the real time."),
-    key("lag", Field::Time(|p| &mut p.lead.lag), "Typical age of the load measurements. The orchestrator adds this time to a node's startup time when it \
-        forecasts the load, so a larger value makes it scale out earlier."),
-    key("slope_window", Field::Time(|p| &mut p.lead.window), "Period over which the orchestrator measures how fast the load is growing. It must be at least 20 s for growth to be detected."),
+    key("assumed_lead", Field::Time(|p| &mut p.lead.assumed), "How long a new node takes from its launch until it serves clients. The orchestrator \
+         uses this estimate until it has measured the real time."),
+    key("lag", Field::Time(|p| &mut p.lead.lag), "Typical age of the load measurements. The orchestrator adds this time to a node's \
+         startup time when it forecasts the load, so a larger value makes it scale out earlier."),
+    key("slope_window", Field::Time(|p| &mut p.lead.window), "Period over which the orchestrator measures how fast the load is growing. It must be \
+         at least 20 s for growth to be detected."),
     key("shrink_step", Field::Nodes(|p| &mut p.shrink_step), "Maximum number of nodes that drain concurrently."),
     key("grow_step", Field::NodeLimit(|p| &mut p.grow_step), "Maximum number of nodes that one decision launches. 0 means no limit."),
     key("spare", Field::Number(|p| &mut p.spare, 0.0..=1000.0), "Additional capacity to keep free, in nodes. Fractions are allowed."),
-    key("gain", Field::Number(|p| &mut p.lead.gain, 0.0..=10.0), "How strongly autoscaling anticipates a rising \
-        load. The load growth that is expected while a new node starts is multiplied by this factor."),
-    key("noise", Field::Number(|p| &mut p.lead.noise, 0.0..=100.0), "Threshold for telling real load growth from \
-        random fluctuation. Autoscaling treats the measured growth as noise if it is smaller than its standard \
-        error multiplied by this value."),
-    key("cpu_limit", Field::Share(|p| &mut p.cpu_limit), "If the nodes' mean CPU usage exceeds this fraction, the orchestrator adds 20% more nodes and drains none. Set it to 0 to ignore CPU usage."),
+    key("gain", Field::Number(|p| &mut p.lead.gain, 0.0..=10.0), "How strongly autoscaling anticipates a rising load. The load growth that is expected \
+         while a new node starts is multiplied by this factor."),
+    key("noise", Field::Number(|p| &mut p.lead.noise, 0.0..=100.0), "Threshold for telling real load growth from random fluctuation. Autoscaling treats the \
+         measured growth as noise if it is smaller than its standard error multiplied by this \
+         value."),
+    key("cpu_limit", Field::Share(|p| &mut p.cpu_limit), "If the nodes' mean CPU usage exceeds this fraction, the orchestrator adds 20% more \
+         nodes and drains none. Set it to 0 to ignore CPU usage."),
 ];
 
-/// Reads the section into `policy`, which holds the defaults. Returns false if there was an error. `shown_min` is the
-/// default of `min` as the documentation shows it.
+/// Reads the section into `policy`, which holds the defaults. Returns false if there was an error.
+/// `shown_min` is the default of `min` as the documentation shows it.
 pub(super) fn read(section: &Section<'_>, policy: &mut Policy, shown_min: &str) -> bool {
-    KEYS.iter().for_each(|key| key.read(section, policy, shown_min));
+    KEYS.iter()
+        .for_each(|key| key.read(section, policy, shown_min));
     section.are_valid(&KEYS.each_ref().map(|key| key.name))
 }
 
@@ -81,7 +89,11 @@ impl Key {
         let key = section.key(self.name, self.meaning);
         match &self.field {
             Field::Nodes(at) => {
-                let key = if self.name == "min" { key.otherwise(shown_min) } else { key };
+                let key = if self.name == "min" {
+                    key.otherwise(shown_min)
+                } else {
+                    key
+                };
                 *at(policy) = key.integer(u64::from(*at(policy)), 1..=1000) as u32;
             }
             Field::NodeLimit(at) => {
@@ -93,7 +105,9 @@ impl Key {
                 let share = key.number(at(policy).unwrap_or(0.0), 0.0..=1.0);
                 *at(policy) = Some(share).filter(|share| *share > 0.0);
             }
-            Field::Time(at) => *at(policy) = key.duration(&units::show_duration(*at(policy)), "0s"..="1d"),
+            Field::Time(at) => {
+                *at(policy) = key.duration(&units::show_duration(*at(policy)), "0s"..="1d")
+            }
             Field::Capacity(metric, range) => {
                 if let Some(per_node) = capacity_mut(policy, *metric) {
                     *per_node = key.number(*per_node, range.clone());
@@ -112,20 +126,26 @@ impl Key {
     /// # Errors
     /// Fails if the value is invalid. The policy is then unchanged.
     pub(crate) fn set(&self, policy: &mut Policy, text: &str) -> Result<(), String> {
-        let wrong_role =
-            || "this key does not apply to the simulated node role; change --role or remove the key".to_owned();
+        let wrong_role = || {
+            "this key does not apply to the simulated node role; change --role or remove the key"
+                .to_owned()
+        };
         match &self.field {
             Field::Nodes(at) => *at(policy) = number(text)?,
             Field::NodeLimit(at) => *at(policy) = unless_none(text)?.filter(|step| *step > 0),
             Field::Number(at, _) => *at(policy) = number(text)?,
             Field::Share(at) => *at(policy) = unless_none(text)?.filter(|share| *share != 0.0),
             Field::Time(at) => *at(policy) = units::duration(text)?,
-            Field::Capacity(metric, _) => *capacity_mut(policy, *metric).ok_or_else(wrong_role)? = number(text)?,
+            Field::Capacity(metric, _) => {
+                *capacity_mut(policy, *metric).ok_or_else(wrong_role)? = number(text)?
+            }
             Field::BitrateCapacity(metric) => {
-                let bits = number(text).or_else(|_| units::bitrate(text).map(|rate| rate.0 as f64))?;
+                let bits =
+                    number(text).or_else(|_| units::bitrate(text).map(|rate| rate.0 as f64))?;
                 *capacity_mut(policy, *metric).ok_or_else(wrong_role)? = bits;
             }
         }
+
         Ok(())
     }
 
@@ -145,7 +165,11 @@ impl Key {
 }
 
 fn capacity_mut(policy: &mut Policy, metric: Metric) -> Option<&mut f64> {
-    policy.metrics.iter_mut().find(|rule| rule.metric == metric).map(|rule| &mut rule.per_node)
+    policy
+        .metrics
+        .iter_mut()
+        .find(|rule| rule.metric == metric)
+        .map(|rule| &mut rule.per_node)
 }
 
 fn show_bits(bits: f64) -> String {
@@ -153,11 +177,16 @@ fn show_bits(bits: f64) -> String {
 }
 
 fn number<T: std::str::FromStr>(text: &str) -> Result<T, String> {
-    text.parse().map_err(|_| format!("{text:?} is not a valid number for this key"))
+    text.parse()
+        .map_err(|_| format!("{text:?} is not a valid number for this key"))
 }
 
 fn unless_none<T: std::str::FromStr>(text: &str) -> Result<Option<T>, String> {
-    if text == "none" { Ok(None) } else { number(text).map(Some) }
+    if text == "none" {
+        Ok(None)
+    } else {
+        number(text).map(Some)
+    }
 }
 
 #[cfg(test)]
@@ -168,11 +197,15 @@ mod tests {
 
     #[test]
     fn every_key_round_trips() {
-        for policy in [distribution_orchestrator::policy(), ingestion_orchestrator::policy()] {
+        for policy in [
+            distribution_orchestrator::policy(),
+            ingestion_orchestrator::policy(),
+        ] {
             for key in &KEYS {
                 let mut read = policy.clone();
                 if let Some(shown) = key.show(&policy) {
-                    key.set(&mut read, &shown).unwrap_or_else(|problem| panic!("{}: {problem}", key.name));
+                    key.set(&mut read, &shown)
+                        .unwrap_or_else(|problem| panic!("{}: {problem}", key.name));
                 }
                 assert_eq!(read, policy, "{}", key.name);
             }

@@ -1,6 +1,7 @@
-//! `mtxfleet simulate` runs a scaling policy against weeks of generated or recorded load. It compares the result with
-//! the Kubernetes Horizontal Pod Autoscaler (HPA), AWS target tracking, a fixed size, and an ideal ("clairvoyant")
-//! autoscaler. The simulator itself is in `mtxfleet-leader`.
+//! `mtxfleet simulate` runs a scaling policy against weeks of generated or recorded load. It
+//! compares the result with the Kubernetes Horizontal Pod Autoscaler (HPA), AWS target tracking, a
+//! fixed size, and an ideal ("clairvoyant") autoscaler. The simulator itself is in
+//! `mtxfleet-leader`.
 
 mod keys;
 mod report;
@@ -15,7 +16,9 @@ use mtxfleet_config_reader::units;
 use mtxfleet_leader::engine::{Engine, Metric, Policy};
 use mtxfleet_leader::simulation::frontier::{Frontier, RESERVES, TARGETS, sweep, with_reserve};
 use mtxfleet_leader::simulation::rules::{Fixed, Hpa, Own, TargetTracking};
-use mtxfleet_leader::simulation::{Comparison, Outcome, Trace, World, chart, clairvoyant, run, run_from};
+use mtxfleet_leader::simulation::{
+    Comparison, Outcome, Trace, World, chart, clairvoyant, run, run_from,
+};
 use mtxfleet_leader::{distribution_orchestrator, ingestion_orchestrator};
 use mtxfleet_wire::Role;
 use report::Report;
@@ -27,33 +30,38 @@ const MAX_TRACE_BYTES: u64 = 64 << 20;
 
 #[derive(Debug, clap::Args)]
 pub struct Simulate {
-    /// Role to simulate. The load is cameras for ingestion, and viewers and workers for distribution.
+    /// Role to simulate. The load is cameras for ingestion, and viewers and workers for
+    /// distribution.
     #[arg(long, value_parser = role(), default_value = "distribution")]
     role: Role,
-    /// File with the policy to simulate: an agent's configuration, or only the role's section of it.
+    /// File with the policy to simulate: an agent's configuration, or only the role's section of
+    /// it.
     #[arg(long, value_name = "FILE")]
     policy: Option<PathBuf>,
-    /// Override one policy key, such as --set spare=2. Can be repeated. `--set help` lists the keys.
+    /// Override one policy key, such as --set spare=2. Can be repeated. `--set help` lists the
+    /// keys.
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
-    /// Use recorded load instead of generated load. The file has lines of `TIME,READERS[,BANDWIDTH[,CPU]]`, as exported
-    /// from a dashboard.
+    /// Use recorded load instead of generated load. The file has lines of
+    /// `TIME,READERS[,BANDWIDTH[,CPU]]`, as exported from a dashboard.
     #[arg(long, value_name = "FILE")]
     csv: Option<PathBuf>,
-    /// Random seed for the generated load. A range such as 1-10 compares cost at equal service for each seed.
+    /// Random seed for the generated load. A range such as 1-10 compares cost at equal service for
+    /// each seed.
     #[arg(long, default_value = "1")]
     seed: String,
     /// Weeks of generated load to simulate. Use 1-3 for tuning and 4-6 for reporting results.
     #[arg(long, default_value = "4-6")]
     weeks: String,
-    /// Peak of the generated load: evening readers without flash crowds, or installed cameras [default: 800 readers or
-    /// 300 cameras].
+    /// Peak of the generated load: evening readers without flash crowds, or installed cameras
+    /// [default: 800 readers or 300 cameras].
     #[arg(long)]
     peak: Option<f64>,
     /// Time from launching a node to its first reader [default: the policy's `assumed_lead`].
     #[arg(long, value_parser = units::duration)]
     lead: Option<Duration>,
-    /// Actual age of the metrics that the autoscalers see. The policy assumes the value of its own `lag` key.
+    /// Actual age of the metrics that the autoscalers see. The policy assumes the value of its own
+    /// `lag` key.
     #[arg(long, default_value = "5s", value_parser = units::duration)]
     lag: Duration,
     /// Duration of a drain.
@@ -85,6 +93,7 @@ impl Simulate {
         if seeds.clone().count() > 1 {
             return self.seeds(seeds);
         }
+
         let (trace, what) = self.trace(*seeds.start())?;
         let policy = self.policy(&trace)?;
         let world = self.world(&policy);
@@ -93,16 +102,46 @@ impl Simulate {
         let hpa = &mut Hpa::new(self.target, world.min, world.max);
         let aws = &mut TargetTracking::new(self.target, world.min, world.max);
         let rows: Vec<(String, Outcome)> = vec![
-            (format!("mtxfleet, {} spare", policy.spare), run(&trace, &world, &mut own(policy.clone()))),
-            (format!("HPA's rule, target {}", self.target), run(&trace, &world, hpa)),
-            (format!("AWS target tracking, {}", self.target), run(&trace, &world, aws)),
-            (format!("fixed for the peak, {peak_nodes}"), run_from(peak_nodes, &trace, &world, &mut Fixed)),
+            (
+                format!("mtxfleet, {} spare", policy.spare),
+                run(&trace, &world, &mut own(policy.clone())),
+            ),
+            (
+                format!("HPA's rule, target {}", self.target),
+                run(&trace, &world, hpa),
+            ),
+            (
+                format!("AWS target tracking, {}", self.target),
+                run(&trace, &world, aws),
+            ),
+            (
+                format!("fixed for the peak, {peak_nodes}"),
+                run_from(peak_nodes, &trace, &world, &mut Fixed),
+            ),
             ("clairvoyant".to_owned(), clairvoyant::run(&trace, &world)),
         ];
-        let frontiers = if self.frontier { frontiers(&policy, &trace, &world) } else { Vec::new() };
-        let (trace, world, unit) = (&trace, &world, self.unit());
-        let comparison = Comparison { trace, world, rows: &rows, frontiers: &frontiers, what: &what, unit };
-        let report = Report { of: &comparison, price: self.price };
+
+        let frontiers = if self.frontier {
+            frontiers(&policy, &trace, &world)
+        } else {
+            Vec::new()
+        };
+        let trace = &trace;
+        let world = &world;
+        let unit = self.unit();
+        let comparison = Comparison {
+            trace,
+            world,
+            rows: &rows,
+            frontiers: &frontiers,
+            what: &what,
+            unit,
+        };
+
+        let report = Report {
+            of: &comparison,
+            price: self.price,
+        };
         if self.json {
             print_text(report.json()? + "\n")?;
         } else {
@@ -115,22 +154,26 @@ impl Simulate {
                 print_text(format!("\nwrote {}\n", file.display()))?;
             }
         }
+
         Ok(())
     }
 
-    /// Compares the cost of mtxfleet's policy with that of the Kubernetes autoscaler (HPA) at equal overload. Prints
-    /// one line per seed and one for the mean.
+    /// Compares the cost of mtxfleet's policy with that of the Kubernetes autoscaler (HPA) at equal
+    /// overload. Prints one line per seed and one for the mean.
     fn seeds(&self, seeds: std::ops::RangeInclusive<u64>) -> anyhow::Result<()> {
         anyhow::ensure!(
             self.csv.is_none(),
-            "--csv cannot be combined with a --seed range, because each seed generates a random load"
+            "--csv cannot be combined with a --seed range, because each seed generates a random \
+             load"
         );
         anyhow::ensure!(
             self.svg.is_none() && !self.json,
             "--svg and --json support only one seed; pass a single number to --seed"
         );
+
         let mut table = report::seeds();
-        let (mut all, mut all_hpas) = (Vec::new(), Vec::new());
+        let mut all = Vec::new();
+        let mut all_hpas = Vec::new();
         for seed in seeds {
             let (trace, _) = self.trace(seed)?;
             let policy = self.policy(&trace)?;
@@ -141,6 +184,7 @@ impl Simulate {
             all.push(own);
             all_hpas.push(hpa);
         }
+
         if let Some((own, hpa)) = Frontier::mean(&all).zip(Frontier::mean(&all_hpas)) {
             report::seed(&mut table, "mean", &own, &hpa);
         }
@@ -148,7 +192,12 @@ impl Simulate {
     }
 
     fn world(&self, policy: &Policy) -> World {
-        let rule = |wanted: [Metric; 2]| policy.metrics.iter().find(|rule| wanted.contains(&rule.metric));
+        let rule = |wanted: [Metric; 2]| {
+            policy
+                .metrics
+                .iter()
+                .find(|rule| wanted.contains(&rule.metric))
+        };
         let per_node = |wanted| rule(wanted).map_or(f64::INFINITY, |rule| rule.per_node);
         let schedules = || policy.schedules.iter();
         World {
@@ -157,9 +206,14 @@ impl Simulate {
             drain: self.drain,
             per_node: per_node([Metric::Readers, Metric::Cameras]),
             bandwidth_per_node: per_node([Metric::Outbound, Metric::Inbound]),
-            // Widen the limits to cover schedules, which may go below the policy's `min` or above its `max`.
-            min: schedules().filter_map(|schedule| schedule.min).fold(policy.min, u32::min),
-            max: schedules().filter_map(|schedule| schedule.max.max(schedule.min)).fold(policy.max, u32::max),
+            // Widen the limits to cover schedules, which may go below the policy's `min` or above
+            // its `max`.
+            min: schedules()
+                .filter_map(|schedule| schedule.min)
+                .fold(policy.min, u32::min),
+            max: schedules()
+                .filter_map(|schedule| schedule.max.max(schedule.min))
+                .fold(policy.max, u32::max),
         }
     }
 
@@ -177,13 +231,23 @@ impl Simulate {
                 .with_context(|| format!("{} is not a valid load trace", file.display()))?;
             return Ok((trace, file.display().to_string()));
         }
+
         let weeks = range("--weeks", &self.weeks, 52)?;
-        let (first, last) = (*weeks.start() as u32, *weeks.end() as u32);
-        let usual = if self.role == Role::Ingestion { 300.0 } else { 800.0 };
+        let first = *weeks.start() as u32;
+        let last = *weeks.end() as u32;
+        let usual = if self.role == Role::Ingestion {
+            300.0
+        } else {
+            800.0
+        };
         let peak = self.peak.unwrap_or(usual);
         if !(1.0..=1e7).contains(&peak) {
-            anyhow::bail!("--peak {peak}: expected a number of {unit} from 1 to 10000000", unit = self.unit());
+            anyhow::bail!(
+                "--peak {peak}: expected a number of {unit} from 1 to 10000000",
+                unit = self.unit()
+            );
         }
+
         let what = format!("generated weeks {first} to {last} of seed {seed}");
         let trace = match self.role {
             Role::Ingestion => Trace::cameras(seed, first..=last, peak),
@@ -200,38 +264,61 @@ impl Simulate {
         }
     }
 
-    /// Builds the policy from the defaults, the file and the flags. Drops the rules for metrics that the trace lacks,
-    /// because those would never have a value.
+    /// Builds the policy from the defaults, the file and the flags. Drops the rules for metrics
+    /// that the trace lacks, because those would never have a value.
     fn policy(&self, trace: &Trace) -> anyhow::Result<Policy> {
         let mut policy = self.base_policy();
         let mut errors = Vec::new();
         if let Some(file) = &self.policy {
-            let text = read_toml(file).with_context(|| format!("cannot read {}", file.display()))?;
-            let table: toml::Table = text.parse().with_context(|| format!("{} is not valid TOML", file.display()))?;
+            let text =
+                read_toml(file).with_context(|| format!("cannot read {}", file.display()))?;
+            let table: toml::Table = text
+                .parse()
+                .with_context(|| format!("{} is not valid TOML", file.display()))?;
             let has_sections = table.values().any(toml::Value::is_table);
             if has_sections {
-                let read = policy_of(&text, &file.display().to_string(), self.role, policy.clone());
+                let read = policy_of(
+                    &text,
+                    &file.display().to_string(),
+                    self.role,
+                    policy.clone(),
+                );
                 read.map_or_else(|wrong| errors.extend(wrong.lines()), |read| policy = read);
             }
-            // A file without sections has the keys at the top level, and its schedules in `[[schedules]]`.
+
+            // A file without sections has the keys at the top level, and its schedules in
+            // `[[schedules]]`.
             for (key, value) in table.iter().filter(|_| !has_sections) {
                 if key == "schedules" {
                     let read = schedules(&text, &file.display().to_string());
-                    read.map_or_else(|wrong| errors.extend(wrong.lines()), |read| policy.schedules = read);
+                    read.map_or_else(
+                        |wrong| errors.extend(wrong.lines()),
+                        |read| policy.schedules = read,
+                    );
                     continue;
                 }
-                let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+
+                let text = value
+                    .as_str()
+                    .map_or_else(|| value.to_string(), str::to_owned);
                 errors.extend(keys::set(&mut policy, key, &text).err());
             }
         }
-        // Real agents measure how long a launch takes (the lead time), so give the policy the simulated value.
+
+        // Real agents measure how long a launch takes (the lead time), so give the policy the
+        // simulated value.
         policy.lead.assumed = self.lead.unwrap_or(policy.lead.assumed);
         for set in &self.set {
             match set.split_once('=') {
-                Some((key, value)) => errors.extend(keys::set(&mut policy, key.trim(), value.trim()).err()),
-                None => errors.push(format!("--set {set}: expected KEY=VALUE, for example spare=2")),
+                Some((key, value)) => {
+                    errors.extend(keys::set(&mut policy, key.trim(), value.trim()).err())
+                }
+                None => errors.push(format!(
+                    "--set {set}: expected KEY=VALUE, for example spare=2"
+                )),
             }
         }
+
         errors.extend(policy.errors().iter().map(ToString::to_string));
         if !(0.05..=2.0).contains(&self.target) {
             errors.push(format!(
@@ -245,15 +332,27 @@ impl Simulate {
                 value = self.price
             ));
         }
+
         let lead = self.lead.unwrap_or(policy.lead.assumed);
-        for (flag, value) in [("--lead", lead), ("--lag", self.lag), ("--drain", self.drain)] {
+        for (flag, value) in [
+            ("--lead", lead),
+            ("--lag", self.lag),
+            ("--drain", self.drain),
+        ] {
             if value > Duration::from_secs(86_400) {
                 errors.push(format!("{flag}: must not be longer than one day"));
             }
         }
-        anyhow::ensure!(errors.is_empty(), "invalid policy:\n  {}", errors.join("\n  "));
+
+        anyhow::ensure!(
+            errors.is_empty(),
+            "invalid policy:\n  {}",
+            errors.join("\n  ")
+        );
         if trace.bandwidth.is_none() {
-            policy.metrics.retain(|rule| matches!(rule.metric, Metric::Readers | Metric::Cameras));
+            policy
+                .metrics
+                .retain(|rule| matches!(rule.metric, Metric::Readers | Metric::Cameras));
         }
         policy.cpu_limit = policy.cpu_limit.filter(|_| trace.cpu.is_some());
         Ok(policy)
@@ -262,19 +361,31 @@ impl Simulate {
 
 fn role() -> impl TypedValueParser<Value = Role> {
     let names = PossibleValuesParser::new(["ingestion", "distribution"]);
-    names.map(|name| if name == "ingestion" { Role::Ingestion } else { Role::Distribution })
+    names.map(|name| {
+        if name == "ingestion" {
+            Role::Ingestion
+        } else {
+            Role::Distribution
+        }
+    })
 }
 
 fn own(policy: Policy) -> Own {
-    Engine::new(policy).map(Own::new).expect("the policy was validated on load")
+    Engine::new(policy)
+        .map(Own::new)
+        .expect("the policy was validated on load")
 }
 
 fn reserves(name: &'static str, policy: &Policy, trace: &Trace, world: &World) -> Frontier {
-    sweep((name, "reserve"), &RESERVES, trace, world, |at| Box::new(own(with_reserve(policy, at))))
+    sweep((name, "reserve"), &RESERVES, trace, world, |at| {
+        Box::new(own(with_reserve(policy, at)))
+    })
 }
 
 fn hpas(trace: &Trace, world: &World) -> Frontier {
-    sweep(("HPA's rule", "target"), &TARGETS, trace, world, |at| Box::new(Hpa::new(at, world.min, world.max)))
+    sweep(("HPA's rule", "target"), &TARGETS, trace, world, |at| {
+        Box::new(Hpa::new(at, world.min, world.max))
+    })
 }
 
 fn frontiers(policy: &Policy, trace: &Trace, world: &World) -> Vec<Frontier> {
@@ -285,17 +396,29 @@ fn frontiers(policy: &Policy, trace: &Trace, world: &World) -> Vec<Frontier> {
         reserves("mtxfleet", policy, trace, world),
         reserves("mtxfleet without slope", &no_prediction, trace, world),
         hpas(trace, world),
-        sweep(("AWS target tracking", "target"), &TARGETS, trace, world, aws),
+        sweep(
+            ("AWS target tracking", "target"),
+            &TARGETS,
+            trace,
+            world,
+            aws,
+        ),
     ]
 }
 
 /// Parses a range such as `4-6`, or a single number such as `4`.
 fn range(flag: &str, text: &str, max: u64) -> anyhow::Result<std::ops::RangeInclusive<u64>> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
-    let numbers = first.trim().parse::<u64>().ok().zip(last.trim().parse::<u64>().ok());
+    let numbers = first
+        .trim()
+        .parse::<u64>()
+        .ok()
+        .zip(last.trim().parse::<u64>().ok());
     match numbers.filter(|(first, last)| 1 <= *first && first <= last && *last <= max) {
         Some((first, last)) => Ok(first..=last),
-        None => anyhow::bail!("{flag} {text}: expected a number or range from 1 to {max}, for example 4 or 4-6"),
+        None => anyhow::bail!(
+            "{flag} {text}: expected a number or range from 1 to {max}, for example 4 or 4-6"
+        ),
     }
 }
 

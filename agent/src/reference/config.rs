@@ -1,4 +1,5 @@
-//! Generates `config.md` and the example `agent.toml` from the descriptions that each component gives for its keys.
+//! Generates `config.md` and the example `agent.toml` from the descriptions that each component
+//! gives for its keys.
 
 use std::fmt::Write as _;
 
@@ -35,13 +36,25 @@ const FILE_HEADER: &str = "\
 
 pub(super) fn page() -> String {
     let mut page = PAGE_HEADER.to_owned();
-    for section in config::reference().0.iter().chain(&Inventory::reference().0) {
+    for section in config::reference()
+        .0
+        .iter()
+        .chain(&Inventory::reference().0)
+    {
         _ = writeln!(page, "\n## `{}`\n", heading(section));
         if !section.about.is_empty() {
             _ = writeln!(page, "{}\n", section.about);
         }
         page += "| Key | Default | Values | Scope | Description |\n|---|---|---|---|---|\n";
-        for KeyEntry { name, meaning, unset, example, values } in &section.keys {
+
+        for KeyEntry {
+            name,
+            meaning,
+            unset,
+            example,
+            values,
+        } in &section.keys
+        {
             let default = match unset {
                 Unset::Default if example == "\"\"" => "none",
                 Unset::Default => &format!("`{example}`"),
@@ -56,60 +69,108 @@ pub(super) fn page() -> String {
                 key if is_within(key, &MANUAL_RESTART_KEYS) => "node, manual restart",
                 _ => "node, auto restart",
             };
-            _ = writeln!(page, "| `{name}` | {default} | {values} | {scope} | {meaning} |");
+
+            _ = writeln!(
+                page,
+                "| `{name}` | {default} | {values} | {scope} | {meaning} |"
+            );
         }
     }
+
     page
 }
 
 pub(super) fn file() -> String {
     let mut file = FILE_HEADER.to_owned();
     for section in config::reference().0 {
-        // Comment out optional section headers too, because even an empty `[access]` or `[archive]` changes behaviour.
+        // Comment out optional section headers too, because even an empty `[access]` or `[archive]`
+        // changes behaviour.
         let is_set = |key: &KeyEntry| !section.is_repeated && key.unset == Unset::Required;
         let off = |is_set: bool| if is_set { "" } else { "# " };
-        _ = writeln!(file, "\n{}{}", off(section.keys.iter().any(is_set)), heading(&section));
+        _ = writeln!(
+            file,
+            "\n{}{}",
+            off(section.keys.iter().any(is_set)),
+            heading(&section)
+        );
+
         for key in &section.keys {
             let line = match (section.path.as_str(), key.name) {
                 ("cluster", "key") => {
-                    format!("key = \"{}\"  # generate your own: openssl rand -hex 32", "0".repeat(64))
+                    format!(
+                        "key = \"{}\"  # generate your own: openssl rand -hex 32",
+                        "0".repeat(64)
+                    )
                 }
                 _ if key.unset == Unset::Default || is_set(key) => {
                     format!("{}{} = {}", off(is_set(key)), key.name, key.example)
                 }
                 _ => format!("# {} = {}  # an example", key.name, key.example),
             };
+
             _ = writeln!(file, "{line}");
         }
     }
+
     file
 }
 
 fn heading(section: &SectionEntry) -> String {
-    if section.is_repeated { format!("[[{}]]", section.path) } else { format!("[{}]", section.path) }
+    if section.is_repeated {
+        format!("[[{}]]", section.path)
+    } else {
+        format!("[{}]", section.path)
+    }
 }
 
 #[test]
 fn example_file_is_valid_and_explicit_defaults_change_nothing() {
-    let read = |text: &str| Config::parse(text, "agent.toml").unwrap_or_else(|errors| panic!("{errors}\n{text}"));
-    let (mut written, mut is_left_out) = (String::new(), false);
+    let read = |text: &str| {
+        Config::parse(text, "agent.toml").unwrap_or_else(|errors| panic!("{errors}\n{text}"))
+    };
+    let mut written = String::new();
+    let mut is_left_out = false;
     for line in file().lines().skip(FILE_HEADER.lines().count()) {
         if line.trim_start_matches("# ").starts_with('[') {
             is_left_out = ["[[", "[access]", "[archive]", "[cloud.aws]", "[kubernetes]"]
                 .iter()
                 .any(|begins| line.contains(begins));
         }
+
         let stays = is_left_out || line.ends_with("an example");
-        _ = writeln!(written, "{}", if stays { line } else { line.trim_start_matches("# ") });
+        _ = writeln!(
+            written,
+            "{}",
+            if stays {
+                line
+            } else {
+                line.trim_start_matches("# ")
+            }
+        );
     }
-    assert!(written.contains("\n[drain]\nnotice = \"3s\"\n"), "{written}");
-    let (minimal, whole) = (read(&file()), read(&written));
-    assert_eq!(minimal.values.changed_keys(&whole.values).collect::<Vec<_>>(), [""; 0]);
+
+    assert!(
+        written.contains("\n[drain]\nnotice = \"3s\"\n"),
+        "{written}"
+    );
+
+    let minimal = read(&file());
+    let whole = read(&written);
+    assert_eq!(
+        minimal
+            .values
+            .changed_keys(&whole.values)
+            .collect::<Vec<_>>(),
+        [""; 0]
+    );
 }
 
 #[test]
 fn every_key_has_a_description() {
     for section in config::reference().0 {
-        assert!(section.keys.iter().all(|key| !key.meaning.is_empty()), "{section:?}");
+        assert!(
+            section.keys.iter().all(|key| !key.meaning.is_empty()),
+            "{section:?}"
+        );
     }
 }

@@ -15,10 +15,22 @@ pub(super) fn page(program: &Command) -> String {
 }
 
 fn write_subcommands(parent: &Command, path: &str, page: &mut String) {
-    for command in parent.get_subcommands().filter(|command| !command.is_hide_set()) {
+    for command in parent
+        .get_subcommands()
+        .filter(|command| !command.is_hide_set())
+    {
         let path = format!("{path} {}", command.get_name());
-        _ = writeln!(page, "\n## {path}\n\n{}", text(command.get_long_about().or(command.get_about())));
-        let rows: String = command.get_arguments().filter(|argument| !argument.is_hide_set()).map(row).collect();
+        _ = writeln!(
+            page,
+            "\n## {path}\n\n{}",
+            text(command.get_long_about().or(command.get_about()))
+        );
+
+        let rows: String = command
+            .get_arguments()
+            .filter(|argument| !argument.is_hide_set())
+            .map(row)
+            .collect();
         if !rows.is_empty() {
             _ = write!(page, "\n| Option | Description |\n|---|---|\n{rows}");
         }
@@ -27,23 +39,48 @@ fn write_subcommands(parent: &Command, path: &str, page: &mut String) {
 }
 
 fn row(argument: &Arg) -> String {
-    let name =
-        argument.get_long().map_or_else(|| argument.get_id().as_str().to_uppercase(), |long| format!("--{long}"));
+    let name = argument.get_long().map_or_else(
+        || argument.get_id().as_str().to_uppercase(),
+        |long| format!("--{long}"),
+    );
     let mut description = text(argument.get_long_help().or(argument.get_help()));
     let takes_value = argument.get_action().takes_values();
-    let values: Vec<_> = argument.get_possible_values().iter().map(|value| format!("`{}`", value.get_name())).collect();
+    let values: Vec<_> = argument
+        .get_possible_values()
+        .iter()
+        .map(|value| format!("`{}`", value.get_name()))
+        .collect();
     if takes_value && !values.is_empty() && !argument.is_hide_possible_values_set() {
         _ = write!(description, " [values: {}]", values.join(", "));
     }
-    if let Some(default) = argument.get_default_values().first().filter(|default| takes_value && !default.is_empty()) {
+    if let Some(default) = argument
+        .get_default_values()
+        .first()
+        .filter(|default| takes_value && !default.is_empty())
+    {
         _ = write!(description, " [default: {}]", default.display());
     }
+
     if let Some(variable) = argument.get_env() {
-        _ = write!(description, " [environment variable: `{}`]", variable.display());
+        _ = write!(
+            description,
+            " [environment variable: `{}`]",
+            variable.display()
+        );
     }
-    format!("| `{name}` | {} |\n", description.trim().replace('|', "\\|"))
+
+    format!(
+        "| `{name}` | {} |\n",
+        description.trim().replace('|', "\\|")
+    )
 }
 
 fn text(help: Option<&StyledStr>) -> String {
-    help.map(|help| help.to_string().split_whitespace().collect::<Vec<_>>().join(" ")).unwrap_or_default()
+    help.map(|help| {
+        help.to_string()
+            .split_whitespace()
+            .collect::<Vec<_>>()
+            .join(" ")
+    })
+    .unwrap_or_default()
 }

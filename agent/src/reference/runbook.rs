@@ -21,13 +21,18 @@ uses the units `mtxfleet@distribution` and `mediamtx@distribution`, and the dire
 const SECTIONS: [(Severity, &str); 3] = [
     (
         Severity::Critical,
-        "Critical problems\n\nA critical problem means that video is being lost, or that clients cannot connect.",
+        "Critical problems\n\nA critical problem means that video is being lost, or that \
+         clients cannot connect.",
     ),
     (
         Severity::Warning,
-        "Warnings\n\nA warning means that the fleet works now, but the next crash or drain may cause an outage.",
+        "Warnings\n\nA warning means that the fleet works now, but the next crash or drain may \
+         cause an outage.",
     ),
-    (Severity::Note, "Notes\n\nA note reports a condition that may be intentional."),
+    (
+        Severity::Note,
+        "Notes\n\nA note reports a condition that may be intentional.",
+    ),
 ];
 
 /// The labels that start a paragraph in a problem's description.
@@ -37,7 +42,11 @@ pub(super) fn page() -> String {
     let mut page = HEAD.to_owned();
     for (severity, heading) in SECTIONS {
         _ = writeln!(page, "\n## {heading}");
-        page.extend(ALL.iter().filter(|kind| kind.severity == severity).map(|kind| entry(kind)));
+        page.extend(
+            ALL.iter()
+                .filter(|kind| kind.severity == severity)
+                .map(|kind| entry(kind)),
+        );
     }
     page
 }
@@ -58,13 +67,23 @@ fn entry(kind: &Kind) -> String {
             _ = writeln!(text, "{line}");
         }
     }
+
     text
 }
 
 #[test]
 fn every_entry_has_an_impact_a_diagnosis_and_a_fix() {
     for kind in ALL {
-        let label = |line: &&str| LABELS.into_iter().find(|label| line.trim().starts_with(*label));
-        assert_eq!(kind.more.iter().filter_map(label).collect::<Vec<_>>(), LABELS, "{}", kind.id);
+        let label = |line: &&str| {
+            LABELS
+                .into_iter()
+                .find(|label| line.trim().starts_with(*label))
+        };
+        assert_eq!(
+            kind.more.iter().filter_map(label).collect::<Vec<_>>(),
+            LABELS,
+            "{}",
+            kind.id
+        );
     }
 }

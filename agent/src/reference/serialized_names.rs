@@ -1,5 +1,5 @@
-//! Finds the names under which serde writes and reads each type, by parsing the source code. Reading the source covers private types
-//! and optional fields, which sample values would miss.
+//! Finds the names under which serde writes and reads each type, by parsing the source code.
+//! Reading the source covers private types and optional fields, which sample values would miss.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -13,15 +13,22 @@ pub(super) fn in_directory(directory: &Path) -> Vec<BTreeSet<String>> {
     let mut types = Vec::new();
     for entry in std::fs::read_dir(directory).expect("the source directory is readable") {
         let path = entry.expect("the source directory is readable").path();
-        if path.file_name().is_some_and(|name| name.to_string_lossy().contains("tests")) {
+        if path
+            .file_name()
+            .is_some_and(|name| name.to_string_lossy().contains("tests"))
+        {
             continue;
         }
+
         if path.is_dir() {
             types.extend(in_directory(&path));
         } else if path.extension().is_some_and(|extension| extension == "rs") {
-            types.extend(in_source(&std::fs::read_to_string(&path).expect("the source file is readable")));
+            types.extend(in_source(
+                &std::fs::read_to_string(&path).expect("the source file is readable"),
+            ));
         }
     }
+
     types
 }
 
@@ -48,7 +55,9 @@ impl Visit<'_> for Collector {
 
     fn visit_item_struct(&mut self, item: &syn::ItemStruct) {
         if derives_serde(&item.attrs) {
-            self.types.push(field_names(&item.fields, value(&item.attrs, "rename_all").as_deref()).collect());
+            self.types.push(
+                field_names(&item.fields, value(&item.attrs, "rename_all").as_deref()).collect(),
+            );
         }
     }
 
@@ -56,24 +65,38 @@ impl Visit<'_> for Collector {
         if !derives_serde(&item.attrs) {
             return;
         }
-        let mut names: BTreeSet<String> =
-            value(&item.attrs, "tag").map(|tag| format!("tag={tag}")).into_iter().collect();
+        let mut names: BTreeSet<String> = value(&item.attrs, "tag")
+            .map(|tag| format!("tag={tag}"))
+            .into_iter()
+            .collect();
         for variant in &item.variants {
-            let name = value(&variant.attrs, "rename")
-                .unwrap_or_else(|| with_case(&variant.ident.to_string(), value(&item.attrs, "rename_all").as_deref()));
+            let name = value(&variant.attrs, "rename").unwrap_or_else(|| {
+                with_case(
+                    &variant.ident.to_string(),
+                    value(&item.attrs, "rename_all").as_deref(),
+                )
+            });
             names.extend(field_names(&variant.fields, None).map(|field| format!("{name}.{field}")));
             names.insert(name);
         }
+
         self.types.push(names);
     }
 }
 
 fn field_names(fields: &Fields, case: Option<&str>) -> impl Iterator<Item = String> {
-    let is_nameless = |option: Meta| option.path().is_ident("skip") || option.path().is_ident("flatten");
-    fields.iter().filter(move |field| !arguments(&field.attrs, "serde").any(is_nameless)).filter_map(move |field| {
-        let identifier = field.ident.as_ref()?.to_string();
-        Some(value(&field.attrs, "rename").unwrap_or_else(|| with_case(identifier.trim_start_matches("r#"), case)))
-    })
+    let is_nameless =
+        |option: Meta| option.path().is_ident("skip") || option.path().is_ident("flatten");
+    fields
+        .iter()
+        .filter(move |field| !arguments(&field.attrs, "serde").any(is_nameless))
+        .filter_map(move |field| {
+            let identifier = field.ident.as_ref()?.to_string();
+            Some(
+                value(&field.attrs, "rename")
+                    .unwrap_or_else(|| with_case(identifier.trim_start_matches("r#"), case)),
+            )
+        })
 }
 
 /// Applies serde's `rename_all`.
@@ -87,7 +110,10 @@ fn with_case(identifier: &str, case: Option<&str>) -> String {
         Some("camelCase") => pascal()[..1].to_lowercase() + &pascal()[1..],
         Some("snake_case") => {
             let separated = |(index, letter): (usize, char)| {
-                (index > 0 && letter.is_uppercase()).then_some('_').into_iter().chain(letter.to_lowercase())
+                (index > 0 && letter.is_uppercase())
+                    .then_some('_')
+                    .into_iter()
+                    .chain(letter.to_lowercase())
             };
             identifier.char_indices().flat_map(separated).collect()
         }
@@ -96,22 +122,32 @@ fn with_case(identifier: &str, case: Option<&str>) -> String {
 }
 
 fn derives_serde(attributes: &[Attribute]) -> bool {
-    let is_serde = |name: &syn::PathSegment| name.ident == "Serialize" || name.ident == "Deserialize";
-    arguments(attributes, "derive").any(|derived| derived.path().segments.last().is_some_and(is_serde))
+    let is_serde =
+        |name: &syn::PathSegment| name.ident == "Serialize" || name.ident == "Deserialize";
+    arguments(attributes, "derive")
+        .any(|derived| derived.path().segments.last().is_some_and(is_serde))
 }
 
 /// The arguments of every `#[name(...)]` among the attributes.
 fn arguments(attributes: &[Attribute], name: &str) -> impl Iterator<Item = Meta> {
-    attributes.iter().filter(move |attribute| attribute.path().is_ident(name)).flat_map(|attribute| {
-        attribute.parse_args_with(Punctuated::<Meta, Token![,]>::parse_terminated).expect("a list of arguments")
-    })
+    attributes
+        .iter()
+        .filter(move |attribute| attribute.path().is_ident(name))
+        .flat_map(|attribute| {
+            attribute
+                .parse_args_with(Punctuated::<Meta, Token![,]>::parse_terminated)
+                .expect("a list of arguments")
+        })
 }
 
 /// The value of `#[serde(key = "value")]`.
 fn value(attributes: &[Attribute], key: &str) -> Option<String> {
     arguments(attributes, "serde").find_map(|option| match option {
         Meta::NameValue(pair) if pair.path.is_ident(key) => match pair.value {
-            Expr::Lit(ExprLit { lit: Lit::Str(text), .. }) => Some(text.value()),
+            Expr::Lit(ExprLit {
+                lit: Lit::Str(text),
+                ..
+            }) => Some(text.value()),
             _ => None,
         },
         _ => None,
@@ -129,6 +165,16 @@ fn names_are_those_that_serde_uses() {
         struct Page { item_count: u8, #[serde(rename = "old")] new: u8, #[serde(skip)] cache: u8 }
         struct Internal { field: u8 }
     "#;
-    let types: Vec<String> = in_source(source).into_iter().map(|names| Vec::from_iter(names).join(" ")).collect();
-    assert_eq!(types, ["node_drained node_drained.node old tag=type", "itemCount old"]);
+    let types: Vec<String> = in_source(source)
+        .into_iter()
+        .map(|names| Vec::from_iter(names).join(" "))
+        .collect();
+
+    assert_eq!(
+        types,
+        [
+            "node_drained node_drained.node old tag=type",
+            "itemCount old"
+        ]
+    );
 }

@@ -1,4 +1,5 @@
-//! Prints to standard output without panicking when the pipe is closed, as in `mtxfleet streams | head`.
+//! Prints to standard output without panicking when the pipe is closed, as in
+//! `mtxfleet streams | head`.
 
 use std::io::{self, ErrorKind, IsTerminal as _, Write as _};
 
@@ -20,8 +21,16 @@ pub fn print_text(text: impl std::fmt::Display) -> anyhow::Result<()> {
 ///
 /// # Errors
 /// Fails in the same cases as [`print_text`].
-pub fn print_result(json: bool, value: &impl serde::Serialize, message: String) -> anyhow::Result<()> {
-    if json { print_json(value) } else { print_text(message) }
+pub fn print_result(
+    json: bool,
+    value: &impl serde::Serialize,
+    message: String,
+) -> anyhow::Result<()> {
+    if json {
+        print_json(value)
+    } else {
+        print_text(message)
+    }
 }
 
 /// Prints the value as pretty JSON.
@@ -32,8 +41,8 @@ pub fn print_json(value: &impl serde::Serialize) -> anyhow::Result<()> {
     print_text(serde_json::to_string_pretty(value)? + "\n")
 }
 
-/// Clears the terminal and prints as much of the text as fits. If standard output is not a terminal, appends the whole
-/// text.
+/// Clears the terminal and prints as much of the text as fits. If standard output is not a
+/// terminal, appends the whole text.
 ///
 /// # Errors
 /// Fails in the same cases as [`print_text`].
@@ -41,10 +50,18 @@ pub fn redraw(text: impl std::fmt::Display) -> anyhow::Result<()> {
     if !io::stdout().is_terminal() {
         return print_text(format!("{text}\n"));
     }
-    let size = rustix::termios::tcgetwinsize(io::stdout()).ok().filter(|size| size.ws_row > 0 && size.ws_col > 0);
-    let size = size.map_or((usize::MAX, 80), |size| (size.ws_row.into(), size.ws_col.into()));
+    let size = rustix::termios::tcgetwinsize(io::stdout())
+        .ok()
+        .filter(|size| size.ws_row > 0 && size.ws_col > 0);
+    let size = size.map_or((usize::MAX, 80), |size| {
+        (size.ws_row.into(), size.ws_col.into())
+    });
+
     // Move the cursor to the top left and erase the display (ECMA-48 CUP and ED).
-    print_text(format!("\x1b[H\x1b[J{}", lines_that_fit(&text.to_string(), size)))
+    print_text(format!(
+        "\x1b[H\x1b[J{}",
+        lines_that_fit(&text.to_string(), size)
+    ))
 }
 
 /// Returns the leading lines that fit the terminal, leaving one row for the cursor.

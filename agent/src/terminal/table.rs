@@ -13,7 +13,9 @@ pub struct Table {
 
 impl Table {
     pub fn new(heading: &[&str]) -> Self {
-        Self { rows: vec![heading.iter().map(|cell| (*cell).to_owned()).collect()] }
+        Self {
+            rows: vec![heading.iter().map(|cell| (*cell).to_owned()).collect()],
+        }
     }
 
     /// Creates a table without a heading, for rows that continue an earlier table.
@@ -23,7 +25,12 @@ impl Table {
 
     /// Starts a table with one row per item, which is then built column by column.
     pub fn of<T>(items: &[T]) -> Columns<'_, T> {
-        Columns { items, table: Self { rows: vec![Vec::new(); 1 + items.len()] } }
+        Columns {
+            items,
+            table: Self {
+                rows: vec![Vec::new(); 1 + items.len()],
+            },
+        }
     }
 
     pub fn row(&mut self, cells: Vec<String>) {
@@ -42,8 +49,13 @@ impl<'a, T> Columns<'a, T> {
     /// Appends a column.
     #[must_use]
     pub fn column<Cell: ToString>(mut self, heading: &str, cell: impl Fn(&'a T) -> Cell) -> Self {
-        let cells = std::iter::once(heading.to_owned()).chain(self.items.iter().map(|item| cell(item).to_string()));
-        self.table.rows.iter_mut().zip(cells).for_each(|(row, cell)| row.push(cell));
+        let cells = std::iter::once(heading.to_owned())
+            .chain(self.items.iter().map(|item| cell(item).to_string()));
+        self.table
+            .rows
+            .iter_mut()
+            .zip(cells)
+            .for_each(|(row, cell)| row.push(cell));
         self
     }
 }
@@ -51,12 +63,23 @@ impl<'a, T> Columns<'a, T> {
 impl std::fmt::Display for Table {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let columns = self.rows.iter().map(Vec::len).max().unwrap_or(0);
-        let width = |column: usize| self.rows.iter().filter_map(|row| Some(row.get(column)?.chars().count())).max();
-        let widths: Vec<usize> = (0..columns).map(|column| width(column).unwrap_or(0).min(MAX_COLUMN_WIDTH)).collect();
+        let width = |column: usize| {
+            self.rows
+                .iter()
+                .filter_map(|row| Some(row.get(column)?.chars().count()))
+                .max()
+        };
+        let widths: Vec<usize> = (0..columns)
+            .map(|column| width(column).unwrap_or(0).min(MAX_COLUMN_WIDTH))
+            .collect();
         for row in &self.rows {
-            let cells = row.iter().zip(&widths).map(|(cell, width)| format!("{cell:<width$}"));
+            let cells = row
+                .iter()
+                .zip(&widths)
+                .map(|(cell, width)| format!("{cell:<width$}"));
             writeln!(f, "{}", cells.collect::<Vec<_>>().join("  ").trim_end())?;
         }
+
         Ok(())
     }
 }
@@ -66,7 +89,8 @@ pub fn or_dash<T: std::fmt::Display>(value: Option<T>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())
 }
 
-/// Formats an age coarsely, such as `4s`, `12m`, `3h` or `2d`, because it is computed from the clocks of two machines.
+/// Formats an age coarsely, such as `4s`, `12m`, `3h` or `2d`, because it is computed from the
+/// clocks of two machines.
 pub fn age(age: Duration) -> String {
     match age.as_secs() {
         seconds @ 0..60 => format!("{seconds}s"),
@@ -91,15 +115,23 @@ mod tests {
     #[test]
     fn column_builder_prints_the_heading_without_rows() {
         let shown = |nodes: &[(&str, u32)]| {
-            Table::of(nodes).column("NODE", |node| node.0).column("CPU", |node| node.1).table.to_string()
+            Table::of(nodes)
+                .column("NODE", |node| node.0)
+                .column("CPU", |node| node.1)
+                .table
+                .to_string()
         };
-        assert_eq!(shown(&[("dist-1", 3), ("d", 12)]), "NODE    CPU\ndist-1  3\nd       12\n");
+        assert_eq!(
+            shown(&[("dist-1", 3), ("d", 12)]),
+            "NODE    CPU\ndist-1  3\nd       12\n"
+        );
         assert_eq!(shown(&[]), "NODE  CPU\n");
     }
 
     #[test]
     fn age_uses_the_largest_unit() {
-        let shown = [0, 59, 60, 3_599, 3_600, 90_000].map(|seconds| age(Duration::from_secs(seconds)));
+        let shown =
+            [0, 59, 60, 3_599, 3_600, 90_000].map(|seconds| age(Duration::from_secs(seconds)));
         assert_eq!(shown, ["0s", "59s", "1m", "59m", "1h", "1d"]);
     }
 }

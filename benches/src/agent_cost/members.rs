@@ -1,5 +1,5 @@
-//! Simulated fleet members that only gossip, over real UDP from this process. To the measured agent they look like
-//! distribution nodes with readers, each sending a new report every second.
+//! Simulated fleet members that only gossip, over real UDP from this process. To the measured agent
+//! they look like distribution nodes with readers, each sending a new report every second.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -9,8 +9,8 @@ use mtxfleet_gossip::{Gossip, GossipSettings};
 use mtxfleet_leader::OwnReport;
 use mtxfleet_sys::clock::Clock;
 use mtxfleet_wire::{
-    Bitrate, ClusterName, Leg, LegId, LoadReport, NodeFacts, NodeId, Role, ServerHealth, StreamName, StreamReport,
-    UnixMillis, WorkerId,
+    Bitrate, ClusterName, Leg, LegId, LoadReport, NodeFacts, NodeId, Role, ServerHealth,
+    StreamName, StreamReport, UnixMillis, WorkerId,
 };
 use tokio::task::JoinSet;
 
@@ -33,21 +33,35 @@ impl Fleet {
         let hex = value(config, "[cluster]", "key")?;
         let mut key = [0; 32];
         for (byte, digits) in key.iter_mut().zip(hex.as_bytes().chunks(2)) {
-            *byte = u8::from_str_radix(std::str::from_utf8(digits)?, 16).context("the key is hexadecimal")?;
+            *byte = u8::from_str_radix(std::str::from_utf8(digits)?, 16)
+                .context("the key is hexadecimal")?;
         }
-        Ok(Self { cluster: ClusterName::new(value(config, "[cluster]", "name")?)?, key, seed, rtsp })
+
+        Ok(Self {
+            cluster: ClusterName::new(value(config, "[cluster]", "name")?)?,
+            key,
+            seed,
+            rtsp,
+        })
     }
 }
 
 /// Extracts a string value from a section of a test cluster's configuration file.
 pub fn value<'a>(config: &'a str, section: &str, key: &str) -> Result<&'a str> {
-    let (_, rest) = config.split_once(section).with_context(|| format!("no {section}"))?;
+    let (_, rest) = config
+        .split_once(section)
+        .with_context(|| format!("no {section}"))?;
     let start = format!("{key} = \"");
-    let line = rest.lines().take_while(|line| !line.starts_with('[')).find_map(|line| line.strip_prefix(&start));
-    line.and_then(|line| line.strip_suffix('"')).with_context(|| format!("no {key} in {section}"))
+    let line = rest
+        .lines()
+        .take_while(|line| !line.starts_with('['))
+        .find_map(|line| line.strip_prefix(&start));
+    line.and_then(|line| line.strip_suffix('"'))
+        .with_context(|| format!("no {key} in {section}"))
 }
 
-/// Starts `count` simulated nodes that only gossip. They run until the returned set of tasks is dropped.
+/// Starts `count` simulated nodes that only gossip. They run until the returned set of tasks is
+/// dropped.
 pub async fn start(fleet: &Fleet, count: usize) -> Result<JoinSet<()>> {
     let mut tasks = JoinSet::new();
     for number in 0..count {
@@ -64,9 +78,16 @@ pub async fn start(fleet: &Fleet, count: usize) -> Result<JoinSet<()>> {
             seed_refresh: Duration::from_secs(30),
             lose_in_1000: 0,
         };
+
         let (gossip, mut peers) = Gossip::start(settings, Clock::wall()).await?;
         gossip.set(OwnReport::Facts(Box::new(facts(fleet)))).await?;
-        gossip.set_streams(&(0..STREAMS).map(|at| stream(number, at)).collect::<Result<Vec<_>>>()?).await;
+        gossip
+            .set_streams(
+                &(0..STREAMS)
+                    .map(|at| stream(number, at))
+                    .collect::<Result<Vec<_>>>()?,
+            )
+            .await;
         tasks.spawn(async move {
             let mut second = tokio::time::interval(Duration::from_secs(1));
             for turn in 0_u32.. {
@@ -77,6 +98,7 @@ pub async fn start(fleet: &Fleet, count: usize) -> Result<JoinSet<()>> {
             }
         });
     }
+
     Ok(tasks)
 }
 

@@ -1,5 +1,5 @@
-//! Cameras and viewers that cost little CPU. Each frame ends with its number and its send time, so a viewer can count
-//! lost frames and measure their delay. The frames cannot be decoded.
+//! Cameras and viewers that cost little CPU. Each frame ends with its number and its send time, so
+//! a viewer can count lost frames and measure their delay. The frames cannot be decoded.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, LazyLock, Mutex};
@@ -19,8 +19,8 @@ pub const SDP: &str = "v=0\r\no=- 0 0 IN IP4 127.0.0.1\r\ns=camera\r\nc=IN IP4 0
 
 const PAYLOAD_BYTES: usize = 1_300;
 
-/// The length of the trailer at the end of each frame. It holds the frame's number and send time as 16 hexadecimal
-/// digits each, which cannot form an H.264 start code.
+/// The length of the trailer at the end of each frame. It holds the frame's number and send time as
+/// 16 hexadecimal digits each, which cannot form an H.264 start code.
 const TRAILER_BYTES: usize = 32;
 
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(20);
@@ -47,7 +47,10 @@ pub struct Endpoint {
 
 impl Endpoint {
     pub const fn open(address: SocketAddr) -> Self {
-        Self { address, credentials: None }
+        Self {
+            address,
+            credentials: None,
+        }
     }
 }
 
@@ -62,13 +65,25 @@ pub struct Link {
 impl Link {
     pub fn new(socket: TcpStream) -> Result<Self> {
         socket.set_nodelay(true)?;
-        Ok(Self { socket, received: BytesMut::new(), headers: String::new() })
+        Ok(Self {
+            socket,
+            received: BytesMut::new(),
+            headers: String::new(),
+        })
     }
 
     pub async fn connect(to: &Endpoint) -> Result<Self> {
-        let header = |credentials| format!("Authorization: Basic {}\r\n", BASE64_STANDARD.encode(credentials));
+        let header = |credentials| {
+            format!(
+                "Authorization: Basic {}\r\n",
+                BASE64_STANDARD.encode(credentials)
+            )
+        };
         let headers = to.credentials.as_ref().map(header).unwrap_or_default();
-        Ok(Self { headers, ..Self::new(TcpStream::connect(to.address).await?)? })
+        Ok(Self {
+            headers,
+            ..Self::new(TcpStream::connect(to.address).await?)?
+        })
     }
 
     /// Returns the next interleaved packet or RTSP message. Cancel safe.
@@ -78,7 +93,10 @@ impl Link {
                 return Ok(item);
             }
             self.received.reserve(32 * 1024);
-            ensure!(self.socket.read_buf(&mut self.received).await? > 0, "the connection was closed");
+            ensure!(
+                self.socket.read_buf(&mut self.received).await? > 0,
+                "the connection was closed"
+            );
         }
     }
 
@@ -88,37 +106,56 @@ impl Link {
             [] | [b'$', ..] => return None,
             text => {
                 let head = text.windows(4).position(|bytes| bytes == b"\r\n\r\n")? + 4;
-                head + header(&text[..head], "Content-Length").and_then(|length| length.parse().ok()).unwrap_or(0)
+                head + header(&text[..head], "Content-Length")
+                    .and_then(|length| length.parse().ok())
+                    .unwrap_or(0)
             }
         };
         (length <= self.received.len()).then(|| self.received.split_to(length))
     }
 
     async fn send(&mut self, method: &str, url: &str, rest: &str) -> Result<()> {
-        let request = format!("{method} {url} RTSP/1.0\r\nCSeq: 1\r\n{}{rest}", self.headers);
+        let request = format!(
+            "{method} {url} RTSP/1.0\r\nCSeq: 1\r\n{}{rest}",
+            self.headers
+        );
         Ok(self.socket.write_all(request.as_bytes()).await?)
     }
 
-    /// Sends an RTSP request and waits for its response. `rest` holds any further header lines, the empty line and the
-    /// body.
+    /// Sends an RTSP request and waits for its response. `rest` holds any further header lines, the
+    /// empty line and the body.
     pub async fn call(&mut self, method: &str, url: &str, rest: &str) -> Result<()> {
         self.send(method, url, rest).await?;
         let mut response = self.next().await?;
         while response[0] == b'$' {
             response = self.next().await?;
         }
-        ensure!(response.starts_with(b"RTSP/1.0 200"), "{method}: {}", String::from_utf8_lossy(&response));
+
+        ensure!(
+            response.starts_with(b"RTSP/1.0 200"),
+            "{method}: {}",
+            String::from_utf8_lossy(&response)
+        );
+
         if method == "SETUP" {
             let session = header(&response, "Session").context("no session")?;
-            self.headers += &format!("Session: {}\r\n", session.split(';').next().unwrap_or_default());
+            self.headers += &format!(
+                "Session: {}\r\n",
+                session.split(';').next().unwrap_or_default()
+            );
         }
         Ok(())
     }
 }
 
 pub fn header<'a>(message: &'a [u8], name: &str) -> Option<&'a str> {
-    let mut fields = std::str::from_utf8(message).ok()?.lines().filter_map(|line| line.split_once(':'));
-    fields.find(|(field, _)| field.eq_ignore_ascii_case(name)).map(|(_, value)| value.trim())
+    let mut fields = std::str::from_utf8(message)
+        .ok()?
+        .lines()
+        .filter_map(|line| line.split_once(':'));
+    fields
+        .find(|(field, _)| field.eq_ignore_ascii_case(name))
+        .map(|(_, value)| value.trim())
 }
 
 /// Dropping it closes its connection.
@@ -127,14 +164,22 @@ pub struct Camera {
 }
 
 impl Camera {
-    /// Starts publishing `stream` over RTSP, and returns once the server has accepted the RECORD request.
+    /// Starts publishing `stream` over RTSP, and returns once the server has accepted the RECORD
+    /// request.
     pub async fn start(to: &Endpoint, stream: &str, video: Video) -> Result<Self> {
-        let (mut link, url) = (Link::connect(to).await?, format!("rtsp://{}/{stream}", to.address));
-        let description = format!("Content-Type: application/sdp\r\nContent-Length: {}\r\n\r\n{SDP}", SDP.len());
+        let mut link = Link::connect(to).await?;
+        let url = format!("rtsp://{}/{stream}", to.address);
+        let description = format!(
+            "Content-Type: application/sdp\r\nContent-Length: {}\r\n\r\n{SDP}",
+            SDP.len()
+        );
         link.call("ANNOUNCE", &url, &description).await?;
+
         let transport = "Transport: RTP/AVP/TCP;unicast;interleaved=0-1;mode=record\r\n\r\n";
-        link.call("SETUP", &format!("{url}/trackID=0"), transport).await?;
+        link.call("SETUP", &format!("{url}/trackID=0"), transport)
+            .await?;
         link.call("RECORD", &url, "\r\n").await?;
+
         let mut task = JoinSet::new();
         task.spawn(publish(link.socket, video));
         Ok(Self { _task: task })
@@ -143,14 +188,21 @@ impl Camera {
 
 async fn publish(mut socket: TcpStream, video: Video) -> Result<()> {
     let mut ticks = tokio::time::interval(Duration::from_secs(1) / video.frames_per_second);
-    let packets = (video.bits_per_second / 8 / video.frames_per_second as usize / PAYLOAD_BYTES).max(2);
-    let (ssrc, mut sequence, mut frame) = (uuid::Uuid::new_v4().as_u128() as u32, 0_u16, Vec::new());
+    let packets =
+        (video.bits_per_second / 8 / video.frames_per_second as usize / PAYLOAD_BYTES).max(2);
+    let ssrc = uuid::Uuid::new_v4().as_u128() as u32;
+    let mut sequence = 0_u16;
+    let mut frame = Vec::new();
     for number in 0_u32.. {
         ticks.tick().await;
         // Discard receiver reports.
         _ = socket.try_read(&mut [0; 1024]);
         let timestamp = number.wrapping_mul(90_000 / video.frames_per_second);
-        let nal_type = if number.is_multiple_of(video.keyframe_interval) { 5 } else { 1 };
+        let nal_type = if number.is_multiple_of(video.keyframe_interval) {
+            5
+        } else {
+            1
+        };
         frame.clear();
         if nal_type == 5 {
             // An RTCP sender report (RFC 3550, section 6.4.1).
@@ -160,25 +212,32 @@ async fn publish(mut socket: TcpStream, video: Video) -> Result<()> {
                 (now.as_secs() + 2_208_988_800) as u32,
                 ((u64::from(now.subsec_nanos()) << 32) / 1_000_000_000) as u32,
             ];
-            [ssrc, ntp[0], ntp[1], timestamp, 0, 0].into_iter().for_each(|word| frame.put_u32(word));
+            [ssrc, ntp[0], ntp[1], timestamp, 0, 0]
+                .into_iter()
+                .for_each(|word| frame.put_u32(word));
         }
+
         for index in 0..packets {
-            let (is_first, is_last) = (u8::from(index == 0), u8::from(index + 1 == packets));
+            let is_first = u8::from(index == 0);
+            let is_last = u8::from(index + 1 == packets);
             frame.put_slice(&[b'$', 0]);
             frame.put_u16(12 + 2 + PAYLOAD_BYTES as u16);
             frame.put_slice(&[0x80, 96 | is_last << 7]);
             frame.put_u16(sequence);
             frame.put_u32(timestamp);
             frame.put_u32(ssrc);
+
             // An FU-A fragment (RFC 6184, section 5.8).
             frame.put_slice(&[0x7c, is_first << 7 | is_last << 6 | nal_type]);
             frame.put_bytes(0x88, PAYLOAD_BYTES);
             sequence = sequence.wrapping_add(1);
         }
+
         frame.truncate(frame.len() - TRAILER_BYTES);
         frame.put_slice(format!("{number:016x}{:016x}", EPOCH.elapsed().as_micros()).as_bytes());
         socket.write_all(&frame).await?;
     }
+
     Ok(())
 }
 
@@ -203,19 +262,29 @@ pub struct Viewer {
 }
 
 impl Viewer {
-    /// Starts a viewer that retries until the stream is available. The viewer does not reconnect once it has received a
-    /// keyframe.
+    /// Starts a viewer that retries until the stream is available. The viewer does not reconnect
+    /// once it has received a keyframe.
     pub fn start(from: &Endpoint, stream: &str) -> Self {
-        let (state, mut task, began) = (Arc::<Mutex<ViewerState>>::default(), JoinSet::new(), Instant::now());
-        let (from, stream, shared) = (from.clone(), stream.to_owned(), Arc::clone(&state));
+        let state = Arc::<Mutex<ViewerState>>::default();
+        let mut task = JoinSet::new();
+        let began = Instant::now();
+        let from = from.clone();
+        let stream = stream.to_owned();
+        let shared = Arc::clone(&state);
         task.spawn(async move {
             while let Err(error) = watch(&from, &stream, began, &shared).await {
-                if shared.lock().expect("no panic").first_keyframe_after.is_some() {
+                if shared
+                    .lock()
+                    .expect("no panic")
+                    .first_keyframe_after
+                    .is_some()
+                {
                     return eprintln!("a viewer of {stream} was disconnected: {error}");
                 }
                 tokio::time::sleep(Duration::from_millis(500)).await;
             }
         });
+
         Self { state, _task: task }
     }
 
@@ -227,39 +296,91 @@ impl Viewer {
 
 /// Waits for the viewers, and returns how long each took to receive a keyframe, in ascending order.
 pub async fn first_keyframes(viewers: &[Viewer]) -> Vec<Duration> {
-    let times = || viewers.iter().map(|viewer| viewer.state.lock().expect("no panic").first_keyframe_after);
+    let times = || {
+        viewers
+            .iter()
+            .map(|viewer| viewer.state.lock().expect("no panic").first_keyframe_after)
+    };
     let began = Instant::now();
     while times().any(|time| time.is_none()) && began.elapsed() < START_TIMEOUT {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
+
     let mut times: Vec<_> = times().map(|time| time.unwrap_or(START_TIMEOUT)).collect();
     times.sort();
     times
 }
 
-async fn watch(from: &Endpoint, stream: &str, began: Instant, state: &Mutex<ViewerState>) -> Result<()> {
-    let (mut link, url) = (Link::connect(from).await?, format!("rtsp://{}/{stream}", from.address));
-    link.call("DESCRIBE", &url, "Accept: application/sdp\r\n\r\n").await?;
-    link.call("SETUP", &format!("{url}/trackID=0"), "Transport: RTP/AVP/TCP;unicast;interleaved=0-1\r\n\r\n").await?;
+async fn watch(
+    from: &Endpoint,
+    stream: &str,
+    began: Instant,
+    state: &Mutex<ViewerState>,
+) -> Result<()> {
+    let mut link = Link::connect(from).await?;
+    let url = format!("rtsp://{}/{stream}", from.address);
+    link.call("DESCRIBE", &url, "Accept: application/sdp\r\n\r\n")
+        .await?;
+    link.call(
+        "SETUP",
+        &format!("{url}/trackID=0"),
+        "Transport: RTP/AVP/TCP;unicast;interleaved=0-1\r\n\r\n",
+    )
+    .await?;
     link.call("PLAY", &url, "\r\n").await?;
-    let (mut previous, mut kept_alive) = (None, Instant::now());
+
+    let mut previous = None;
+    let mut kept_alive = Instant::now();
     loop {
         let mut packet = link.next().await?;
-        let &[b'$', 0, _, _, _, 0x80..=0xff, _, _, _, _, _, _, _, _, _, _, 0x7c, fragment, ..] = &packet[..] else {
+        let &[
+            b'$',
+            0,
+            _,
+            _,
+            _,
+            0x80..=0xff,
+            _,
+            _,
+            _,
+            _,
+            _,
+            _,
+            _,
+            _,
+            _,
+            _,
+            0x7c,
+            fragment,
+            ..,
+        ] = &packet[..]
+        else {
             continue;
         };
+
         packet.advance(packet.len().saturating_sub(TRAILER_BYTES));
         let field = |digits: &[u8]| u64::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok();
         let (number, sent) = packet.split_at(packet.len() / 2);
-        let (number, sent) = field(number).zip(field(sent)).context("a frame is damaged")?;
+        let (number, sent) = field(number)
+            .zip(field(sent))
+            .context("a frame is damaged")?;
         {
             let mut state = state.lock().expect("no panic");
             if fragment & 0x1f == 5 {
-                state.first_keyframe_after.get_or_insert_with(|| began.elapsed());
+                state
+                    .first_keyframe_after
+                    .get_or_insert_with(|| began.elapsed());
             }
-            state.received.delays.push(EPOCH.elapsed().saturating_sub(Duration::from_micros(sent)));
-            state.received.lost += previous.replace(number).map_or(0, |previous| number.saturating_sub(previous + 1));
+
+            state
+                .received
+                .delays
+                .push(EPOCH.elapsed().saturating_sub(Duration::from_micros(sent)));
+            state.received.lost += previous
+                .replace(number)
+                .map_or(0, |previous| number.saturating_sub(previous + 1));
         }
+
         if kept_alive.elapsed() >= KEEP_ALIVE_INTERVAL {
             kept_alive = Instant::now();
             link.send("OPTIONS", &url, "\r\n").await?;

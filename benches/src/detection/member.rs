@@ -1,4 +1,5 @@
-//! One member of the `detection` benchmark. It runs an agent's gossip and failure detection in its own process.
+//! One member of the `detection` benchmark. It runs an agent's gossip and failure detection in its
+//! own process.
 
 use std::collections::BTreeMap;
 use std::io::Read as _;
@@ -8,21 +9,27 @@ use anyhow::{Context as _, Result};
 use mtxfleet_gossip::{Gossip, GossipSettings};
 use mtxfleet_leader::{Fleet, OwnReport};
 use mtxfleet_sys::clock::Clock;
-use mtxfleet_wire::{Bitrate, ClusterName, Liveness, LoadReport, NodeFacts, NodeId, Role, ServerHealth, UnixMillis};
+use mtxfleet_wire::{
+    Bitrate, ClusterName, Liveness, LoadReport, NodeFacts, NodeId, Role, ServerHealth, UnixMillis,
+};
 
-/// How long a node must be suspected before it is declared dead. This is the agent's default for `dead_after`.
+/// How long a node must be suspected before it is declared dead. This is the agent's default for
+/// `dead_after`.
 const DEAD_AFTER: Duration = Duration::from_secs(4);
 const INTERVAL: Duration = Duration::from_millis(200);
 
-/// Prints `up ADDRESS`, and then one line for each liveness change of another node: `alive`, `silent` or `dead`, the
-/// node's name, and the Unix time in microseconds. Exits when standard input closes.
+/// Prints `up ADDRESS`, and then one line for each liveness change of another node: `alive`,
+/// `silent` or `dead`, the node's name, and the Unix time in microseconds. Exits when standard
+/// input closes.
 pub fn run(name: &str, lose_in_1000: u32, seeds: &[String]) -> Result<()> {
     std::thread::spawn(|| {
         let mut rest = Vec::new();
         let _ = std::io::stdin().read_to_end(&mut rest);
         std::process::exit(0);
     });
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
     runtime.block_on(live(name, lose_in_1000, seeds))
 }
 
@@ -41,6 +48,7 @@ async fn live(name: &str, lose_in_1000: u32, seeds: &[String]) -> Result<()> {
         seed_refresh: Duration::from_secs(30),
         lose_in_1000,
     };
+
     let (gossip, mut peers) = Gossip::start(settings, Clock::wall()).await?;
     gossip.set(OwnReport::Facts(Box::new(facts()))).await?;
     println!("up {}", gossip.advertised());
@@ -57,13 +65,17 @@ async fn live(name: &str, lose_in_1000: u32, seeds: &[String]) -> Result<()> {
                 fleet.update(clock.mono(), now.context("gossip has ended")?);
             }
         }
+
         for member in fleet.others() {
             let before = reported.insert(member.peer.node.clone(), member.liveness);
-            // A node that this process knows only from other members' gossip starts in the suspect state. Do not print
-            // that, because no probe has failed.
-            if before == Some(member.liveness) || (before.is_none() && member.liveness == Liveness::Suspect) {
+            // A node that this process knows only from other members' gossip starts in the suspect
+            // state. Do not print that, because no probe has failed.
+            if before == Some(member.liveness)
+                || (before.is_none() && member.liveness == Liveness::Suspect)
+            {
                 continue;
             }
+
             let state = match member.liveness {
                 Liveness::Alive => "alive",
                 Liveness::Suspect => "silent",
@@ -75,7 +87,10 @@ async fn live(name: &str, lose_in_1000: u32, seeds: &[String]) -> Result<()> {
 }
 
 pub fn micros() -> u128 {
-    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_micros()
+    SystemTime::now()
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_micros()
 }
 
 fn facts() -> NodeFacts {

@@ -1,5 +1,5 @@
-//! An in-process RTSP server that serves 2 Mbit/s of H.264 at every path, with new numbering for each connection. The
-//! frames contain random bytes and cannot be decoded.
+//! An in-process RTSP server that serves 2 Mbit/s of H.264 at every path, with new numbering for
+//! each connection. The frames contain random bytes and cannot be decoded.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -43,17 +43,24 @@ fn group_of_pictures() -> Vec<Vec<Vec<u8>>> {
     let mut noise = Random::new(1);
     let mut frames = Vec::new();
     for number in 0..GOP {
-        let (bytes, kind) = if number == 0 { (unit * KEYFRAME_FACTOR, 5) } else { (unit, 1) };
+        let (bytes, kind) = if number == 0 {
+            (unit * KEYFRAME_FACTOR, 5)
+        } else {
+            (unit, 1)
+        };
         let packets = bytes.div_ceil(PAYLOAD);
         let mut frame = Vec::new();
         for at in 0..packets {
-            let (first, last) = (u8::from(at == 0) << 7, u8::from(at + 1 == packets) << 6);
+            let first = u8::from(at == 0) << 7;
+            let last = u8::from(at + 1 == packets) << 6;
             let mut payload = vec![0x7c, first | last | kind];
             payload.extend((payload.len()..bytes / packets).map(|_| noise.next() as u8));
             frame.push(payload);
         }
+
         frames.push(frame);
     }
+
     frames
 }
 
@@ -63,22 +70,38 @@ async fn connection(mut socket: TcpStream, gop: &[Vec<Vec<u8>>]) -> Result<()> {
     loop {
         let request = read_message(&mut socket, &mut buffer).await?;
         let (method, _) = request.split_once(' ').context("no request")?;
-        let url = request.split(' ').nth(1).context("no URL")?.trim_end_matches('/');
-        let sequence = request.lines().find_map(|line| line.strip_prefix("CSeq: ")).context("no CSeq")?;
+        let url = request
+            .split(' ')
+            .nth(1)
+            .context("no URL")?
+            .trim_end_matches('/');
+        let sequence = request
+            .lines()
+            .find_map(|line| line.strip_prefix("CSeq: "))
+            .context("no CSeq")?;
         let (more, body) = match method {
-            "OPTIONS" => ("Public: OPTIONS, DESCRIBE, SETUP, PLAY, TEARDOWN\r\n".to_owned(), ""),
+            "OPTIONS" => (
+                "Public: OPTIONS, DESCRIBE, SETUP, PLAY, TEARDOWN\r\n".to_owned(),
+                "",
+            ),
             "DESCRIBE" => {
                 let length = SDP.len();
                 let base = url.split('?').next().unwrap_or(url);
-                let more =
-                    format!("Content-Base: {base}/\r\nContent-Type: application/sdp\r\nContent-Length: {length}\r\n");
+                let more = format!(
+                    "Content-Base: {base}/\r\nContent-Type: application/sdp\r\n\
+                     Content-Length: {length}\r\n"
+                );
                 (more, SDP)
             }
-            "SETUP" => ("Transport: RTP/AVP/TCP;unicast;interleaved=0-1\r\nSession: 1\r\n".to_owned(), ""),
+            "SETUP" => (
+                "Transport: RTP/AVP/TCP;unicast;interleaved=0-1\r\nSession: 1\r\n".to_owned(),
+                "",
+            ),
             "PLAY" => ("Session: 1\r\n".to_owned(), ""),
             "TEARDOWN" => bail!("the reader leaves"),
             _ => ("Session: 1\r\n".to_owned(), ""),
         };
+
         let answer = format!("RTSP/1.0 200 OK\r\nCSeq: {sequence}\r\n{more}\r\n{body}");
         socket.write_all(answer.as_bytes()).await?;
         if method == "PLAY" {
@@ -88,7 +111,10 @@ async fn connection(mut socket: TcpStream, gop: &[Vec<Vec<u8>>]) -> Result<()> {
 }
 
 /// Reads the headers of one RTSP or HTTP message. Any body stays in `buffer`.
-pub async fn read_message(socket: &mut (impl AsyncRead + Unpin), buffer: &mut Vec<u8>) -> Result<String> {
+pub async fn read_message(
+    socket: &mut (impl AsyncRead + Unpin),
+    buffer: &mut Vec<u8>,
+) -> Result<String> {
     loop {
         if let Some(end) = buffer.windows(4).position(|four| four == b"\r\n\r\n") {
             let message: Vec<u8> = buffer.drain(..end + 4).collect();
@@ -100,21 +126,24 @@ pub async fn read_message(socket: &mut (impl AsyncRead + Unpin), buffer: &mut Ve
     }
 }
 
-/// Sends the group of pictures in a loop and answers the reader's requests. A reader whose keep-alives go unanswered
-/// would reconnect after a minute.
+/// Sends the group of pictures in a loop and answers the reader's requests. A reader whose
+/// keep-alives go unanswered would reconnect after a minute.
 async fn play(mut socket: TcpStream, gop: &[Vec<Vec<u8>>]) -> Result<()> {
     let random = uuid::Uuid::new_v4().as_u128();
-    let (ssrc, mut sequence, mut timestamp) = (random as u32, (random >> 32) as u16, (random >> 64) as u32);
+    let ssrc = random as u32;
+    let mut sequence = (random >> 32) as u16;
+    let mut timestamp = (random >> 64) as u32;
     let mut tick = tokio::time::interval(Duration::from_secs(1) / FRAMES_A_SECOND);
-    let (mut out, mut input) = (Vec::new(), [0; 4096]);
+    let mut out = Vec::new();
+    let mut input = [0; 4096];
     for number in 0_usize.. {
         tokio::select! {
             _ = tick.tick() => {}
             read = socket.read(&mut input) => match read? {
                 0 => return Ok(()),
                 read => {
-                    // The reader's RTSP requests arrive mixed with binary RTCP reports, so search the input for `CSeq`
-                    // lines.
+                    // The reader's RTSP requests arrive mixed with binary RTCP reports, so search
+                    // the input for `CSeq` lines.
                     let text = String::from_utf8_lossy(&input[..read]);
                     for sequence in text.lines().filter(|line| line.starts_with("CSeq: ")) {
                         let answer = format!("RTSP/1.0 200 OK\r\n{sequence}\r\nSession: 1\r\n\r\n");
@@ -124,10 +153,12 @@ async fn play(mut socket: TcpStream, gop: &[Vec<Vec<u8>>]) -> Result<()> {
                 }
             },
         }
+
         out.clear();
         if number % REPORT_INTERVAL_FRAMES == 0 {
             report(&mut out, ssrc, timestamp);
         }
+
         let frame = &gop[number % gop.len()];
         for (at, payload) in frame.iter().enumerate() {
             out.extend_from_slice(&[b'$', 0]);
@@ -142,13 +173,18 @@ async fn play(mut socket: TcpStream, gop: &[Vec<Vec<u8>>]) -> Result<()> {
         timestamp = timestamp.wrapping_add(90_000 / FRAMES_A_SECOND);
         socket.write_all(&out).await?;
     }
+
     Ok(())
 }
 
-/// Appends a sender report (RFC 3550, section 6.4.1). MediaMTX waits for one before it forwards any packets.
+/// Appends a sender report (RFC 3550, section 6.4.1). MediaMTX waits for one before it forwards any
+/// packets.
 fn report(out: &mut Vec<u8>, ssrc: u32, timestamp: u32) {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let ntp = ((since.as_secs() + 2_208_988_800) << 32) | ((u64::from(since.subsec_nanos()) << 32) / 1_000_000_000);
+    let since = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default();
+    let ntp = ((since.as_secs() + 2_208_988_800) << 32)
+        | ((u64::from(since.subsec_nanos()) << 32) / 1_000_000_000);
     out.extend_from_slice(&[b'$', 1, 0, 28, 0x80, 200, 0, 6]);
     out.extend_from_slice(&ssrc.to_be_bytes());
     out.extend_from_slice(&ntp.to_be_bytes());

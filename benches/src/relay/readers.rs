@@ -16,7 +16,8 @@ use tokio::task::JoinSet;
 
 use super::cameras::{BITRATE, read_message};
 
-/// An empty RTCP receiver report on the second channel. MediaMTX closes sessions that are idle for a minute.
+/// An empty RTCP receiver report on the second channel. MediaMTX closes sessions that are idle for
+/// a minute.
 const REPORT: &[u8] = b"$\x01\x00\x08\x80\xc9\x00\x01\x00\x00\x00\x01";
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -33,25 +34,43 @@ impl Readers {
     /// # Errors
     /// Fails if a reader is refused or times out.
     pub async fn start(server: SocketAddr, streams: usize) -> Result<Self> {
-        let (mut counts, mut tasks) = (Vec::new(), JoinSet::new());
+        let mut counts = Vec::new();
+        let mut tasks = JoinSet::new();
         for number in 1..=streams {
             let stream = format!("cam{number}");
             let access = Access::default();
             let opened = open(server, &stream, &access);
-            let opened = tokio::time::timeout(Duration::from_secs(15), opened).await.context("no answer");
-            let (socket, _) = opened.flatten().with_context(|| format!("{stream} at {server}"))?;
+            let opened = tokio::time::timeout(Duration::from_secs(15), opened)
+                .await
+                .context("no answer");
+            let (socket, _) = opened
+                .flatten()
+                .with_context(|| format!("{stream} at {server}"))?;
             let count = Arc::<AtomicU64>::default();
             counts.push(Arc::clone(&count));
             tasks.spawn(drain(socket, count));
         }
+
         // The server answers PLAY before the next keyframe, so wait for data too.
-        let flows = async || counts.iter().all(|count| count.load(Relaxed) > 0).then_some(()).ok_or("not yet");
+        let flows = async || {
+            counts
+                .iter()
+                .all(|count| count.load(Relaxed) > 0)
+                .then_some(())
+                .ok_or("not yet")
+        };
         wait_for("every reader's first packet", TIMEOUT, flows).await?;
-        Ok(Self { counts, _tasks: tasks })
+        Ok(Self {
+            counts,
+            _tasks: tasks,
+        })
     }
 
     pub fn bytes(&self) -> Vec<u64> {
-        self.counts.iter().map(|count| count.load(Relaxed)).collect()
+        self.counts
+            .iter()
+            .map(|count| count.load(Relaxed))
+            .collect()
     }
 
     /// Checks that each reader received at least 90% of its camera's data since `before`.
@@ -62,7 +81,11 @@ impl Readers {
         let wanted = BITRATE as f64 / 8.0 * passed.as_secs_f64();
         for (at, (now, before)) in self.bytes().into_iter().zip(before).enumerate() {
             let got = (now - before) as f64;
-            ensure!(got > 0.9 * wanted, "the reader of cam{} got {got} of {wanted} bytes", at + 1);
+            ensure!(
+                got > 0.9 * wanted,
+                "the reader of cam{} got {got} of {wanted} bytes",
+                at + 1
+            );
         }
         Ok(())
     }
@@ -82,9 +105,14 @@ impl Watching {
     pub async fn start(server: SocketAddr, stream: &str, access: &Access) -> Result<Self> {
         let (mut socket, mut buffer) = open(server, stream, access).await?;
         if buffer.is_empty() {
-            ensure!(socket.read_buf(&mut buffer).await? > 0, "closed before the first packet");
+            ensure!(
+                socket.read_buf(&mut buffer).await? > 0,
+                "closed before the first packet"
+            );
         }
-        let (count, mut task) = (Arc::<AtomicU64>::default(), JoinSet::new());
+
+        let count = Arc::<AtomicU64>::default();
+        let mut task = JoinSet::new();
         task.spawn(drain(socket, Arc::clone(&count)));
         Ok(Self { count, _task: task })
     }
@@ -113,27 +141,51 @@ async fn open(server: SocketAddr, stream: &str, access: &Access) -> Result<(Sock
         Some(tls) => Box::new(tls.wrap(plain).await?),
         None => Box::new(plain),
     };
-    let scheme = if access.tls.is_some() { "rtsps" } else { "rtsp" };
+    let scheme = if access.tls.is_some() {
+        "rtsps"
+    } else {
+        "rtsp"
+    };
     let credentials = access.credentials.map(|(user, password)| {
         let both = BASE64_STANDARD.encode(format!("{user}:{password}"));
         format!("\r\nAuthorization: Basic {both}")
     });
     let credentials = credentials.unwrap_or_default();
-    let (mut buffer, url) = (Vec::new(), format!("{scheme}://{server}/{stream}"));
+    let mut buffer = Vec::new();
+    let url = format!("{scheme}://{server}/{stream}");
     let accept = format!("Accept: application/sdp{credentials}");
     let described = ask(&mut socket, &mut buffer, 1, "DESCRIBE", &url, &accept).await?;
-    let length = header(&described, "content-length").and_then(|text| text.parse().ok()).unwrap_or(0);
+    let length = header(&described, "content-length")
+        .and_then(|text| text.parse().ok())
+        .unwrap_or(0);
+
     while buffer.len() < length {
-        ensure!(socket.read_buf(&mut buffer).await? > 0, "the connection closed in the middle of the SDP");
+        ensure!(
+            socket.read_buf(&mut buffer).await? > 0,
+            "the connection closed in the middle of the SDP"
+        );
     }
+
     let sdp = String::from_utf8_lossy(&buffer.drain(..length).collect::<Vec<_>>()).into_owned();
-    let control = sdp.lines().rev().find_map(|line| line.strip_prefix("a=control:")).context("no control")?;
+    let control = sdp
+        .lines()
+        .rev()
+        .find_map(|line| line.strip_prefix("a=control:"))
+        .context("no control")?;
     let base = header(&described, "content-base").unwrap_or_else(|| format!("{url}/"));
-    let track = if control.starts_with("rtsp") { control.to_owned() } else { format!("{base}{control}") };
+    let track = if control.starts_with("rtsp") {
+        control.to_owned()
+    } else {
+        format!("{base}{control}")
+    };
     let transport = format!("Transport: RTP/AVP/TCP;unicast;interleaved=0-1{credentials}");
     let set_up = ask(&mut socket, &mut buffer, 2, "SETUP", &track, &transport).await?;
     let session = header(&set_up, "session").context("no session")?;
-    let session = format!("Session: {}{credentials}", session.split(';').next().unwrap_or_default());
+    let session = format!(
+        "Session: {}{credentials}",
+        session.split(';').next().unwrap_or_default()
+    );
+
     ask(&mut socket, &mut buffer, 3, "PLAY", &base, &session).await?;
     Ok((socket, buffer))
 }
@@ -155,12 +207,15 @@ async fn ask(
 
 fn header(answer: &str, name: &str) -> Option<String> {
     let named = |line: &str| {
-        line.split_once(':').filter(|(of, _)| of.eq_ignore_ascii_case(name)).map(|(_, v)| v.trim().to_owned())
+        line.split_once(':')
+            .filter(|(of, _)| of.eq_ignore_ascii_case(name))
+            .map(|(_, v)| v.trim().to_owned())
     };
     answer.lines().find_map(named)
 }
 
-/// Reads and counts bytes, and sends keep-alives. Callers detect a closed connection because its count stops growing.
+/// Reads and counts bytes, and sends keep-alives. Callers detect a closed connection because its
+/// count stops growing.
 async fn drain(socket: Socket, count: Arc<AtomicU64>) {
     let (mut from, mut to) = tokio::io::split(socket);
     let read = async {
@@ -175,5 +230,6 @@ async fn drain(socket: Socket, count: Arc<AtomicU64>) {
             tokio::time::sleep(REPORT_INTERVAL).await;
         }
     };
+
     tokio::select! { () = read => {}, () = report => {} }
 }

@@ -1,4 +1,5 @@
-//! Measures the lower bound for any balancer that forwards frames without delay: one write per frame and viewer.
+//! Measures the lower bound for any balancer that forwards frames without delay: one write per
+//! frame and viewer.
 
 use std::io::Write as _;
 use std::net::{Ipv4Addr, TcpListener};
@@ -13,10 +14,12 @@ use tokio::task::JoinSet;
 const FRAME: [u8; 10_000] = [7; 10_000];
 const INTERVAL: Duration = Duration::from_millis(40);
 
-/// Returns the CPU use, in percent of a core, of a thread that only writes frames to `viewers` sockets.
+/// Returns the CPU use, in percent of a core, of a thread that only writes frames to `viewers`
+/// sockets.
 pub async fn writes(viewers: usize, lasts: Duration) -> Result<f64> {
-    let (listener, mut reading, mut sockets) =
-        (TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?, JoinSet::new(), Vec::new());
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
+    let mut reading = JoinSet::new();
+    let mut sockets = Vec::new();
     for _ in 0..viewers {
         let mut viewer = TcpStream::connect(listener.local_addr()?).await?;
         reading.spawn(async move {
@@ -27,19 +30,34 @@ pub async fn writes(viewers: usize, lasts: Duration) -> Result<f64> {
         socket.set_nodelay(true)?;
         sockets.push(socket);
     }
+
     let writing = move || {
-        let (began, spent) = (Instant::now(), thread_cpu_time()?);
+        let began = Instant::now();
+        let spent = thread_cpu_time()?;
         for number in 1..=lasts.div_duration_f64(INTERVAL) as u32 {
-            sockets.iter_mut().try_for_each(|socket| socket.write_all(&FRAME))?;
+            sockets
+                .iter_mut()
+                .try_for_each(|socket| socket.write_all(&FRAME))?;
             std::thread::sleep((INTERVAL * number).saturating_sub(began.elapsed()));
         }
-        Ok(thread_cpu_time()?.saturating_sub(spent).div_duration_f64(began.elapsed()) * 100.0)
+
+        Ok(thread_cpu_time()?
+            .saturating_sub(spent)
+            .div_duration_f64(began.elapsed())
+            * 100.0)
     };
+
     tokio::task::spawn_blocking(writing).await?
 }
 
 /// Returns this thread's CPU time.
 fn thread_cpu_time() -> Result<Duration> {
     let schedstat = std::fs::read_to_string("/proc/thread-self/schedstat")?;
-    Ok(Duration::from_nanos(schedstat.split(' ').next().context("schedstat is empty")?.parse()?))
+    Ok(Duration::from_nanos(
+        schedstat
+            .split(' ')
+            .next()
+            .context("schedstat is empty")?
+            .parse()?,
+    ))
 }

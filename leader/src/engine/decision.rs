@@ -1,5 +1,5 @@
-//! The result of one scaling decision, with the rule and the reasons behind it. Decisions to do nothing are explained
-//! too.
+//! The result of one scaling decision, with the rule and the reasons behind it. Decisions to do
+//! nothing are explained too.
 
 use std::fmt;
 use std::time::Duration;
@@ -44,13 +44,20 @@ impl fmt::Display for Rule {
 }
 
 /// One reason why the engine did or did not change the cluster's size.
-// This is not an error type. `thiserror` only derives `Display`, which keeps each message next to its variant.
+// This is not an error type. `thiserror` only derives `Display`, which keeps each message next to
+// its variant.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case", tag = "is")]
 pub enum Reason {
-    /// The load requires `nodes` nodes, according to `metric`, which is the metric that requires the most.
+    /// The load requires `nodes` nodes, according to `metric`, which is the metric that requires
+    /// the most.
     #[error("{} {}", load_needs(*.metric, *.load, *.growth_per_s), counted(.nodes, "node"))]
-    LoadWants { metric: Metric, load: f64, growth_per_s: f64, nodes: u32 },
+    LoadWants {
+        metric: Metric,
+        load: f64,
+        growth_per_s: f64,
+        nodes: u32,
+    },
     #[error("below the minimum of {min}")]
     BelowMin { min: u32 },
     #[error("at the minimum of {min}")]
@@ -60,8 +67,8 @@ pub enum Reason {
     /// The load needs more nodes, but has not yet needed them for the whole scale-up window.
     #[error("waiting {} s more for the scale-up window", .remaining.as_secs_f64().ceil())]
     UpWindow { remaining: Duration },
-    /// The load needs fewer nodes now. However, the scale-down window has not fully elapsed, or the demand was higher
-    /// at some point within it.
+    /// The load needs fewer nodes now. However, the scale-down window has not fully elapsed, or the
+    /// demand was higher at some point within it.
     #[error(fmt = down_window)]
     DownWindow { remaining: Duration, highest: u32 },
     #[error("launching {step} of {}, limited by grow_step", counted(.wanted, "node"))]
@@ -80,8 +87,8 @@ pub enum Reason {
     CpuAfterShrink { cpu: f64, limit: f64 },
     #[error("{} launching", counted_as(.nodes, "node is", "nodes are"))]
     Launching { nodes: u32 },
-    /// The cluster does not shrink yet, because this many nodes recently became unhealthy or unresponsive and may still
-    /// recover.
+    /// The cluster does not shrink yet, because this many nodes recently became unhealthy or
+    /// unresponsive and may still recover.
     #[error("not scaling down until {} declared dead", counted_as(.nodes, "unhealthy node recovers or is", "unhealthy nodes recover or are"))]
     Doubted { nodes: u32 },
     #[error("{} draining", counted_as(.nodes, "node is", "nodes are"))]
@@ -91,25 +98,35 @@ pub enum Reason {
     DrainCancelled { nodes: u32 },
     /// The limits set by the active schedules.
     #[error("schedule {} sets {min} to {max} nodes, {spare} spare", .names.join(", "))]
-    Schedules { names: Vec<String>, min: u32, max: u32, spare: f64 },
+    Schedules {
+        names: Vec<String>,
+        min: u32,
+        max: u32,
+        spare: f64,
+    },
     /// The cluster keeps this many nodes of spare capacity in addition to what the load needs.
     #[error("keeping {}", counted(.nodes, "spare node"))]
     Spare { nodes: f64 },
     /// The load needs fewer nodes, but a schedule prevents scaling down.
     #[error("schedule {schedule} prevents scaling down")]
     InhibitedBy { schedule: String },
-    /// The cluster should shrink, but every node that could be drained is protected or declines the drain.
+    /// The cluster should shrink, but every node that could be drained is protected or declines the
+    /// drain.
     #[error("no node can be drained: all are protected by an operator or by the cloud")]
     NoVictim,
-    /// A reason sent by an orchestrator of a newer release, which this release does not recognize. The plan that
-    /// carries it is still valid.
+    /// A reason sent by an orchestrator of a newer release, which this release does not recognize.
+    /// The plan that carries it is still valid.
     #[serde(other)]
     #[error("a reason that this version does not recognize")]
     Unknown,
 }
 
 fn load_needs(metric: Metric, load: f64, per_s: f64) -> String {
-    let growing = if per_s > 0.0 { format!(", growing by {per_s:.2} per second,") } else { String::new() };
+    let growing = if per_s > 0.0 {
+        format!(", growing by {per_s:.2} per second,")
+    } else {
+        String::new()
+    };
     match (format!("{load:.0}").as_str(), metric) {
         ("1", Metric::Cameras) => format!("1 camera{growing} needs"),
         ("1", Metric::Readers) => format!("1 reader{growing} needs"),
@@ -119,9 +136,17 @@ fn load_needs(metric: Metric, load: f64, per_s: f64) -> String {
 
 fn down_window(remaining: &Duration, highest: &u32, f: &mut fmt::Formatter<'_>) -> fmt::Result {
     if remaining.is_zero() {
-        write!(f, "{} needed within the scale-down window", counted_as(highest, "node was", "nodes were"))
+        write!(
+            f,
+            "{} needed within the scale-down window",
+            counted_as(highest, "node was", "nodes were")
+        )
     } else {
-        write!(f, "waiting {} s more for the scale-down window", remaining.as_secs())
+        write!(
+            f,
+            "waiting {} s more for the scale-down window",
+            remaining.as_secs()
+        )
     }
 }
 
@@ -134,8 +159,8 @@ fn percent(share: f64) -> f64 {
 pub struct Decision {
     /// The cluster's node counts and load on which the decision was based.
     pub inputs: Snapshot,
-    /// The number of nodes that the current load requires, limited to the policy's range. The scale-up and scale-down
-    /// windows and the step limits are not applied to it.
+    /// The number of nodes that the current load requires, limited to the policy's range. The
+    /// scale-up and scale-down windows and the step limits are not applied to it.
     pub wanted: u32,
     pub rule: Rule,
     pub outcome: Outcome,

@@ -1,4 +1,5 @@
-//! The scaling policy, which holds the orchestrator settings that an operator can change, and its validation.
+//! The scaling policy, which holds the orchestrator settings that an operator can change, and its
+//! validation.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -7,15 +8,16 @@ use serde::{Deserialize, Serialize};
 
 use super::schedule::{Schedule, Timetable};
 
-/// The allowed range of spare capacity, in nodes. A negative value deliberately lets nodes exceed their capacity at
-/// times.
+/// The allowed range of spare capacity, in nodes. A negative value deliberately lets nodes exceed
+/// their capacity at times.
 pub(super) const SPARE: RangeInclusive<f64> = -100.0..=10_000.0;
 
 /// A measure of a cluster's load.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Metric {
-    /// The ready streams that an ingestion node owns, plus its pulled cameras that are not responding.
+    /// The ready streams that an ingestion node owns, plus its pulled cameras that are not
+    /// responding.
     Cameras,
     /// Viewers and workers. A worker with two legs counts once.
     Readers,
@@ -58,17 +60,18 @@ pub struct MetricRule {
 /// Settings for the linear forecast of the load at the time when a node launched now will be ready.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Lead {
-    /// The assumed time from a node's launch until its first reader. It is used until the cluster has measured its own
-    /// launches.
+    /// The assumed time from a node's launch until its first reader. It is used until the cluster
+    /// has measured its own launches.
     pub assumed: Duration,
     /// How old a metric is assumed to be when the scaling decision is made.
     pub lag: Duration,
     /// The factor applied to the forecast growth. 0 disables the forecast.
     pub gain: f64,
-    /// The period of recent load samples from which the growth rate is estimated, by a least-squares fit.
+    /// The period of recent load samples from which the growth rate is estimated, by a
+    /// least-squares fit.
     pub window: Duration,
-    /// The number of standard errors that are subtracted from the estimated growth rate, so that random noise does not
-    /// trigger a scale-up.
+    /// The number of standard errors that are subtracted from the estimated growth rate, so that
+    /// random noise does not trigger a scale-up.
     pub noise: f64,
 }
 
@@ -80,10 +83,11 @@ pub struct Policy {
     pub max: u32,
     /// The metrics to scale on. The metric that needs the most nodes determines the size.
     pub metrics: Vec<MetricRule>,
-    /// Extra capacity, as a fraction of the load. A negative value deliberately lets nodes exceed their capacity at
-    /// times.
+    /// Extra capacity, as a fraction of the load. A negative value deliberately lets nodes exceed
+    /// their capacity at times.
     pub headroom: f64,
-    /// The fraction by which the required size must differ from the current size before the cluster is resized.
+    /// The fraction by which the required size must differ from the current size before the cluster
+    /// is resized.
     pub tolerance: f64,
     /// How long the load must need more nodes before any are launched.
     pub up_window: Duration,
@@ -121,19 +125,34 @@ impl Policy {
             refuse("min", "must be at least 1".to_owned());
         }
         if self.min > self.max {
-            refuse("min", format!("{} is greater than max ({}); lower min or raise max", self.min, self.max));
+            refuse(
+                "min",
+                format!(
+                    "{} is greater than max ({}); lower min or raise max",
+                    self.min, self.max
+                ),
+            );
         }
+
         if self.metrics.is_empty() {
-            refuse("metrics", "at least one metric is required to measure the load".to_owned());
+            refuse(
+                "metrics",
+                "at least one metric is required to measure the load".to_owned(),
+            );
         }
+
         for rule in &self.metrics {
             if !(rule.per_node.is_finite() && rule.per_node > 0.0) {
                 refuse(
                     "per_node",
-                    format!("the capacity for {} must be greater than 0, but is {}", rule.metric, rule.per_node),
+                    format!(
+                        "the capacity for {} must be greater than 0, but is {}",
+                        rule.metric, rule.per_node
+                    ),
                 );
             }
         }
+
         for (key, value, range) in [
             ("headroom", self.headroom, -0.5..=10.0),
             ("spare", self.spare, SPARE),
@@ -143,15 +162,30 @@ impl Policy {
             ("cpu_limit", self.cpu_limit.unwrap_or(1.0), 0.05..=1.0),
         ] {
             if !range.contains(&value) {
-                refuse(key, format!("{value} is out of range; use a value from {} to {}", range.start(), range.end()));
+                refuse(
+                    key,
+                    format!(
+                        "{value} is out of range; use a value from {} to {}",
+                        range.start(),
+                        range.end()
+                    ),
+                );
             }
         }
+
         if self.shrink_step == 0 {
-            refuse("shrink_step", "must be at least 1, or the cluster could never shrink".to_owned());
+            refuse(
+                "shrink_step",
+                "must be at least 1, or the cluster could never shrink".to_owned(),
+            );
         }
         if self.grow_step == Some(0) {
-            refuse("grow_step", "must be at least 1, or the cluster could never grow".to_owned());
+            refuse(
+                "grow_step",
+                "must be at least 1, or the cluster could never grow".to_owned(),
+            );
         }
+
         let day = Duration::from_secs(86_400);
         for (key, value) in [
             ("up_window", self.up_window),
@@ -164,6 +198,7 @@ impl Policy {
                 refuse(key, "must not be longer than one day".to_owned());
             }
         }
+
         errors.extend(Timetable::new(self).err().into_iter().flatten());
         errors
     }

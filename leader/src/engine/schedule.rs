@@ -1,6 +1,8 @@
-//! Schedules, which override a policy's limits for a fixed duration each time a cron expression matches.
+//! Schedules, which override a policy's limits for a fixed duration each time a cron expression
+//! matches.
 //!
-//! The module does no I/O. The caller passes in the wall-clock time, and the time zone database is compiled in.
+//! The module does no I/O. The caller passes in the wall-clock time, and the time zone database is
+//! compiled in.
 
 use std::time::Duration;
 
@@ -20,7 +22,8 @@ const MAX_DURATION: Duration = Duration::from_secs(31 * 86_400);
 pub struct Schedule {
     /// The name shown in scaling decisions.
     pub name: String,
-    /// The start times, as a cron expression: minute, hour, day of the month, month and day of the week.
+    /// The start times, as a cron expression: minute, hour, day of the month, month and day of the
+    /// week.
     pub cron: String,
     /// An IANA time zone name, such as `Europe/Berlin`.
     pub time_zone: String,
@@ -59,28 +62,41 @@ impl Timetable {
     ///
     /// Returns every validation error in the schedules.
     pub(crate) fn new(policy: &Policy) -> Result<Self, Vec<PolicyError>> {
-        let (mut read, mut errors) = (Vec::new(), Vec::new());
+        let mut read = Vec::new();
+        let mut errors = Vec::new();
         for schedule in &policy.schedules {
             let mut refuse = |problem: String| {
-                errors.push(PolicyError { key: "schedules", problem: format!("{:?}: {problem}", schedule.name) });
+                errors.push(PolicyError {
+                    key: "schedules",
+                    problem: format!("{:?}: {problem}", schedule.name),
+                });
             };
             let cron = Cron::read(&schedule.cron).map_err(|error| refuse(format!("cron: {error}")));
-            let zone = TimeZoneDatabase::bundled().get(&schedule.time_zone).map_err(|_| {
-                let given = &schedule.time_zone;
-                refuse(format!(
-                    "time_zone: {given:?} is unknown; use an IANA name such as \"Europe/Berlin\" or \"UTC\""
-                ));
-            });
+            let zone = TimeZoneDatabase::bundled()
+                .get(&schedule.time_zone)
+                .map_err(|_| {
+                    let given = &schedule.time_zone;
+                    refuse(format!(
+                        "time_zone: {given:?} is unknown; use an IANA name such as \
+                     \"Europe/Berlin\" or \"UTC\""
+                    ));
+                });
+
             if schedule.lasts < Duration::from_secs(60) || schedule.lasts > MAX_DURATION {
                 refuse("duration: must be between 1m and 31d".to_owned());
             }
-            let (min, max) = (schedule.min.unwrap_or(policy.min), schedule.max.unwrap_or(policy.max));
+            let min = schedule.min.unwrap_or(policy.min);
+            let max = schedule.max.unwrap_or(policy.max);
             if min == 0 || min > max {
                 refuse(format!(
-                    "the range from {min} to {max} nodes is invalid; min must be at least 1 and no greater than max"
+                    "the range from {min} to {max} nodes is invalid; min must be at least 1 and \
+                     no greater than max"
                 ));
             }
-            if schedule.spare.is_some_and(|spare| !super::policy::SPARE.contains(&spare)) {
+            if schedule
+                .spare
+                .is_some_and(|spare| !super::policy::SPARE.contains(&spare))
+            {
                 refuse("spare: must be a number of nodes from -100 to 10000".to_owned());
             }
             if schedule.min.is_none()
@@ -88,16 +104,26 @@ impl Timetable {
                 && schedule.spare.is_none()
                 && !schedule.inhibit_scale_down
             {
-                refuse("the schedule changes nothing; set min, max, spare or inhibit_scale_down".to_owned());
+                refuse(
+                    "the schedule changes nothing; set min, max, spare or inhibit_scale_down"
+                        .to_owned(),
+                );
             }
+
             if let (Ok(cron), Ok(zone)) = (cron, zone) {
                 read.push((schedule.clone(), cron, zone));
             }
         }
-        if errors.is_empty() { Ok(Self(read)) } else { Err(errors) }
+
+        if errors.is_empty() {
+            Ok(Self(read))
+        } else {
+            Err(errors)
+        }
     }
 
-    /// Returns the policy's limits, overridden by the schedules that are active at the wall-clock time `wall`.
+    /// Returns the policy's limits, overridden by the schedules that are active at the wall-clock
+    /// time `wall`.
     pub(crate) fn effective_limits(&self, policy: &Policy, wall: UnixMillis) -> EffectiveLimits {
         let active: Vec<&Schedule> = self
             .0
@@ -105,13 +131,29 @@ impl Timetable {
             .filter(|(rule, cron, zone)| is_active(cron, zone, rule.lasts, wall))
             .map(|(rule, ..)| rule)
             .collect();
-        let min = active.iter().filter_map(|rule| rule.min).max().unwrap_or(policy.min);
+        let min = active
+            .iter()
+            .filter_map(|rule| rule.min)
+            .max()
+            .unwrap_or(policy.min);
         EffectiveLimits {
             min,
             // One schedule's minimum takes precedence over another schedule's lower maximum.
-            max: active.iter().filter_map(|rule| rule.max).max().unwrap_or(policy.max).max(min),
-            spare: active.iter().filter_map(|rule| rule.spare).reduce(f64::max).unwrap_or(policy.spare),
-            inhibited_by: active.iter().find(|rule| rule.inhibit_scale_down).map(|rule| rule.name.clone()),
+            max: active
+                .iter()
+                .filter_map(|rule| rule.max)
+                .max()
+                .unwrap_or(policy.max)
+                .max(min),
+            spare: active
+                .iter()
+                .filter_map(|rule| rule.spare)
+                .reduce(f64::max)
+                .unwrap_or(policy.spare),
+            inhibited_by: active
+                .iter()
+                .find(|rule| rule.inhibit_scale_down)
+                .map(|rule| rule.name.clone()),
             schedules: active.iter().map(|rule| rule.name.clone()).collect(),
         }
     }
@@ -119,13 +161,19 @@ impl Timetable {
 
 /// Whether the schedule's latest start before `wall` was less than `lasts` ago.
 ///
-/// If a daylight saving change skips the start time, the start is delayed by the length of the gap. If the start time
-/// occurs twice, only the first occurrence counts.
+/// If a daylight saving change skips the start time, the start is delayed by the length of the gap.
+/// If the start time occurs twice, only the first occurrence counts.
 fn is_active(cron: &Cron, zone: &TimeZone, lasts: Duration, wall: UnixMillis) -> bool {
-    let Some(now) = i64::try_from(wall.0).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok()) else {
+    let Some(now) = i64::try_from(wall.0)
+        .ok()
+        .and_then(|ms| Timestamp::from_millisecond(ms).ok())
+    else {
         return false;
     };
-    let days_back = std::iter::successors(Some(zone.to_datetime(now).date()), |day| day.yesterday().ok());
+
+    let days_back = std::iter::successors(Some(zone.to_datetime(now).date()), |day| {
+        day.yesterday().ok()
+    });
     let mut days = days_back.take(lasts.as_secs() as usize / 86_400 + 2);
     let last = days.find_map(|day| last_start(cron, zone, day, now));
     last.is_some_and(|last| now.duration_since(last).unsigned_abs() < lasts)
@@ -134,14 +182,21 @@ fn is_active(cron: &Cron, zone: &TimeZone, lasts: Duration, wall: UnixMillis) ->
 /// Returns the latest start on `date` that is not after `now`.
 fn last_start(cron: &Cron, zone: &TimeZone, date: Date, now: Timestamp) -> Option<Timestamp> {
     let weekday = date.weekday().to_sunday_zero_offset();
-    if !cron.on_day(date.month().unsigned_abs(), date.day().unsigned_abs(), weekday.unsigned_abs()) {
+    if !cron.on_day(
+        date.month().unsigned_abs(),
+        date.day().unsigned_abs(),
+        weekday.unsigned_abs(),
+    ) {
         return None;
     }
+
     let moment = |(hour, minute): (u8, u8)| {
         let civil: DateTime = date.at(hour.cast_signed(), minute.cast_signed(), 0, 0);
         zone.to_timestamp(civil).ok()
     };
-    cron.times_backwards().filter_map(moment).find(|moment| *moment <= now)
+    cron.times_backwards()
+        .filter_map(moment)
+        .find(|moment| *moment <= now)
 }
 
 #[cfg(test)]
@@ -167,8 +222,13 @@ mod tests {
     }
 
     fn effective_limits(schedules: &[Schedule], moment: &str) -> EffectiveLimits {
-        let policy = Policy { schedules: schedules.to_vec(), ..distribution_orchestrator::policy() };
-        Timetable::new(&policy).expect("valid schedules").effective_limits(&policy, at(moment))
+        let policy = Policy {
+            schedules: schedules.to_vec(),
+            ..distribution_orchestrator::policy()
+        };
+        Timetable::new(&policy)
+            .expect("valid schedules")
+            .effective_limits(&policy, at(moment))
     }
 
     #[test]
@@ -185,7 +245,11 @@ mod tests {
         ] {
             let found = effective_limits(&[evening()], moment);
             assert_eq!(found.min, min, "{moment}");
-            assert_eq!(found.inhibited_by.as_deref(), (min == 8).then_some("evening"), "{moment}");
+            assert_eq!(
+                found.inhibited_by.as_deref(),
+                (min == 8).then_some("evening"),
+                "{moment}"
+            );
         }
     }
 
@@ -198,9 +262,18 @@ mod tests {
             lasts: Duration::from_secs(86_400),
             ..Schedule::default()
         };
-        let night = Schedule { min: Some(1), max: Some(4), ..always("night") };
-        let event = Schedule { min: Some(9), spare: Some(3.0), ..always("event") };
+        let night = Schedule {
+            min: Some(1),
+            max: Some(4),
+            ..always("night")
+        };
+        let event = Schedule {
+            min: Some(9),
+            spare: Some(3.0),
+            ..always("event")
+        };
         let found = effective_limits(&[night.clone(), event], "2026-01-09T12:00:00Z");
+
         assert_eq!((found.min, found.max, found.spare), (9, 9, 3.0));
         assert_eq!(found.schedules, ["night", "event"]);
         assert_eq!(found.inhibited_by, None);
@@ -215,13 +288,17 @@ mod tests {
             lasts: Duration::from_secs(minutes * 60),
             ..evening()
         };
-        // 2026-03-29: 02:00 to 03:00 does not exist in Berlin; 02:30 is 03:30 summer time, 01:30 UTC.
+
+        // 2026-03-29: 02:00 to 03:00 does not exist in Berlin; 02:30 is 03:30 summer time, 01:30
+        // UTC.
         let spring = [night("30 2 * * *", 10)];
         assert_eq!(effective_limits(&spring, "2026-03-29T01:35:00Z").min, 8);
         assert_eq!(effective_limits(&spring, "2026-03-29T00:35:00Z").min, 2);
+
         // 2026-10-25: 02:30 comes at 00:30 and at 01:30 UTC; the first counts.
         assert_eq!(effective_limits(&spring, "2026-10-25T00:35:00Z").min, 8);
         assert_eq!(effective_limits(&spring, "2026-10-25T01:35:00Z").min, 2);
+
         // A schedule that starts rarely and lasts for many days.
         let monthly = [night("0 0 1 * *", 20 * 24 * 60)];
         assert_eq!(effective_limits(&monthly, "2026-01-20T12:00:00Z").min, 8);
@@ -232,17 +309,44 @@ mod tests {
     fn invalid_schedules_report_every_error() {
         let policy = Policy {
             schedules: vec![
-                Schedule { cron: "61 * * * *".into(), ..evening() },
-                Schedule { time_zone: "Mars/Base".into(), lasts: Duration::ZERO, ..evening() },
-                Schedule { min: Some(30), spare: Some(f64::NAN), ..evening() },
-                Schedule { min: None, inhibit_scale_down: false, ..evening() },
+                Schedule {
+                    cron: "61 * * * *".into(),
+                    ..evening()
+                },
+                Schedule {
+                    time_zone: "Mars/Base".into(),
+                    lasts: Duration::ZERO,
+                    ..evening()
+                },
+                Schedule {
+                    min: Some(30),
+                    spare: Some(f64::NAN),
+                    ..evening()
+                },
+                Schedule {
+                    min: None,
+                    inhibit_scale_down: false,
+                    ..evening()
+                },
             ],
             ..distribution_orchestrator::policy()
         };
+
         let errors: Vec<String> = policy.errors().iter().map(ToString::to_string).collect();
-        for part in ["cron: ", "Mars/Base", "duration", "from 30 to 20", "spare", "changes nothing"] {
-            assert!(errors.iter().any(|error| error.contains(part)), "{part} in {errors:#?}");
+        for part in [
+            "cron: ",
+            "Mars/Base",
+            "duration",
+            "from 30 to 20",
+            "spare",
+            "changes nothing",
+        ] {
+            assert!(
+                errors.iter().any(|error| error.contains(part)),
+                "{part} in {errors:#?}"
+            );
         }
+
         assert_eq!(errors.len(), 6, "{errors:#?}");
     }
 }

@@ -1,4 +1,5 @@
-//! The input of the scaling engine: the node counts and the total load of one cluster at one moment.
+//! The input of the scaling engine: the node counts and the total load of one cluster at one
+//! moment.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,12 +14,13 @@ pub enum Condition {
     Serving,
     /// The node has been launched or returned to service, but is not ready yet.
     Launching,
-    /// The node is draining and serves only its existing connections. The drain is `cancellable` until cleanup begins.
+    /// The node is draining and serves only its existing connections. The drain is `cancellable`
+    /// until cleanup begins.
     Draining {
         cancellable: bool,
     },
-    /// The node is suspected of being down, or its MediaMTX is not responding correctly. It provides no capacity and
-    /// must never be chosen as the least loaded node.
+    /// The node is suspected of being down, or its MediaMTX is not responding correctly. It
+    /// provides no capacity and must never be chosen as the least loaded node.
     Unhealthy,
 }
 
@@ -48,33 +50,41 @@ pub struct NodeView {
 impl NodeView {
     /// Returns the node's value for `metric`. Negative and non-finite values count as missing.
     fn load(&self, metric: Metric) -> Option<f64> {
-        self.loads.get(&metric).copied().filter(|value| value.is_finite() && *value >= 0.0)
+        self.loads
+            .get(&metric)
+            .copied()
+            .filter(|value| value.is_finite() && *value >= 0.0)
     }
 
     /// Returns the number of readers or cameras that a drain would have to move.
     pub fn to_move(&self) -> Option<u32> {
-        [Metric::Readers, Metric::Cameras].into_iter().find_map(|metric| self.load(metric)).map(|value| value as u32)
+        [Metric::Readers, Metric::Cameras]
+            .into_iter()
+            .find_map(|metric| self.load(metric))
+            .map(|value| value as u32)
     }
 }
 
 /// One metric, summed over the cluster.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Load {
-    /// The sum of the reported values. If nodes are missing, it is a lower bound that can justify growing but never
-    /// shrinking.
+    /// The sum of the reported values. If nodes are missing, it is a lower bound that can justify
+    /// growing but never shrinking.
     pub known: f64,
     /// The number of nodes that may have load but did not report it.
     pub missing: u32,
-    /// The part of the reported total (`known`) that comes from the last reports of unresponsive nodes.
+    /// The part of the reported total (`known`) that comes from the last reports of unresponsive
+    /// nodes.
     ///
-    /// Their readers may already have reconnected and be counted on other nodes. This load therefore never makes the
-    /// cluster grow, but it does prevent shrinking.
+    /// Their readers may already have reconnected and be counted on other nodes. This load
+    /// therefore never makes the cluster grow, but it does prevent shrinking.
     pub uncertain: f64,
     /// The part of the reported total (`known`) that is on draining nodes.
     pub draining: f64,
 }
 
-/// The node counts and load of one cluster. Draining and launching nodes are counted separately from serving nodes.
+/// The node counts and load of one cluster. Draining and launching nodes are counted separately
+/// from serving nodes.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Snapshot {
     pub serving: u32,
@@ -83,11 +93,11 @@ pub struct Snapshot {
     /// The number of draining nodes that can still be returned to service.
     pub cancellable: u32,
     pub unhealthy: u32,
-    /// The number of nodes that became unhealthy only recently. They still count towards the cluster's size, and their
-    /// load is unknown.
+    /// The number of nodes that became unhealthy only recently. They still count towards the
+    /// cluster's size, and their load is unknown.
     pub recently_unhealthy: u32,
-    /// The total load for each metric of the policy. It includes the load of draining nodes, because other nodes must
-    /// take it over.
+    /// The total load for each metric of the policy. It includes the load of draining nodes,
+    /// because other nodes must take it over.
     pub loads: BTreeMap<Metric, Load>,
     /// The mean CPU utilization of the serving nodes, or `None` if any of them did not report it.
     pub cpu: Option<f64>,
@@ -98,10 +108,17 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
-    /// Counts `nodes` and sums the given metrics. The caller sets `wall`, `lead` and `recently_unhealthy`.
+    /// Counts `nodes` and sums the given metrics. The caller sets `wall`, `lead` and
+    /// `recently_unhealthy`.
     pub fn of(nodes: &[NodeView], metrics: &[MetricRule]) -> Self {
-        let loads = metrics.iter().map(|rule| (rule.metric, Load::default())).collect();
-        let mut counted = Self { loads, ..Self::default() };
+        let loads = metrics
+            .iter()
+            .map(|rule| (rule.metric, Load::default()))
+            .collect();
+        let mut counted = Self {
+            loads,
+            ..Self::default()
+        };
         let mut cpu = Some(0.0);
         for node in nodes {
             match node.condition {
@@ -116,6 +133,7 @@ impl Snapshot {
                 }
                 Condition::Unhealthy => counted.unhealthy += 1,
             }
+
             for (metric, load) in &mut counted.loads {
                 match node.load(*metric) {
                     Some(value) => {
@@ -126,14 +144,17 @@ impl Snapshot {
                             _ => {}
                         }
                     }
-                    // A node that is still launching and reports no load counts as having zero load, not as missing a
-                    // metric.
+                    // A node that is still launching and reports no load counts as having zero
+                    // load, not as missing a metric.
                     None if node.condition == Condition::Launching => {}
                     None => load.missing += 1,
                 }
             }
         }
-        counted.cpu = cpu.filter(|_| counted.serving > 0).map(|sum| sum / f64::from(counted.serving));
+
+        counted.cpu = cpu
+            .filter(|_| counted.serving > 0)
+            .map(|sum| sum / f64::from(counted.serving));
         counted
     }
 

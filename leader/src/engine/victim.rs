@@ -1,8 +1,9 @@
 //! Chooses which nodes to drain when the cluster shrinks, and gives the reason for each choice.
 //!
-//! Protected nodes are never chosen, and launching nodes and the orchestrator are chosen last. The other nodes are
-//! ranked in this order: unhealthy nodes, nodes that an operator wants replaced, nodes with the oldest version, nodes
-//! in an over-represented zone, and nodes with the fewest readers or cameras to move.
+//! Protected nodes are never chosen, and launching nodes and the orchestrator are chosen last. The
+//! other nodes are ranked in this order: unhealthy nodes, nodes that an operator wants replaced,
+//! nodes with the oldest version, nodes in an over-represented zone, and nodes with the fewest
+//! readers or cameras to move.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -13,7 +14,8 @@ use serde::{Deserialize, Serialize};
 use super::{Condition, NodeView};
 
 /// The reason why a node was chosen to be drained.
-// This is not an error type. `thiserror` only derives `Display`, which keeps each message next to its variant.
+// This is not an error type. `thiserror` only derives `Display`, which keeps each message next to
+// its variant.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case", tag = "is")]
 pub enum VictimReason {
@@ -27,19 +29,27 @@ pub enum VictimReason {
     Cheapest { to_move: u32 },
 }
 
-/// Chooses up to `count` nodes to drain, best choice first. Returns fewer if not enough nodes are eligible.
+/// Chooses up to `count` nodes to drain, best choice first. Returns fewer if not enough nodes are
+/// eligible.
 pub fn choose(nodes: &[NodeView], count: u32) -> Vec<(NodeId, VictimReason)> {
     let mut left: Vec<&NodeView> = nodes.iter().filter(|node| can_drain(node)).collect();
     let mut chosen = Vec::new();
     for _ in 0..count {
-        // Recount the zones on each iteration, because every chosen node makes its zone less crowded.
+        // Recount the zones on each iteration, because every chosen node makes its zone less
+        // crowded.
         let gone: Vec<&NodeId> = chosen.iter().map(|(node, _)| node).collect();
         let zones = zones(nodes.iter().filter(|node| !gone.contains(&&node.node)));
-        let newest = left.iter().map(|node| parts(&node.version)).max().unwrap_or_default();
+        let newest = left
+            .iter()
+            .map(|node| parts(&node.version))
+            .max()
+            .unwrap_or_default();
         let Some(best) = left.iter().copied().min_by_key(|node| {
-            // The orchestrator's own node is normally chosen last. If it is marked for replacement (`outdated`), it is
-            // chosen after the other outdated nodes, but before any node that is up to date.
-            let late = node.orchestrating && !node.outdated || node.condition == Condition::Launching;
+            // The orchestrator's own node is normally chosen last. If it is marked for replacement
+            // (`outdated`), it is chosen after the other outdated nodes, but before any node that
+            // is up to date.
+            let late =
+                node.orchestrating && !node.outdated || node.condition == Condition::Launching;
             let healthy = node.condition != Condition::Unhealthy;
             (
                 late,
@@ -53,20 +63,31 @@ pub fn choose(nodes: &[NodeView], count: u32) -> Vec<(NodeId, VictimReason)> {
         }) else {
             break;
         };
+
         let reason = if best.condition == Condition::Unhealthy {
             VictimReason::Unhealthy
         } else if best.outdated || parts(&best.version) < newest {
-            VictimReason::OlderImage { version: best.version.clone() }
+            VictimReason::OlderImage {
+                version: best.version.clone(),
+            }
         } else if excess(&zones, best) > 0 {
             let nodes = zones.get(best.zone.as_str()).copied().unwrap_or_default();
-            VictimReason::CrowdedZone { zone: best.zone.clone(), nodes }
+            VictimReason::CrowdedZone {
+                zone: best.zone.clone(),
+                nodes,
+            }
         } else {
-            // The engine does not shrink while metrics are missing, so this node has reported its load.
-            VictimReason::Cheapest { to_move: best.to_move().unwrap_or(u32::MAX) }
+            // The engine does not shrink while metrics are missing, so this node has reported its
+            // load.
+            VictimReason::Cheapest {
+                to_move: best.to_move().unwrap_or(u32::MAX),
+            }
         };
+
         left.retain(|node| node.node != best.node);
         chosen.push((best.node.clone(), reason));
     }
+
     chosen
 }
 
@@ -77,23 +98,30 @@ pub fn can_drain(node: &NodeView) -> bool {
 
 fn zones<'a>(nodes: impl Iterator<Item = &'a NodeView>) -> BTreeMap<&'a str, u32> {
     let mut zones = BTreeMap::new();
-    for node in nodes.filter(|node| !node.zone.is_empty() && !matches!(node.condition, Condition::Draining { .. })) {
+    for node in nodes.filter(|node| {
+        !node.zone.is_empty() && !matches!(node.condition, Condition::Draining { .. })
+    }) {
         *zones.entry(node.zone.as_str()).or_insert(0) += 1;
     }
     zones
 }
 
-/// Returns how many more nodes this node's zone has than it would if nodes were spread evenly over the zones. The even
-/// share is rounded up.
+/// Returns how many more nodes this node's zone has than it would if nodes were spread evenly over
+/// the zones. The even share is rounded up.
 fn excess(zones: &BTreeMap<&str, u32>, node: &NodeView) -> u32 {
     let total: u32 = zones.values().sum();
     let share = total.div_ceil(u32::try_from(zones.len()).unwrap_or(u32::MAX).max(1));
-    zones.get(node.zone.as_str()).map_or(0, |nodes| nodes.saturating_sub(share))
+    zones
+        .get(node.zone.as_str())
+        .map_or(0, |nodes| nodes.saturating_sub(share))
 }
 
 /// Splits a version into its numbers, so that 0.10 sorts after 0.9.
 fn parts(version: &str) -> Vec<u64> {
-    version.split(|c: char| !c.is_ascii_digit()).filter_map(|part| part.parse().ok()).collect()
+    version
+        .split(|c: char| !c.is_ascii_digit())
+        .filter_map(|part| part.parse().ok())
+        .collect()
 }
 
 #[cfg(test)]
@@ -117,7 +145,10 @@ mod tests {
     }
 
     fn order(nodes: &[NodeView]) -> Vec<String> {
-        choose(nodes, 9).into_iter().map(|(node, reason)| format!("{node}: {reason}")).collect()
+        choose(nodes, 9)
+            .into_iter()
+            .map(|(node, reason)| format!("{node}: {reason}"))
+            .collect()
     }
 
     #[test]
@@ -134,23 +165,45 @@ mod tests {
             node("kept", "0.8.0", "c", 0),
             node("leaving", "0.8.0", "c", 0),
         ];
+
         nodes[6].condition = Condition::Unhealthy;
         nodes[7].orchestrating = true;
         nodes[8].protected = true;
         nodes[9].condition = Condition::Draining { cancellable: true };
+
         let order = order(&nodes);
         assert_eq!(order[0], "sick: it is unhealthy");
-        assert_eq!(order[1], "old: it is due for replacement or runs an older version (0.9.0)");
-        assert_eq!(order[2], "cheap: it has the fewest readers or cameras to move (1)");
+        assert_eq!(
+            order[1],
+            "old: it is due for replacement or runs an older version (0.9.0)"
+        );
+        assert_eq!(
+            order[2],
+            "cheap: it has the fewest readers or cameras to move (1)"
+        );
         assert!(order[7].starts_with("leader"), "{order:?}");
-        assert_eq!(order.len(), 8, "protected and draining nodes are never chosen: {order:?}");
+        assert_eq!(
+            order.len(),
+            8,
+            "protected and draining nodes are never chosen: {order:?}"
+        );
     }
 
     #[test]
     fn outdated_orchestrator_drains_after_old_nodes_and_before_new_ones() {
-        let mut nodes = [node("leader", "1", "a", 0), node("old", "1", "a", 9), node("new", "1", "a", 0)];
-        (nodes[0].orchestrating, nodes[0].outdated, nodes[1].outdated) = (true, true, true);
-        let order: Vec<String> = choose(&nodes, 3).into_iter().map(|(node, _)| node.to_string()).collect();
+        let mut nodes = [
+            node("leader", "1", "a", 0),
+            node("old", "1", "a", 9),
+            node("new", "1", "a", 0),
+        ];
+        nodes[0].orchestrating = true;
+        nodes[0].outdated = true;
+        nodes[1].outdated = true;
+
+        let order: Vec<String> = choose(&nodes, 3)
+            .into_iter()
+            .map(|(node, _)| node.to_string())
+            .collect();
         assert_eq!(order, ["old", "leader", "new"]);
     }
 
@@ -163,11 +216,22 @@ mod tests {
 
     #[test]
     fn zone_balance_takes_priority_over_cost() {
-        let nodes =
-            [node("a1", "1", "a", 1), node("b1", "1", "b", 50), node("b2", "1", "b", 60), node("b3", "1", "b", 70)];
+        let nodes = [
+            node("a1", "1", "a", 1),
+            node("b1", "1", "b", 50),
+            node("b2", "1", "b", 60),
+            node("b3", "1", "b", 70),
+        ];
         let chosen = choose(&nodes, 2);
         assert_eq!(chosen[0].0.as_str(), "b1", "{chosen:?}");
-        assert_eq!(chosen[0].1, VictimReason::CrowdedZone { zone: "b".into(), nodes: 3 });
+        assert_eq!(
+            chosen[0].1,
+            VictimReason::CrowdedZone {
+                zone: "b".into(),
+                nodes: 3
+            }
+        );
+
         assert_eq!(chosen[1].0.as_str(), "a1", "{chosen:?}");
     }
 }

@@ -5,11 +5,15 @@ use proptest::prelude::*;
 use super::*;
 
 fn cameras(count: usize, seed: u32) -> Vec<StreamName> {
-    (0..count).map(|n| StreamName::new(format!("site{seed}/cam{n}")).expect("valid")).collect()
+    (0..count)
+        .map(|n| StreamName::new(format!("site{seed}/cam{n}")).expect("valid"))
+        .collect()
 }
 
 fn nodes(count: usize, seed: u32) -> BTreeSet<NodeId> {
-    (0..count).map(|n| NodeId::new(format!("ingest-{seed}-{n}")).expect("valid")).collect()
+    (0..count)
+        .map(|n| NodeId::new(format!("ingest-{seed}-{n}")).expect("valid"))
+        .collect()
 }
 
 fn loads(placed: &BTreeMap<StreamName, NodeId>) -> BTreeMap<&NodeId, usize> {
@@ -20,19 +24,26 @@ fn loads(placed: &BTreeMap<StreamName, NodeId>) -> BTreeMap<&NodeId, usize> {
     loads
 }
 
-/// Removes every `step`-th node, one at a time. Returns the total number of cameras that moved, and the total number
-/// that the removed nodes had.
+/// Removes every `step`-th node, one at a time. Returns the total number of cameras that moved, and
+/// the total number that the removed nodes had.
 ///
-/// If the two are equal, only the cameras that had to move did so. Adding a node gives the same result.
+/// If the two are equal, only the cameras that had to move did so. Adding a node gives the same
+/// result.
 fn share_moved(cameras: &[StreamName], nodes: &BTreeSet<NodeId>, step: usize) -> (f64, f64) {
     let mut placer = Placer::new(cameras);
     let all = placer.place(nodes);
-    let (mut moves, mut had) = (0, 0);
+    let mut moves = 0;
+    let mut had = 0;
     for gone in nodes.iter().step_by(step) {
-        let left = nodes.iter().filter(|other| *other != gone).cloned().collect();
+        let left = nodes
+            .iter()
+            .filter(|other| *other != gone)
+            .cloned()
+            .collect();
         moves += moved(&all, &placer.place(&left));
         had += loads(&all).get(gone).copied().unwrap_or(0);
     }
+
     (moves as f64, had as f64)
 }
 
@@ -99,39 +110,72 @@ proptest! {
     }
 }
 
-/// Checks that adding or removing one of N nodes moves at most 1.1/N of the cameras, averaged over fleets and over the
-/// node that joins or leaves.
+/// Checks that adding or removing one of N nodes moves at most 1.1/N of the cameras, averaged over
+/// fleets and over the node that joins or leaves.
 #[test]
 fn moves_stay_within_110_percent_of_one_nodes_share() {
-    let small = [(2, 5), (3, 5), (5, 5), (10, 5), (2, 8), (3, 8), (5, 8), (10, 8)];
-    let large = [(2, 20), (5, 20), (10, 20), (20, 20), (50, 20), (10, 50), (50, 50), (10, 200), (50, 200)];
+    let small = [
+        (2, 5),
+        (3, 5),
+        (5, 5),
+        (10, 5),
+        (2, 8),
+        (3, 8),
+        (5, 8),
+        (10, 8),
+    ];
+    let large = [
+        (2, 20),
+        (5, 20),
+        (10, 20),
+        (20, 20),
+        (50, 20),
+        (10, 50),
+        (50, 50),
+        (10, 200),
+        (50, 200),
+    ];
+
     for (node_count, per_node) in small.into_iter().chain(large) {
         // Small inventories are quick to place and need more fleets for a stable mean.
         let fleets = (8_000 / (node_count * per_node)).clamp(2, 100) as u32;
         let runs = (0..fleets).map(|seed| {
-            share_moved(&cameras(node_count * per_node, seed), &nodes(node_count, seed), node_count.div_ceil(10))
+            share_moved(
+                &cameras(node_count * per_node, seed),
+                &nodes(node_count, seed),
+                node_count.div_ceil(10),
+            )
         });
         let (moves, had) = runs.fold((0.0, 0.0), |(moves, had), run| (moves + run.0, had + run.1));
         let share = moves / had;
-        assert!(share <= 1.1, "{share:.3}/N moved with {node_count} nodes of {per_node} cameras");
+        assert!(
+            share <= 1.1,
+            "{share:.3}/N moved with {node_count} nodes of {per_node} cameras"
+        );
     }
 }
 
 #[test]
 fn adding_a_camera_moves_about_one_other_on_average() {
-    let (mut moves, mut times) = (0, 0);
+    let mut moves = 0;
+    let mut times = 0;
     for node_count in [3, 10, 20] {
         for per_node in [5, 20, 50] {
             for seed in 0..10 {
                 let nodes = nodes(node_count, seed);
                 let before = cameras(node_count * per_node, seed);
-                let after: Vec<StreamName> = before.iter().cloned().chain(cameras(1, !seed)).collect();
+                let after: Vec<StreamName> =
+                    before.iter().cloned().chain(cameras(1, !seed)).collect();
                 moves += moved(&place(&before, &nodes), &place(&after, &nodes));
                 times += 1;
             }
         }
     }
-    assert!(moves < 2 * times, "{moves} other cameras moved in {times} additions");
+
+    assert!(
+        moves < 2 * times,
+        "{moves} other cameras moved in {times} additions"
+    );
 }
 
 #[test]

@@ -1,5 +1,5 @@
-//! Measures how long launches take, from the launch time that the cloud reports until the node is in service. The
-//! scaling engine uses the result as its lead time.
+//! Measures how long launches take, from the launch time that the cloud reports until the node is
+//! in service. The scaling engine uses the result as its lead time.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -9,11 +9,12 @@ use mtxfleet_wire::{InstanceId, Mono};
 use super::MemberStatus;
 use crate::cloud::Group;
 
-/// The time that a node takes to launch is estimated as the median of this many launches, so that one slow launch does
-/// not distort it.
+/// The time that a node takes to launch is estimated as the median of this many launches, so that
+/// one slow launch does not distort it.
 const LAUNCH_HISTORY: usize = 5;
 
-/// The milestones of one launch, each measured from its start. A milestone is `None` until it is reached.
+/// The milestones of one launch, each measured from its start. A milestone is `None` until it is
+/// reached.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LaunchTimes {
     pub instance: InstanceId,
@@ -29,8 +30,8 @@ struct Launch {
     began: Mono,
     /// Whether the cloud reported the instance's age.
     age_reported: bool,
-    /// Whether the instance was first seen before it started serving. Only then can the moment when it entered service
-    /// be measured. `None` before the first sample.
+    /// Whether the instance was first seen before it started serving. Only then can the moment when
+    /// it entered service be measured. `None` before the first sample.
     watched: Option<bool>,
     times: LaunchTimes,
 }
@@ -49,28 +50,41 @@ impl Launches {
         for instance in &group.instances {
             // If the cloud reports no age, measure from the first listing.
             let age = instance.age.unwrap_or_default();
-            // Do not measure the launch time of an old instance. It may have served for days, even if it is not serving
-            // now or has not been seen in gossip yet.
+            // Do not measure the launch time of an old instance. It may have served for days, even
+            // if it is not serving now or has not been seen in gossip yet.
             let is_new = age <= now.0 && age < boot_deadline;
-            let times = LaunchTimes { instance: instance.id.clone(), joined: None, serving: None, first_reader: None };
+            let times = LaunchTimes {
+                instance: instance.id.clone(),
+                joined: None,
+                serving: None,
+                first_reader: None,
+            };
             let new = Launch {
                 began: Mono(now.0.saturating_sub(age)),
                 age_reported: false,
                 watched: (!is_new).then_some(false),
                 times,
             };
-            self.known.entry(instance.id.clone()).or_insert(new).age_reported |= instance.age.is_some();
+
+            self.known
+                .entry(instance.id.clone())
+                .or_insert(new)
+                .age_reported |= instance.age.is_some();
         }
     }
 
     pub(super) fn sample(&mut self, now: Mono, members: &[MemberStatus]) {
-        self.updates.retain(|old| self.known.contains_key(&old.instance));
+        self.updates
+            .retain(|old| self.known.contains_key(&old.instance));
         for (id, launch) in &mut self.known {
-            let member = members.iter().find(|member| member.instance.as_ref() == Some(id));
+            let member = members
+                .iter()
+                .find(|member| member.instance.as_ref() == Some(id));
             let serves = member.is_some_and(|member| member.serves);
             if !*launch.watched.get_or_insert(!serves) {
                 continue;
             }
+
             let since = now.since(launch.began);
             let before = launch.times.clone();
             if member.is_some() {
@@ -85,6 +99,7 @@ impl Launches {
                     }
                 }
             }
+
             if member.is_some_and(|member| member.serves && member.has_readers) {
                 launch.times.first_reader.get_or_insert(since);
             }
@@ -107,7 +122,9 @@ impl Launches {
 
     /// Returns the time since the instance was launched, or `None` if it is not listed.
     pub(super) fn age(&self, now: Mono, instance: &InstanceId) -> Option<Duration> {
-        self.known.get(instance).map(|launch| now.since(launch.began))
+        self.known
+            .get(instance)
+            .map(|launch| now.since(launch.began))
     }
 }
 
@@ -124,13 +141,29 @@ mod tests {
     fn old_node_that_is_briefly_down_is_not_measured_as_a_launch() {
         let id = InstanceId::new("i-1").expect("valid");
         let lead = |age: Duration, serves: &[bool]| {
-            let (state, protected) = (InstanceState::InService, false);
-            let instance =
-                Instance { id: id.clone(), state, age: Some(age), node: None, zone: String::new(), protected };
-            let (instances, keeps) = (vec![instance], None);
-            let group =
-                Group { role: Role::Distribution, desired: 1, min: 1, max: 9, instances, termination_blocker: keeps };
-            let (mut launches, mut now) = (Launches::default(), Mono(MINUTE * 2_000));
+            let state = InstanceState::InService;
+            let protected = false;
+            let instance = Instance {
+                id: id.clone(),
+                state,
+                age: Some(age),
+                node: None,
+                zone: String::new(),
+                protected,
+            };
+            let instances = vec![instance];
+            let keeps = None;
+            let group = Group {
+                role: Role::Distribution,
+                desired: 1,
+                min: 1,
+                max: 9,
+                instances,
+                termination_blocker: keeps,
+            };
+
+            let mut launches = Launches::default();
+            let mut now = Mono(MINUTE * 2_000);
             launches.listed(now, &group, MINUTE * 10);
             for serves in serves.iter().copied() {
                 let member = MemberStatus {
@@ -143,11 +176,25 @@ mod tests {
                 launches.sample(now, &[member]);
                 now = now + MINUTE;
             }
+
             launches.lead()
         };
-        assert_eq!(lead(MINUTE * 1_500, &[true, false, true]), None, "down after the first sample");
-        assert_eq!(lead(MINUTE * 1_500, &[false, true]), None, "down at the first sample");
-        assert_eq!(lead(MINUTE * 3_000, &[false, true]), None, "older than this agent");
+
+        assert_eq!(
+            lead(MINUTE * 1_500, &[true, false, true]),
+            None,
+            "down after the first sample"
+        );
+        assert_eq!(
+            lead(MINUTE * 1_500, &[false, true]),
+            None,
+            "down at the first sample"
+        );
+        assert_eq!(
+            lead(MINUTE * 3_000, &[false, true]),
+            None,
+            "older than this agent"
+        );
         assert_eq!(lead(MINUTE, &[false, true]), Some(MINUTE * 2));
     }
 }

@@ -27,13 +27,15 @@ struct Faults {
     protected_instance: Option<InstanceId>,
 }
 
-/// A mock cloud group and registry, with the scaler under test. Instances start serving 10 s after launch.
+/// A mock cloud group and registry, with the scaler under test. Instances start serving 10 s after
+/// launch.
 struct World {
     now: u64,
     scaler: GroupScaler,
     term: u64,
     lease: u64,
-    /// Whether this node holds the lease. `None` means that Redis is unreachable and the node is in grow-only mode.
+    /// Whether this node holds the lease. `None` means that Redis is unreachable and the node is in
+    /// grow-only mode.
     has_lease: Option<bool>,
     want: Option<u32>,
     grows_in: Option<Duration>,
@@ -54,7 +56,10 @@ struct World {
 
 impl World {
     fn new(nodes: u32) -> Self {
-        let settings = GrowthSettings { poll_interval: Duration::from_secs(5), boot_deadline: Duration::from_secs(60) };
+        let settings = GrowthSettings {
+            poll_interval: Duration::from_secs(5),
+            boot_deadline: Duration::from_secs(60),
+        };
         let mut world = Self {
             now: 1_000,
             scaler: GroupScaler::new(Role::Distribution, settings),
@@ -77,6 +82,7 @@ impl World {
             asked: 0,
             log: Vec::new(),
         };
+
         world.launch(nodes, 0);
         world
     }
@@ -94,14 +100,23 @@ impl World {
     }
 
     fn present(&self) -> u32 {
-        self.instances.values().filter(|(_, state)| *state != InstanceState::Terminating).count() as u32
+        self.instances
+            .values()
+            .filter(|(_, state)| *state != InstanceState::Terminating)
+            .count() as u32
     }
 
     fn authorization(&self) -> Option<ScalingAuthorization> {
         match self.has_lease {
             Some(true) => {
-                let token = Token { epoch: self.term, run: RunId(self.term) };
-                Some(ScalingAuthorization::Term { token, until: Mono(Duration::from_secs(self.now + self.lease)) })
+                let token = Token {
+                    epoch: self.term,
+                    run: RunId(self.term),
+                };
+                Some(ScalingAuthorization::Term {
+                    token,
+                    until: Mono(Duration::from_secs(self.now + self.lease)),
+                })
             }
             Some(false) => None,
             None => Some(ScalingAuthorization::GrowOnly),
@@ -112,7 +127,8 @@ impl World {
         self.now >= born + 10
     }
 
-    /// Builds the scaler's target as the orchestrator would: the current cluster size, or more if the load needs more.
+    /// Builds the scaler's target as the orchestrator would: the current cluster size, or more if
+    /// the load needs more.
     fn goal(&self) -> Option<Goal> {
         let want = self.want?;
         let member = |(id, (born, _)): (&InstanceId, &(u64, InstanceState))| {
@@ -126,41 +142,75 @@ impl World {
                 is_drained: false,
             })
         };
-        let fixed = MemberStatus { instance: None, counted: true, serves: true, has_readers: true, is_drained: false };
+
+        let fixed = MemberStatus {
+            instance: None,
+            counted: true,
+            serves: true,
+            has_readers: true,
+            is_drained: false,
+        };
         let mut members: Vec<MemberStatus> = self.instances.iter().filter_map(member).collect();
         members.extend(std::iter::repeat_n(fixed, self.fixed as usize));
-        let known = members.iter().filter_map(|seat| seat.instance.clone()).collect();
+
+        let known = members
+            .iter()
+            .filter_map(|seat| seat.instance.clone())
+            .collect();
         let launching = self.scaler.launching(self.mono(), &known).len();
         let there = (members.iter().filter(|seat| seat.counted).count() + launching) as u32;
-        let (decided, listing) = (self.mono(), self.scaler.listing());
-        Some(Goal { size: want.max(there), load_wants: want, members, grows_in: self.grows_in, decided, listing })
+        let decided = self.mono();
+        let listing = self.scaler.listing();
+        Some(Goal {
+            size: want.max(there),
+            load_wants: want,
+            members,
+            grows_in: self.grows_in,
+            decided,
+            listing,
+        })
     }
 
     fn second(&mut self) {
         self.now += 1;
         let short = self.desired.saturating_sub(self.present());
         if short > 0 && !self.faults.launches_nothing {
-            self.launch(if self.faults.launches_twice { short * 2 } else { short }, self.now);
+            self.launch(
+                if self.faults.launches_twice {
+                    short * 2
+                } else {
+                    short
+                },
+                self.now,
+            );
         }
+
         let goal = self.goal();
         self.scaler.set_goal(goal);
         while let Some((_, call)) = self.calls_in_flight.overdue(self.mono()) {
-            self.scaler.answered(self.mono(), call, Err(CloudError::TimedOut));
+            self.scaler
+                .answered(self.mono(), call, Err(CloudError::TimedOut));
         }
         self.turn();
     }
 
     /// Executes the scaler's requests until it has no more.
     fn turn(&mut self) {
-        let (now, authorization) = (self.mono(), self.authorization());
-        let asks = self.scaler.tick(now, authorization, &mut self.calls_in_flight);
+        let now = self.mono();
+        let authorization = self.authorization();
+        let asks = self
+            .scaler
+            .tick(now, authorization, &mut self.calls_in_flight);
         let is_over = asks.is_empty();
         for ask in asks {
             match ask {
                 ScalerRequest::Cloud(ask) => {
                     let number = ask.number;
                     if let Some(answer) = self.cloud(ask) {
-                        let (_, call) = self.calls_in_flight.answered(number).expect("the call is in flight");
+                        let (_, call) = self
+                            .calls_in_flight
+                            .answered(number)
+                            .expect("the call is in flight");
                         self.scaler.answered(now, call, answer);
                     }
                 }
@@ -170,6 +220,7 @@ impl World {
                 }
             }
         }
+
         if !is_over {
             self.turn();
         }
@@ -182,7 +233,12 @@ impl World {
     }
 
     fn cloud(&mut self, ask: CloudRequest) -> Option<Result<CloudResponse, CloudError>> {
-        assert!(ask.not_after.is_none_or(|until| self.mono() + CALL_TIMEOUT < until), "the lease outlasts the call");
+        assert!(
+            ask.not_after
+                .is_none_or(|until| self.mono() + CALL_TIMEOUT < until),
+            "the lease outlasts the call"
+        );
+
         self.asked += 1;
         if self.faults.fails {
             return Some(Err(CloudError::Failed("500".into())));
@@ -190,6 +246,7 @@ impl World {
         if self.faults.throttles {
             return Some(Err(CloudError::Throttled("429".into())));
         }
+
         let done = match ask.call {
             CloudCall::Describe => {
                 self.listings += 1;
@@ -201,7 +258,11 @@ impl World {
             CloudCall::SetDesired { desired } => {
                 self.log.push("set");
                 assert!(self.has_lease != Some(false) && desired <= MAX);
-                assert!(desired > self.desired || self.calls.contains(&desired), "never lowered");
+                assert!(
+                    desired > self.desired || self.calls.contains(&desired),
+                    "never lowered"
+                );
+
                 self.calls.push(desired);
                 self.desired = desired;
                 if self.faults.loses_responses {
@@ -209,22 +270,34 @@ impl World {
                 }
                 CloudResponse::Done
             }
-            CloudCall::End { instance, decrement } => {
-                if self.faults.refuses_termination || self.faults.protected_instance.as_ref() == Some(&instance) {
+            CloudCall::End {
+                instance,
+                decrement,
+            } => {
+                if self.faults.refuses_termination
+                    || self.faults.protected_instance.as_ref() == Some(&instance)
+                {
                     return Some(Err(CloudError::Refused("it is kept".into())));
                 }
-                assert!(!decrement || self.desired > 2, "the group never shrinks below its minimum");
+
+                assert!(
+                    !decrement || self.desired > 2,
+                    "the group never shrinks below its minimum"
+                );
+
                 self.desired -= u32::from(decrement);
                 if let Some((_, state)) = self.instances.get_mut(&instance) {
                     *state = InstanceState::Terminating;
                 }
                 self.terminated.push(instance);
+
                 if self.faults.loses_responses {
                     return None;
                 }
                 CloudResponse::Done
             }
         };
+
         Some(Ok(done))
     }
 
@@ -254,17 +327,24 @@ impl World {
         }
         self.log.push("term");
         if token.epoch < self.highest_term {
-            FencedResponse::Superseded { epoch: self.highest_term }
+            FencedResponse::Superseded {
+                epoch: self.highest_term,
+            }
         } else {
             FencedResponse::Written
         }
     }
 
     fn notes(&self) -> String {
-        self.scaler.notes(self.mono()).iter().map(|note| format!("{note}\n")).collect()
+        self.scaler
+            .notes(self.mono())
+            .iter()
+            .map(|note| format!("{note}\n"))
+            .collect()
     }
 
-    /// Simulates the election of another orchestrator, which starts without any of the previous scaler's state.
+    /// Simulates the election of another orchestrator, which starts without any of the previous
+    /// scaler's state.
     fn fail_over(&mut self) {
         self.term += 1;
         self.highest_term = self.term;
@@ -282,17 +362,35 @@ fn missing_instances_are_requested_once_after_a_term_check() {
     let mut world = World::new(2);
     world.want = Some(2);
     world.seconds(20);
-    assert_eq!((world.log.len(), world.desired), (0, 2), "no instances are missing");
+    assert_eq!(
+        (world.log.len(), world.desired),
+        (0, 2),
+        "no instances are missing"
+    );
+
     world.want = Some(4);
     world.seconds(2);
-    assert_eq!(world.log, ["term", "set"], "at the first decision on a new listing");
+    assert_eq!(
+        world.log,
+        ["term", "set"],
+        "at the first decision on a new listing"
+    );
+
     world.seconds(60);
-    assert_eq!((world.calls.as_slice(), world.desired, world.present()), ([4].as_slice(), 4, 4));
+    assert_eq!(
+        (world.calls.as_slice(), world.desired, world.present()),
+        ([4].as_slice(), 4, 4)
+    );
+
     world.want = Some(5);
     world.seconds(3);
     world.want = Some(7);
     world.seconds(60);
-    assert_eq!(world.calls, [4, 5, 7], "the size can grow while other instances launch");
+    assert_eq!(
+        world.calls,
+        [4, 5, 7],
+        "the size can grow while other instances launch"
+    );
 }
 
 #[test]
@@ -304,15 +402,27 @@ fn group_is_listed_just_before_the_up_window_ends() {
         let before = world.listings;
         world.grows_in = Some(wait);
         world.second();
-        assert_eq!(world.listings, before + 1, "the existing listing would be too old");
-        (world.grows_in, world.want) = (None, Some(3));
+        assert_eq!(
+            world.listings,
+            before + 1,
+            "the existing listing would be too old"
+        );
+
+        world.grows_in = None;
+        world.want = Some(3);
         world.second();
         assert_eq!(world.calls, [3], "growth does not wait for a listing");
     }
+
     let mut world = World::new(2);
-    (world.want, world.grows_in) = (Some(2), Some(Duration::from_secs(30)));
+    world.want = Some(2);
+    world.grows_in = Some(Duration::from_secs(30));
     world.seconds(60);
-    assert!(world.listings <= 13, "a long window costs no listings: {}", world.listings);
+    assert!(
+        world.listings <= 13,
+        "a long window costs no listings: {}",
+        world.listings
+    );
 }
 
 #[test]
@@ -321,11 +431,16 @@ fn desired_size_is_never_lowered_or_set_above_the_maximum() {
     world.want = Some(3);
     world.seconds(30);
     assert!(world.calls.is_empty());
+
     world.want = Some(99);
     world.seconds(30);
     assert_eq!(world.calls, [MAX]);
+
     let notes = world.notes();
-    assert!(notes.contains("99 instances are needed, but the cloud group's maximum is 20"), "{notes}");
+    assert!(
+        notes.contains("99 instances are needed, but the cloud group's maximum is 20"),
+        "{notes}"
+    );
 }
 
 #[test]
@@ -335,13 +450,22 @@ fn leaving_instance_keeps_its_slot_until_terminated() {
     world.leaving.insert(id("i-1"));
     world.seconds(20);
     assert!(world.calls.is_empty(), "two serve and two are wanted");
+
     world.want = Some(3);
     world.seconds(2);
-    assert_eq!(world.calls, [4], "three serving instances plus the leaving one");
+    assert_eq!(
+        world.calls,
+        [4],
+        "three serving instances plus the leaving one"
+    );
+
     world.instances.remove(&id("i-1"));
     world.desired -= 1;
     world.seconds(30);
-    assert_eq!((world.calls.as_slice(), world.present()), ([4].as_slice(), 3));
+    assert_eq!(
+        (world.calls.as_slice(), world.present()),
+        ([4].as_slice(), 3)
+    );
 }
 
 #[test]
@@ -365,7 +489,9 @@ fn terminated_but_listed_instance_is_not_adopted() {
     world.desired = 2;
     world.seconds(30);
     assert_eq!(world.calls, [] as [u32; 0]);
-    // The cloud adds an instance without being asked, and the scaler raises the desired size to include it.
+
+    // The cloud adds an instance without being asked, and the scaler raises the desired size to
+    // include it.
     world.launch(1, 0);
     world.seconds(30);
     assert_eq!(world.calls, [3]);
@@ -377,7 +503,10 @@ fn non_cloud_nodes_reduce_the_requested_size() {
     world.fixed = 3;
     world.want = Some(6);
     world.seconds(30);
-    assert_eq!((world.calls.as_slice(), world.present()), ([3].as_slice(), 3));
+    assert_eq!(
+        (world.calls.as_slice(), world.present()),
+        ([3].as_slice(), 3)
+    );
 }
 
 #[test]
@@ -387,12 +516,26 @@ fn cloud_that_launches_nothing_is_asked_once_and_reported() {
     world.want = Some(4);
     world.seconds(300);
     assert_eq!(world.calls, [4]);
+
     let known: BTreeSet<InstanceId> = world.instances.keys().cloned().collect();
-    assert!(world.scaler.launching(world.mono(), &known).is_empty(), "launches time out");
-    assert!(world.notes().contains("has 2 of 4 desired instances and has launched none"), "{}", world.notes());
+    assert!(
+        world.scaler.launching(world.mono(), &known).is_empty(),
+        "launches time out"
+    );
+    assert!(
+        world
+            .notes()
+            .contains("has 2 of 4 desired instances and has launched none"),
+        "{}",
+        world.notes()
+    );
+
     world.faults.launches_nothing = false;
     world.seconds(30);
-    assert_eq!((world.calls.as_slice(), world.present()), ([4].as_slice(), 4));
+    assert_eq!(
+        (world.calls.as_slice(), world.present()),
+        ([4].as_slice(), 4)
+    );
 }
 
 #[test]
@@ -401,10 +544,18 @@ fn a_cloud_that_launches_twice_is_not_asked_for_more() {
     world.faults.launches_twice = true;
     world.want = Some(4);
     world.seconds(300);
-    assert_eq!((world.calls.as_slice(), world.present()), ([4].as_slice(), 6));
+    assert_eq!(
+        (world.calls.as_slice(), world.present()),
+        ([4].as_slice(), 6)
+    );
+
     world.want = Some(7);
     world.seconds(60);
-    assert_eq!(world.calls, [4, 7], "the request adds one to the actual count, not to the desired size");
+    assert_eq!(
+        world.calls,
+        [4, 7],
+        "the request adds one to the actual count, not to the desired size"
+    );
 }
 
 #[test]
@@ -415,6 +566,7 @@ fn instance_without_an_agent_counts_as_launching_until_its_deadline() {
     world.launch(1, world.now);
     world.desired = 3;
     world.seconds(6);
+
     let known: BTreeSet<InstanceId> = [id("i-1"), id("i-2")].into();
     assert_eq!(world.scaler.launching(world.mono(), &known).len(), 1);
     world.seconds(70);
@@ -423,6 +575,7 @@ fn instance_without_an_agent_counts_as_launching_until_its_deadline() {
         1,
         "the instance counts until the replacement decision"
     );
+
     world.seconds(20);
     assert_eq!(
         world.scaler.launching(world.mono(), &known).len(),
@@ -440,7 +593,11 @@ fn incomplete_listing_is_not_acted_on() {
     world.want = Some(6);
     world.seconds(60);
     assert!(world.calls.is_empty());
-    assert_eq!(world.notes(), "the cloud's instance listing is incomplete: half\n");
+    assert_eq!(
+        world.notes(),
+        "the cloud's instance listing is incomplete: half\n"
+    );
+
     world.faults.half_lists = false;
     world.seconds(40);
     assert_eq!(world.calls, [6]);
@@ -448,15 +605,29 @@ fn incomplete_listing_is_not_acted_on() {
 
 #[test]
 fn failed_and_throttled_calls_are_retried_with_backoff() {
-    for faults in [Faults { fails: true, ..Faults::default() }, Faults { throttles: true, ..Faults::default() }] {
+    for faults in [
+        Faults {
+            fails: true,
+            ..Faults::default()
+        },
+        Faults {
+            throttles: true,
+            ..Faults::default()
+        },
+    ] {
         let mut world = World::new(2);
         world.want = Some(2);
         world.seconds(10);
-        let (before, asked) = (world.listings, world.asked);
+        let before = world.listings;
+        let asked = world.asked;
         world.faults = faults;
         world.want = Some(3);
         world.seconds(600);
-        assert_eq!(world.listings, before, "the mock counts only successful listings");
+        assert_eq!(
+            world.listings, before,
+            "the mock counts only successful listings"
+        );
+
         let asked = world.asked - asked;
         assert!((8..=25).contains(&asked), "{asked}");
         world.faults = Faults::default();
@@ -474,9 +645,13 @@ fn call_with_a_lost_response_is_not_repeated() {
     world.faults.loses_responses = true;
     world.seconds(30);
     assert_eq!(world.calls, [4]);
+
     world.faults = Faults::default();
     world.seconds(60);
-    assert_eq!((world.calls.as_slice(), world.present()), ([4].as_slice(), 4));
+    assert_eq!(
+        (world.calls.as_slice(), world.present()),
+        ([4].as_slice(), 4)
+    );
     assert_eq!(world.notes(), "", "the call took effect");
 }
 
@@ -497,12 +672,19 @@ fn successor_reaches_the_target_regardless_of_earlier_calls() {
     for takes_effect in [true, false] {
         let mut world = World::new(2);
         world.want = Some(4);
-        world.faults = Faults { loses_responses: takes_effect, fails: !takes_effect, ..Faults::default() };
+        world.faults = Faults {
+            loses_responses: takes_effect,
+            fails: !takes_effect,
+            ..Faults::default()
+        };
         world.seconds(3);
         world.faults = Faults::default();
         world.fail_over();
         world.seconds(30);
-        assert_eq!((world.calls.as_slice(), world.present()), ([4].as_slice(), 4));
+        assert_eq!(
+            (world.calls.as_slice(), world.present()),
+            ([4].as_slice(), 4)
+        );
     }
 }
 
@@ -515,9 +697,11 @@ fn superseded_orchestrator_launches_nothing() {
     world.want = Some(4);
     world.seconds(30);
     assert!(world.calls.is_empty());
+
     world.term = 3;
     world.seconds(10);
     assert_eq!(world.calls, [4], "a new term allows growth again");
+
     world.has_lease = Some(false);
     world.want = Some(6);
     world.seconds(10);
@@ -534,6 +718,7 @@ fn superseded_orchestrator_terminates_nothing() {
     world.scaler.replace([id("i-2")].into());
     world.seconds(30);
     assert!(world.terminated.is_empty());
+
     world.term = 2;
     world.scaler.replace([id("i-2")].into());
     world.seconds(30);
@@ -547,9 +732,13 @@ fn grow_only_node_grows_without_a_term_check() {
     world.faults.registry_down = true;
     world.seconds(20);
     assert!(world.calls.is_empty(), "the term cannot be confirmed");
+
     world.has_lease = None;
     world.seconds(10);
-    assert_eq!((world.calls.as_slice(), world.log.as_slice()), ([3].as_slice(), ["set"].as_slice()));
+    assert_eq!(
+        (world.calls.as_slice(), world.log.as_slice()),
+        ([3].as_slice(), ["set"].as_slice())
+    );
 }
 
 #[test]
@@ -572,7 +761,10 @@ fn dead_instance_is_terminated_once_and_replaced() {
     world.leaving.insert(id("i-2"));
     world.scaler.replace([id("i-2"), id("i-99")].into());
     world.seconds(30);
-    assert_eq!((world.terminated.as_slice(), world.calls.len()), ([id("i-2")].as_slice(), 0));
+    assert_eq!(
+        (world.terminated.as_slice(), world.calls.len()),
+        ([id("i-2")].as_slice(), 0)
+    );
     assert_eq!((world.desired, world.present()), (3, 3));
 }
 
@@ -582,7 +774,10 @@ fn dead_instance_is_replaced_without_a_goal() {
     world.seconds(5);
     world.scaler.replace([id("i-2")].into());
     world.seconds(30);
-    assert_eq!((world.terminated.as_slice(), world.desired, world.present()), ([id("i-2")].as_slice(), 3, 3));
+    assert_eq!(
+        (world.terminated.as_slice(), world.desired, world.present()),
+        ([id("i-2")].as_slice(), 3, 3)
+    );
 }
 
 #[test]
@@ -597,10 +792,18 @@ fn already_substituted_instance_is_terminated_with_decrement() {
         ([4].as_slice(), 4),
         "a substitute was launched for the unhealthy instance"
     );
+
     world.scaler.replace([id("i-2")].into());
     world.seconds(60);
-    assert_eq!((world.terminated.as_slice(), world.desired, world.present()), ([id("i-2")].as_slice(), 3, 3));
-    assert_eq!((world.calls.len(), world.born), (1, 4), "exactly one substitute was launched");
+    assert_eq!(
+        (world.terminated.as_slice(), world.desired, world.present()),
+        ([id("i-2")].as_slice(), 3, 3)
+    );
+    assert_eq!(
+        (world.calls.len(), world.born),
+        (1, 4),
+        "exactly one substitute was launched"
+    );
 }
 
 #[test]
@@ -612,11 +815,19 @@ fn unanswered_termination_is_reported() {
     world.leaving.insert(id("i-2"));
     world.scaler.replace([id("i-2")].into());
     world.seconds(30);
-    assert!(world.notes().starts_with("cannot terminate i-2:"), "{}", world.notes());
+    assert!(
+        world.notes().starts_with("cannot terminate i-2:"),
+        "{}",
+        world.notes()
+    );
+
     world.faults.loses_responses = false;
     world.scaler.replace(BTreeSet::new());
     world.seconds(60);
-    assert_eq!((world.terminated.as_slice(), world.desired, world.present()), ([id("i-2")].as_slice(), 3, 3));
+    assert_eq!(
+        (world.terminated.as_slice(), world.desired, world.present()),
+        ([id("i-2")].as_slice(), 3, 3)
+    );
     assert_eq!(world.notes(), "", "the instance is gone");
 }
 
@@ -641,11 +852,26 @@ fn protected_dead_instance_is_substituted_and_later_decremented() {
     world.leaving.insert(id("i-2"));
     world.scaler.replace([id("i-2")].into());
     world.seconds(30);
-    assert_eq!((world.calls.as_slice(), world.present(), world.terminated.len()), ([4].as_slice(), 4, 0));
+    assert_eq!(
+        (
+            world.calls.as_slice(),
+            world.present(),
+            world.terminated.len()
+        ),
+        ([4].as_slice(), 4, 0)
+    );
+
     world.faults.refuses_termination = false;
     world.seconds(90);
-    assert_eq!((world.terminated.as_slice(), world.desired, world.present()), ([id("i-2")].as_slice(), 3, 3));
-    assert_eq!((world.calls.len(), world.born), (1, 4), "exactly one substitute was launched");
+    assert_eq!(
+        (world.terminated.as_slice(), world.desired, world.present()),
+        ([id("i-2")].as_slice(), 3, 3)
+    );
+    assert_eq!(
+        (world.calls.len(), world.born),
+        (1, 4),
+        "exactly one substitute was launched"
+    );
 }
 
 #[test]
@@ -655,25 +881,47 @@ fn refused_termination_does_not_launch_a_second_substitute() {
     world.seconds(5);
     world.leaving.insert(id("i-2"));
     world.seconds(30);
-    assert_eq!(world.calls, [4], "a substitute was launched for the unhealthy instance");
+    assert_eq!(
+        world.calls,
+        [4],
+        "a substitute was launched for the unhealthy instance"
+    );
+
     world.scaler.next_listing = Mono::default();
     world.second();
 
-    // The target size includes the replacement for `i-2`. The cloud then refuses to terminate `i-2`, and the group has
-    // not been listed again yet.
+    // The target size includes the replacement for `i-2`. The cloud then refuses to terminate
+    // `i-2`, and the group has not been listed again yet.
     world.scaler.replace([id("i-2")].into());
-    let (goal, now, authorization) = (world.goal(), world.mono(), world.authorization());
+    let goal = world.goal();
+    let now = world.mono();
+    let authorization = world.authorization();
     world.scaler.set_goal(goal);
+
     let calls = &mut world.calls_in_flight;
     let first = world.scaler.tick(now, authorization, calls);
-    let [ScalerRequest::CheckTerm { number, .. }] = first[..] else { panic!("{first:?}") };
-    world.scaler.term_checked(now, number, FencedResponse::Written);
+    let [ScalerRequest::CheckTerm { number, .. }] = first[..] else {
+        panic!("{first:?}")
+    };
+
+    world
+        .scaler
+        .term_checked(now, number, FencedResponse::Written);
     let second = world.scaler.tick(now, authorization, calls);
-    let [ScalerRequest::Cloud(end)] = &second[..] else { panic!("{second:?}") };
+    let [ScalerRequest::Cloud(end)] = &second[..] else {
+        panic!("{second:?}")
+    };
+
     let (_, call) = calls.answered(end.number).expect("the call is in flight");
-    world.scaler.answered(now, call, Err(CloudError::Refused("it is kept".into())));
+    world
+        .scaler
+        .answered(now, call, Err(CloudError::Refused("it is kept".into())));
+
     let next = world.scaler.tick(now, authorization, calls);
-    assert!(matches!(&next[..], [ScalerRequest::Cloud(ask)] if ask.call == CloudCall::Describe), "{next:?}");
+    assert!(
+        matches!(&next[..], [ScalerRequest::Cloud(ask)] if ask.call == CloudCall::Describe),
+        "{next:?}"
+    );
 }
 
 #[test]
@@ -683,19 +931,32 @@ fn unrequested_instance_is_adopted_at_the_minimum_size() {
     world.seconds(5);
     world.launch(1, world.now);
     world.seconds(20);
-    assert_eq!((world.calls.as_slice(), world.present()), ([3].as_slice(), 3));
+    assert_eq!(
+        (world.calls.as_slice(), world.present()),
+        ([3].as_slice(), 3)
+    );
     assert_eq!(world.scaler.termination_blocker(&id("i-1")), None);
 }
 
 #[test]
 fn unrequested_instance_is_adopted_if_the_load_needs_it() {
     let mut world = World::new(5);
-    (world.desired, world.want) = (3, Some(5));
+    world.desired = 3;
+    world.want = Some(5);
     world.seconds(20);
-    assert_eq!((world.calls.as_slice(), world.born), ([5].as_slice(), 5), "nothing new is launched");
+    assert_eq!(
+        (world.calls.as_slice(), world.born),
+        ([5].as_slice(), 5),
+        "nothing new is launched"
+    );
+
     world.launch(1, world.now);
     world.seconds(60);
-    assert_eq!(world.calls, [5], "an instance that the load does not need is left to be drained");
+    assert_eq!(
+        world.calls,
+        [5],
+        "an instance that the load does not need is left to be drained"
+    );
 }
 
 #[test]
@@ -703,13 +964,22 @@ fn lead_time_is_the_median_of_observed_launches() {
     let mut world = World::new(2);
     world.want = Some(2);
     world.seconds(20);
-    assert_eq!(world.scaler.lead(), None, "the initial nodes were already serving when first seen");
+    assert_eq!(
+        world.scaler.lead(),
+        None,
+        "the initial nodes were already serving when first seen"
+    );
+
     world.want = Some(5);
     world.seconds(40);
     assert_eq!(world.scaler.lead(), Some(Duration::from_secs(10)));
+
     let news = world.scaler.take_launched();
     assert_eq!(news.len(), 3);
-    assert!(news.iter().all(|times| times.first_reader == Some(Duration::from_secs(10))));
+    assert!(
+        news.iter()
+            .all(|times| times.first_reader == Some(Duration::from_secs(10)))
+    );
     assert!(world.scaler.take_launched().is_empty());
 }
 
@@ -718,7 +988,13 @@ fn termination_blocker_is_known_before_a_drain() {
     let mut world = World::new(2);
     world.want = Some(2);
     world.seconds(3);
-    assert!(world.scaler.termination_blocker(&id("i-1")).is_some_and(|why| why.contains("its minimum")));
+    assert!(
+        world
+            .scaler
+            .termination_blocker(&id("i-1"))
+            .is_some_and(|why| why.contains("its minimum"))
+    );
+
     world.want = Some(3);
     world.seconds(30);
     assert_eq!(world.scaler.termination_blocker(&id("i-1")), None);
@@ -757,8 +1033,8 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     proptest::collection::vec(one, 1..40)
 }
 
-/// Applies a sequence of steps. `World::cloud` asserts that every call fits within the lease and never lowers the
-/// desired size.
+/// Applies a sequence of steps. `World::cloud` asserts that every call fits within the lease and
+/// never lowers the desired size.
 fn play(story: Vec<Step>) -> Result<(), TestCaseError> {
     let mut world = World::new(2);
     let mut max_wanted = 2;
@@ -773,6 +1049,7 @@ fn play(story: Vec<Step>) -> Result<(), TestCaseError> {
             Step::Failover => world.fail_over(),
             Step::Pass(seconds) => world.seconds(seconds),
         }
+
         prop_assert!(
             world.desired <= max_wanted,
             "{} desired, {max_wanted} wanted at most: {:?}",
@@ -780,6 +1057,7 @@ fn play(story: Vec<Step>) -> Result<(), TestCaseError> {
             world.calls
         );
     }
+
     world.faults = Faults::default();
     world.lease = 5;
     let wanted = world.want.unwrap_or(2).max(world.desired);

@@ -1,4 +1,5 @@
-//! Load traces for the simulation. A trace is generated from a seed or read from a CSV file ([`super::csv`]).
+//! Load traces for the simulation. A trace is generated from a seed or read from a CSV file
+//! ([`super::csv`]).
 
 use std::ops::Range;
 use std::time::Duration;
@@ -41,7 +42,8 @@ pub struct Trace {
 /// The time step of the simulation.
 pub const STEP: Duration = Duration::from_secs(5);
 
-/// The start time of generated traces and of traces with relative times: Monday 2026-01-05, 00:00 UTC.
+/// The start time of generated traces and of traces with relative times: Monday 2026-01-05, 00:00
+/// UTC.
 pub const MONDAY: UnixMillis = UnixMillis(1_767_571_200_000);
 
 const WEEK: f64 = 7.0 * 86_400.0;
@@ -62,7 +64,10 @@ impl std::fmt::Display for Column {
 
 impl From<Vec<f64>> for Series {
     fn from(values: Vec<f64>) -> Self {
-        Self { values, unknown: Vec::new() }
+        Self {
+            values,
+            unknown: Vec::new(),
+        }
     }
 }
 
@@ -79,22 +84,33 @@ impl Series {
 }
 
 impl Trace {
-    /// Generates reader load for the given weeks, which are numbered from 1. Each week has its own random generator, so
-    /// it does not depend on which other weeks are included.
+    /// Generates reader load for the given weeks, which are numbered from 1. Each week has its own
+    /// random generator, so it does not depend on which other weeks are included.
     pub fn weeks(seed: u64, weeks: impl Iterator<Item = u32>, peak: f64) -> Self {
-        Self::of(weeks.flat_map(|week| one_week(&mut Random::for_purpose(seed, week), peak)).collect())
+        Self::of(
+            weeks
+                .flat_map(|week| one_week(&mut Random::for_purpose(seed, week), peak))
+                .collect(),
+        )
     }
 
     /// Creates a trace that contains only readers.
     pub fn of(readers: Vec<f64>) -> Self {
-        Self { step: STEP, start: MONDAY, readers: readers.into(), bandwidth: None, cpu: None }
+        Self {
+            step: STEP,
+            start: MONDAY,
+            readers: readers.into(),
+            bandwidth: None,
+            cpu: None,
+        }
     }
 
-    /// Generates camera load for the given weeks. Cameras are installed in batches, and occasionally a site loses power
-    /// and its cameras all return together.
+    /// Generates camera load for the given weeks. Cameras are installed in batches, and
+    /// occasionally a site loses power and its cameras all return together.
     pub fn cameras(seed: u64, weeks: impl Iterator<Item = u32>, max_cameras: f64) -> Self {
-        let cameras =
-            weeks.flat_map(|week| a_week_of_cameras(&mut Random::for_purpose(seed, week), max_cameras)).collect();
+        let cameras = weeks
+            .flat_map(|week| a_week_of_cameras(&mut Random::for_purpose(seed, week), max_cameras))
+            .collect();
         Self::of(cameras)
     }
 
@@ -108,8 +124,8 @@ impl Trace {
 struct Crowd {
     begins: f64,
     readers: f64,
-    /// The seconds that the crowd takes to arrive. It then stays for `stays` seconds, and shrinks by half every
-    /// `half_life` seconds.
+    /// The seconds that the crowd takes to arrive. It then stays for `stays` seconds, and shrinks
+    /// by half every `half_life` seconds.
     ramp_up: f64,
     stays: f64,
     half_life: f64,
@@ -126,38 +142,51 @@ impl Crowd {
     }
 }
 
-/// Generates a week of readers. The load rises tenfold from night to evening with a different peak each day, plus flash
-/// crowds and random noise.
+/// Generates a week of readers. The load rises tenfold from night to evening with a different peak
+/// each day, plus flash crowds and random noise.
 fn one_week(random: &mut Random, peak: f64) -> Vec<f64> {
     let days: Vec<f64> = (0..8).map(|_| random.within(0.75, 1.0)).collect();
     let crowds: Vec<Crowd> = (0..8)
         .map(|_| Crowd {
             begins: random.within(0.0, WEEK - 7_200.0),
             readers: peak * random.within(0.1, 0.9),
-            // Ramp up over 90 s to 15 minutes, so that some crowds arrive as fast as a node can launch.
+            // Ramp up over 90 s to 15 minutes, so that some crowds arrive as fast as a node can
+            // launch.
             ramp_up: 90.0 * 10.0_f64.powf(random.unit()),
             stays: random.within(600.0, 3_600.0),
             half_life: random.within(180.0, 900.0),
         })
         .collect();
+
     let step = STEP.as_secs_f64();
-    // `single` models individual readers as an Ornstein-Uhlenbeck process with a mean stay of 20 minutes and a variance
-    // equal to their number. `drift` is a slower variation of 3 % over two hours.
-    let (mut single, mut drift) = (0.0_f64, 0.0_f64);
+    // `single` models individual readers as an Ornstein-Uhlenbeck process with a mean stay of 20
+    // minutes and a variance equal to their number. `drift` is a slower variation of 3 % over two
+    // hours.
+    let mut single = 0.0_f64;
+    let mut drift = 0.0_f64;
     let steps = (WEEK / step) as usize;
     (0..steps)
         .map(|at| {
             let time = at as f64 * step;
-            let (day, hour) = ((time / 86_400.0) as usize, time % 86_400.0 / 3_600.0);
-            // The load is lowest at 04:00 and highest at 20:00, joined by half-waves of 16 and 8 hours.
+            let day = (time / 86_400.0) as usize;
+            let hour = time % 86_400.0 / 3_600.0;
+
+            // The load is lowest at 04:00 and highest at 20:00, joined by half-waves of 16 and 8
+            // hours.
             let since = (hour + 20.0) % 24.0;
-            let phase = if since < 16.0 { since / 16.0 } else { 1.0 + (since - 16.0) / 8.0 };
+            let phase = if since < 16.0 {
+                since / 16.0
+            } else {
+                1.0 + (since - 16.0) / 8.0
+            };
             let wave = (1.0 - (std::f64::consts::PI * phase).cos()) / 2.0;
             let tomorrow = (hour / 24.0).powi(4);
             let height = days[day] * (1.0 - tomorrow) + days[day + 1] * tomorrow;
             let base = peak * (0.1 + 0.9 * wave * height);
+
             single += -single * step / 1_200.0 + (2.0 * step / 1_200.0).sqrt() * random.normal();
-            drift += -drift * step / 7_200.0 + 0.03 * (2.0 * step / 7_200.0).sqrt() * random.normal();
+            drift +=
+                -drift * step / 7_200.0 + 0.03 * (2.0 * step / 7_200.0).sqrt() * random.normal();
             let crowd: f64 = crowds.iter().map(|crowd| crowd.readers(time)).sum();
             let mean = base * (1.0 + drift) + crowd;
             (mean + mean.max(0.0).sqrt() * single).max(0.0).round()
@@ -165,25 +194,45 @@ fn one_week(random: &mut Random, peak: f64) -> Vec<f64> {
         .collect()
 }
 
-/// Generates a week of cameras. The count rises from 60 % to 100 % of `max_cameras` in batches on working days. Ten
-/// outages each remove 5 % to 20 % of the cameras.
+/// Generates a week of cameras. The count rises from 60 % to 100 % of `max_cameras` in batches on
+/// working days. Ten outages each remove 5 % to 20 % of the cameras.
 fn a_week_of_cameras(random: &mut Random, max_cameras: f64) -> Vec<f64> {
     let batches: Vec<(f64, f64)> = (0..25)
         .map(|at| {
             let day = f64::from(at / 5);
-            ((day * 24.0 + random.within(8.0, 17.0)) * 3_600.0, max_cameras * 0.016)
+            (
+                (day * 24.0 + random.within(8.0, 17.0)) * 3_600.0,
+                max_cameras * 0.016,
+            )
         })
         .collect();
     let outages: Vec<(f64, f64, f64)> = (0..10)
-        .map(|_| (random.within(0.0, WEEK), random.within(60.0, 1_800.0), max_cameras * random.within(0.05, 0.2)))
+        .map(|_| {
+            (
+                random.within(0.0, WEEK),
+                random.within(60.0, 1_800.0),
+                max_cameras * random.within(0.05, 0.2),
+            )
+        })
         .collect();
+
     let step = STEP.as_secs_f64();
     (0..(WEEK / step) as usize)
         .map(|at| {
             let time = at as f64 * step;
-            let installed: f64 = batches.iter().filter(|(from, _)| *from <= time).map(|(_, cameras)| cameras).sum();
-            let is_active = |(from, lasts, _): &&(f64, f64, f64)| (*from..from + lasts).contains(&time);
-            let cut: f64 = outages.iter().filter(is_active).map(|(.., cameras)| cameras).sum();
+            let installed: f64 = batches
+                .iter()
+                .filter(|(from, _)| *from <= time)
+                .map(|(_, cameras)| cameras)
+                .sum();
+            let is_active =
+                |(from, lasts, _): &&(f64, f64, f64)| (*from..from + lasts).contains(&time);
+            let cut: f64 = outages
+                .iter()
+                .filter(is_active)
+                .map(|(.., cameras)| cameras)
+                .sum();
+
             (max_cameras * 0.6 + installed - cut).max(0.0).round()
         })
         .collect()

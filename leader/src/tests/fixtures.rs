@@ -1,7 +1,8 @@
 //! Builds fleet members for this crate's tests.
 
 use mtxfleet_wire::{
-    Bitrate, HealthReport, InstanceId, LoadReport, Mono, NodeFacts, NodeId, Role, ServerHealth, UnixMillis,
+    Bitrate, HealthReport, InstanceId, LoadReport, Mono, NodeFacts, NodeId, Role, ServerHealth,
+    UnixMillis,
 };
 
 use crate::{Member, Peer};
@@ -33,7 +34,13 @@ pub fn peer(name: &str, role: Role) -> Peer {
         redis: Some(true),
         ..LoadReport::unknown()
     };
-    Peer { alive: true, facts: Some(facts), load: Some(load), ..Peer::silent(id(name)) }
+
+    Peer {
+        alive: true,
+        facts: Some(facts),
+        load: Some(load),
+        ..Peer::silent(id(name))
+    }
 }
 
 pub fn member(name: &str, role: Role) -> Member {

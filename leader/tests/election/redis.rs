@@ -1,6 +1,7 @@
-//! A model of Redis for the election simulation. It has a master and a lagging replica, and simulates lossy failovers,
-//! split brain, restarts from old snapshots and clock jumps. It reimplements `lease.lua` in Rust. The `registry` crate
-//! tests the script itself against a real Redis.
+//! A model of Redis for the election simulation. It has a master and a lagging replica, and
+//! simulates lossy failovers, split brain, restarts from old snapshots and clock jumps. It
+//! reimplements `lease.lua` in Rust. The `registry` crate tests the script itself against a real
+//! Redis.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -62,7 +63,11 @@ pub struct Redis {
 
 impl Redis {
     pub fn new(mut random: Random, waits: bool, exposes_replication_id: bool) -> Self {
-        let server = |random: &mut Random| Server { data: Data::default(), history: random.next(), lead: 0 };
+        let server = |random: &mut Random| Server {
+            data: Data::default(),
+            history: random.next(),
+            lead: 0,
+        };
         Self {
             servers: [server(&mut random), server(&mut random)],
             master: 0,
@@ -79,7 +84,11 @@ impl Redis {
 
     /// Returns the index of the server that this node talks to.
     fn serving(&self, node: usize) -> usize {
-        if self.split & (1 << node) != 0 { 1 - self.master } else { self.master }
+        if self.split & (1 << node) != 0 {
+            1 - self.master
+        } else {
+            self.master
+        }
     }
 
     pub fn eval(&mut self, true_ms: u64, from: usize, request: &LeaseRequest) -> LeaseResponse {
@@ -97,17 +106,23 @@ impl Redis {
                 answer = LeaseResponse::NotReplicated { epoch };
             }
         }
+
         if at == self.master
             && let Some(lag) = self.lag
         {
-            self.replicating.push_back((true_ms + lag, self.servers[at].data.clone()));
+            self.replicating
+                .push_back((true_ms + lag, self.servers[at].data.clone()));
         }
         answer
     }
 
-    /// Whether the Redis server that node `from` talks to would accept a write with this fencing token.
+    /// Whether the Redis server that node `from` talks to would accept a write with this fencing
+    /// token.
     pub fn takes_fenced(&self, from: usize, token: Token) -> bool {
-        self.servers[self.serving(from)].data.term.is_some_and(|term| term.token == token)
+        self.servers[self.serving(from)]
+            .data
+            .term
+            .is_some_and(|term| term.token == token)
     }
 
     pub fn pass(&mut self, true_ms: u64) {
@@ -118,8 +133,8 @@ impl Redis {
         }
     }
 
-    /// Promotes the replica and drops unreplicated writes. `split` is a bit mask of the nodes that keep using the old
-    /// master.
+    /// Promotes the replica and drops unreplicated writes. `split` is a bit mask of the nodes that
+    /// keep using the old master.
     pub fn fail_over(&mut self, split: u32) {
         self.replicating.clear();
         self.master = 1 - self.master;
@@ -162,43 +177,100 @@ impl Redis {
 
 impl Server {
     /// The Rust equivalent of `lease.lua`.
-    fn lease(&mut self, true_ms: i64, request: &LeaseRequest, exposes_replication_id: bool) -> LeaseResponse {
+    fn lease(
+        &mut self,
+        true_ms: i64,
+        request: &LeaseRequest,
+        exposes_replication_id: bool,
+    ) -> LeaseResponse {
         let now = true_ms + self.lead;
         self.data.lease.take_if(|lease| lease.ends <= now);
         let ends = now + request.ttl.as_millis() as i64;
         let held = self.data.lease.as_ref().map(|lease| lease.by.token);
-        let own = held.filter(|token| token.run == request.run).map(|token| token.epoch);
+        let own = held
+            .filter(|token| token.run == request.run)
+            .map(|token| token.epoch);
         if let LeaseOperation::Release { epoch } = request.operation {
             if own == Some(epoch) {
                 self.data.lease = None;
             }
             return LeaseResponse::Released;
         }
-        let history = if exposes_replication_id { self.history } else { 0 };
-        let floor = if let LeaseOperation::Take { floor } = request.operation { floor } else { 0 };
-        let past_lost = self.data.term.is_none_or(|term| term.history != history || floor > term.token.epoch);
-        let quiet = self.data.term.map_or(0, |term| (term.quiet - now).clamp(0, request.ttl.as_millis() as i64));
-        let wait = if past_lost { request.ttl } else { Duration::from_millis(quiet as u64) };
+
+        let history = if exposes_replication_id {
+            self.history
+        } else {
+            0
+        };
+        let floor = if let LeaseOperation::Take { floor } = request.operation {
+            floor
+        } else {
+            0
+        };
+        let past_lost = self
+            .data
+            .term
+            .is_none_or(|term| term.history != history || floor > term.token.epoch);
+        let quiet = self.data.term.map_or(0, |term| {
+            (term.quiet - now).clamp(0, request.ttl.as_millis() as i64)
+        });
+        let wait = if past_lost {
+            request.ttl
+        } else {
+            Duration::from_millis(quiet as u64)
+        };
+
         match (request.operation, own) {
             (LeaseOperation::Renew { epoch }, Some(own)) if own == epoch && !past_lost => {
-                self.data.lease.iter_mut().for_each(|lease| lease.ends = ends);
-                LeaseResponse::Granted { epoch, wait: Duration::ZERO }
+                self.data
+                    .lease
+                    .iter_mut()
+                    .for_each(|lease| lease.ends = ends);
+                LeaseResponse::Granted {
+                    epoch,
+                    wait: Duration::ZERO,
+                }
             }
             (LeaseOperation::Renew { .. }, _) => LeaseResponse::Lost,
             (LeaseOperation::Take { floor }, own) => {
                 if let (Some(lease), None, false) = (&self.data.lease, own, past_lost) {
                     let left = Duration::from_millis((lease.ends - now) as u64);
-                    return LeaseResponse::Held { by: lease.by.clone(), left };
+                    return LeaseResponse::Held {
+                        by: lease.by.clone(),
+                        left,
+                    };
                 }
                 if let (Some(epoch), false) = (own.filter(|epoch| *epoch > floor), past_lost) {
-                    self.data.lease.iter_mut().for_each(|lease| lease.ends = ends);
+                    self.data
+                        .lease
+                        .iter_mut()
+                        .for_each(|lease| lease.ends = ends);
                     return LeaseResponse::Granted { epoch, wait };
                 }
-                let jump = if past_lost { Random::new(history ^ request.run.0).next() >> 40 } else { 0 };
+
+                let jump = if past_lost {
+                    Random::new(history ^ request.run.0).next() >> 40
+                } else {
+                    0
+                };
                 let epoch = self.data.term.map_or(0, |term| term.token.epoch).max(floor) + 1 + jump;
-                let token = Token { epoch, run: request.run };
-                self.data.term = Some(Term { token, history, quiet: now + wait.as_millis() as i64 });
-                self.data.lease = Some(Lease { by: LeaseHolder { node: request.node.clone(), token }, ends });
+                let token = Token {
+                    epoch,
+                    run: request.run,
+                };
+                self.data.term = Some(Term {
+                    token,
+                    history,
+                    quiet: now + wait.as_millis() as i64,
+                });
+                self.data.lease = Some(Lease {
+                    by: LeaseHolder {
+                        node: request.node.clone(),
+                        token,
+                    },
+                    ends,
+                });
+
                 LeaseResponse::Granted { epoch, wait }
             }
             (LeaseOperation::Release { .. }, _) => LeaseResponse::Released,

@@ -1,10 +1,12 @@
-//! The simulated fleet for the election tests. It has several nodes, one Redis, gossip between the nodes, and faults
-//! drawn from a seed.
+//! The simulated fleet for the election tests. It has several nodes, one Redis, gossip between the
+//! nodes, and faults drawn from a seed.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use mtxfleet_leader::election::{Election, ElectionSettings, ElectionStatus, LeaseRequest, LeaseResponse, Neighbour};
+use mtxfleet_leader::election::{
+    Election, ElectionSettings, ElectionStatus, LeaseRequest, LeaseResponse, Neighbour,
+};
 use mtxfleet_wire::{Mono, NodeId, NodeState, Role, Terms, TermsReport, Token};
 
 use super::invariants::{CheckResult, Checker, Invariant, require};
@@ -17,14 +19,14 @@ const STEP: u64 = 50;
 /// Faults start once all nodes have met, and stop at `FAULTS_UNTIL`.
 const CALM_UNTIL: u64 = 4_000;
 const FAULTS_UNTIL: u64 = 50_000;
-/// The time in milliseconds at which the simulation ends and a leader must exist. It allows for a lease to expire, the
-/// disk retry delay and the wait after a Redis failover.
+/// The time in milliseconds at which the simulation ends and a leader must exist. It allows for a
+/// lease to expire, the disk retry delay and the wait after a Redis failover.
 const END: u64 = 80_000;
 const GOSSIP_INTERVAL: u64 = 200;
 /// A peer is suspected if its heartbeat has not advanced for this long.
 const SILENT_AFTER: Duration = Duration::from_millis(1_500);
-/// How far a node's view may lag behind the true state, in milliseconds. It covers a sample that is a quarter of a TTL
-/// old, the failure detection delay, and old heartbeats relayed by other nodes.
+/// How far a node's view may lag behind the true state, in milliseconds. It covers a sample that is
+/// a quarter of a TTL old, the failure detection delay, and old heartbeats relayed by other nodes.
 const VIEW_LAG: u64 = 5_000;
 
 /// A deliberately injected bug, used to verify that the invariants detect it.
@@ -38,7 +40,8 @@ pub enum Defect {
     ActBeforeDisk,
     /// The fencing tokens that a node saved to disk are lost when it restarts.
     ForgetTerms,
-    /// A node that may only grow the cluster during a Redis outage also publishes plans, using the next epoch.
+    /// A node that may only grow the cluster during a Redis outage also publishes plans, using the
+    /// next epoch.
     PlanWithoutLease,
     /// Every node that cannot reach Redis grows the cluster.
     GrowAlone,
@@ -46,7 +49,8 @@ pub enum Defect {
     HideHistory,
     /// After one failed request, a node never contacts Redis again until it restarts.
     GiveUp,
-    /// A new lease holder acts immediately after Redis has lost data, instead of waiting for earlier leases to expire.
+    /// A new lease holder acts immediately after Redis has lost data, instead of waiting for
+    /// earlier leases to expire.
     SkipWait,
 }
 
@@ -85,7 +89,8 @@ struct Node {
     reaches_redis: bool,
     gave_up: bool,
     plan: Option<Token>,
-    /// The fencing token of a plan that was decided but not yet published when the process was frozen.
+    /// The fencing token of a plan that was decided but not yet published when the process was
+    /// frozen.
     unfinished: Option<Token>,
     acted: Option<Token>,
     frozen_until: u64,
@@ -93,7 +98,8 @@ struct Node {
     drained_until: u64,
     redis_unreachable_until: u64,
     disk_bad_until: u64,
-    /// When the node was last part of a majority. `with` holds, for each peer, when the two were last separated.
+    /// When the node was last part of a majority. `with` holds, for each peer, when the two were
+    /// last separated.
     majority_at: u64,
     with: Vec<u64>,
     reaches_since: u64,
@@ -122,8 +128,8 @@ pub struct World {
     redis_down_until: u64,
     split_until: u64,
     lag_until: u64,
-    /// Until this time, two nodes are allowed to act as orchestrator at once, because the Redis clock jumped or some
-    /// nodes still use the former Redis master.
+    /// Until this time, two nodes are allowed to act as orchestrator at once, because the Redis
+    /// clock jumped or some nodes still use the former Redis master.
     overlap_until: u64,
     checker: Checker,
     /// The event log, which is recorded only when a single seed is replayed for debugging.
@@ -135,13 +141,17 @@ impl World {
         let mut random = Random::new(seed);
         let mut faults = random.child();
         let count = faults.between(2, 5) as usize;
-        // In one simulation out of four, Redis hides its replication ID, so data loss goes undetected. Two leaders may
-        // then get the same epoch, and differ only in their process IDs (`RunId`).
+
+        // In one simulation out of four, Redis hides its replication ID, so data loss goes
+        // undetected. Two leaders may then get the same epoch, and differ only in their process IDs
+        // (`RunId`).
         let exposes_replication_id = defect != Some(Defect::HideHistory) && !faults.one_in(4);
         let redis = Redis::new(random.child(), faults.one_in(3), exposes_replication_id);
         let mut world = Self {
             now: 0,
-            nodes: (0..count).map(|number| Node::new(number, count, &mut random)).collect(),
+            nodes: (0..count)
+                .map(|number| Node::new(number, count, &mut random))
+                .collect(),
             random,
             faults,
             defect,
@@ -153,16 +163,21 @@ impl World {
             split_until: 0,
             lag_until: 0,
             overlap_until: 0,
-            checker: Checker::new(count, exposes_replication_id || defect == Some(Defect::HideHistory)),
+            checker: Checker::new(
+                count,
+                exposes_replication_id || defect == Some(Defect::HideHistory),
+            ),
             log: logged.then(Vec::new),
         };
+
         for number in 0..count {
             world.start(number);
         }
         world
     }
 
-    /// Runs the simulation with all of its faults to the end, and fails on the first violated invariant.
+    /// Runs the simulation with all of its faults to the end, and fails on the first violated
+    /// invariant.
     pub fn run(&mut self) -> CheckResult {
         while self.now < END {
             self.now += STEP;
@@ -176,6 +191,7 @@ impl World {
                 self.gossip();
                 self.record_connectivity();
             }
+
             for number in 0..self.nodes.len() {
                 if self.is_running(number) {
                     self.turn(number)?;
@@ -183,6 +199,7 @@ impl World {
             }
             self.check_single_leader()?;
         }
+
         self.check_final_state()
     }
 
@@ -198,13 +215,23 @@ impl World {
         node.starts += 1;
         node.started = now;
         node.beats = 0;
-        (node.plan, node.unfinished, node.acted) = (None, None, None);
+        node.plan = None;
+        node.unfinished = None;
+        node.acted = None;
         node.answers.clear();
         node.view = vec![Known::default(); node.view.len()];
-        (node.reaches_redis, node.gave_up) = (false, false);
+        node.reaches_redis = false;
+        node.gave_up = false;
+
         let kept = if forget { Terms::default() } else { node.disk };
         let run = run_id(number, node.starts);
-        let election = Election::new(ROLE, node.id.clone(), run, ElectionSettings::default(), kept);
+        let election = Election::new(
+            ROLE,
+            node.id.clone(),
+            run,
+            ElectionSettings::default(),
+            kept,
+        );
         node.election = Some(election);
     }
 
@@ -218,9 +245,12 @@ impl World {
         if !self.faults.one_in(45) {
             return;
         }
-        let (now, count) = (self.now, self.nodes.len());
+        let now = self.now;
+        let count = self.nodes.len();
         let number = self.faults.below(count as u64) as usize;
-        let lasting = now + [500, 3_000, 9_000, 32_000][self.faults.below(4) as usize] + self.faults.below(1_000);
+        let lasting = now
+            + [500, 3_000, 9_000, 32_000][self.faults.below(4) as usize]
+            + self.faults.below(1_000);
         let kind = self.faults.below(15);
         match kind {
             0 | 1 => {
@@ -285,6 +315,7 @@ impl World {
                 }
             }
         }
+
         if self.faults.one_in(2) {
             // Replication falls behind, so that a failover loses something.
             self.redis.lag = [Some(200), Some(3_000), None][self.faults.below(3) as usize];
@@ -297,10 +328,15 @@ impl World {
         let now = self.now;
         if now == FAULTS_UNTIL {
             self.cuts.fill(0);
-            for until in [&mut self.slow_until, &mut self.redis_down_until, &mut self.split_until, &mut self.lag_until]
-            {
+            for until in [
+                &mut self.slow_until,
+                &mut self.redis_down_until,
+                &mut self.split_until,
+                &mut self.lag_until,
+            ] {
                 *until = (*until).min(now);
             }
+
             for node in &mut self.nodes {
                 for until in [
                     &mut node.frozen_until,
@@ -313,6 +349,7 @@ impl World {
                 }
             }
         }
+
         self.redis.up = self.redis_down_until <= now;
         if self.lag_until <= now {
             self.redis.lag = Some(5);
@@ -320,9 +357,14 @@ impl World {
         if self.redis.split != 0 && self.split_until <= now {
             self.redis.join();
         }
+
         for number in 0..self.nodes.len() {
             let node = &mut self.nodes[number];
-            node.state = if node.drained_until > now { NodeState::Draining } else { NodeState::Active };
+            node.state = if node.drained_until > now {
+                NodeState::Draining
+            } else {
+                NodeState::Active
+            };
             if node.election.is_none() && node.dead_until <= now {
                 self.start(number);
             }
@@ -338,39 +380,62 @@ impl World {
                 at += 1;
                 continue;
             }
+
             let request = self.requests.swap_remove(at);
             if !self.redis.up || self.nodes[request.from].redis_unreachable_until > now {
                 continue;
             }
+
             let mut answer = self.redis.eval(now, request.from, &request.order);
             if let LeaseResponse::Granted { epoch, wait } = &mut answer {
-                self.checker.granted(Token { epoch: *epoch, run: request.order.run });
+                self.checker.granted(Token {
+                    epoch: *epoch,
+                    run: request.order.run,
+                });
                 if self.defect == Some(Defect::SkipWait) {
                     *wait = Duration::ZERO;
                 }
             }
-            self.note(|| format!("n{} {:?} -> {answer:?}", request.from, request.order.operation));
+
+            self.note(|| {
+                format!(
+                    "n{} {:?} -> {answer:?}",
+                    request.from, request.order.operation
+                )
+            });
+
             let back = now + self.latency();
             let node = &mut self.nodes[request.from];
             if node.starts == request.start {
-                // Each request gets exactly one response, so this one replaces the scheduled timeout if it arrives
-                // first.
-                if let Some(slot) = node.answers.iter_mut().find(|slot| slot.1 == request.order.number && slot.0 > back)
+                // Each request gets exactly one response, so this one replaces the scheduled
+                // timeout if it arrives first.
+                if let Some(slot) = node
+                    .answers
+                    .iter_mut()
+                    .find(|slot| slot.1 == request.order.number && slot.0 > back)
                 {
                     *slot = (back, request.order.number, answer);
                 }
             }
         }
+
         Ok(())
     }
 
     fn latency(&mut self) -> u64 {
-        let most = if self.slow_until > self.now { 3_000 } else { 20 };
+        let most = if self.slow_until > self.now {
+            3_000
+        } else {
+            20
+        };
         self.random.below(most)
     }
 
     fn are_connected(&self, a: usize, b: usize) -> bool {
-        self.is_running(a) && self.is_running(b) && self.cuts[a] & (1 << b) == 0 && self.cuts[b] & (1 << a) == 0
+        self.is_running(a)
+            && self.is_running(b)
+            && self.cuts[a] & (1 << b) == 0
+            && self.cuts[b] & (1 << a) == 0
     }
 
     /// Each running node exchanges its whole view with one reachable peer.
@@ -381,11 +446,18 @@ impl World {
                 continue;
             }
             self.nodes[number].publish(number, self.now);
+
             let first = self.random.below(count as u64) as usize;
-            let mut others = (0..count).map(|at| (first + at) % count).filter(|other| *other != number);
-            let Some(other) = others.find(|other| self.are_connected(number, *other)) else { continue };
+            let mut others = (0..count)
+                .map(|at| (first + at) % count)
+                .filter(|other| *other != number);
+            let Some(other) = others.find(|other| self.are_connected(number, *other)) else {
+                continue;
+            };
+
             for about in 0..count {
-                let (mine, theirs) = (self.nodes[number].view[about].clone(), self.nodes[other].view[about].clone());
+                let mine = self.nodes[number].view[about].clone();
+                let theirs = self.nodes[other].view[about].clone();
                 let now = self.now;
                 self.nodes[number].learn(about, &theirs, now);
                 self.nodes[other].learn(about, &mine, now);
@@ -395,7 +467,8 @@ impl World {
 
     /// Records, for the checker, which nodes are really connected and which belong to a majority.
     fn record_connectivity(&mut self) {
-        let (now, count) = (self.now, self.nodes.len());
+        let now = self.now;
+        let count = self.nodes.len();
         for number in 0..count {
             let mut part = 1u32 << number;
             let mut grown = true;
@@ -408,15 +481,18 @@ impl World {
                     }
                 }
             }
+
             let node = &mut self.nodes[number];
             if part.count_ones() as usize * 2 > count {
                 node.majority_at = now;
             }
+
             for (other, since) in node.with.iter_mut().enumerate() {
                 if part & (1 << other) == 0 {
                     *since = now;
                 }
             }
+
             if !node.reaches_redis || node.election.is_none() || node.frozen_until > now {
                 node.reaches_since = now;
             }
@@ -425,12 +501,16 @@ impl World {
 
     /// Runs one step of one agent, which first handles its inputs and then acts.
     fn turn(&mut self, number: usize) -> CheckResult {
-        let (now, defect) = (self.now, self.defect);
+        let now = self.now;
+        let defect = self.defect;
         let bad_disk = self.nodes[number].disk_bad_until > now;
-        let (write_takes, fenced_at) = (10 + self.random.below(60), self.random.one_in(10));
+        let write_takes = 10 + self.random.below(60);
+        let fenced_at = self.random.one_in(10);
         let node = &mut self.nodes[number];
         let mono = node.mono(now);
-        let Some(election) = &mut node.election else { return Ok(()) };
+        let Some(election) = &mut node.election else {
+            return Ok(());
+        };
 
         if let Some((_, terms, done)) = node.writing.take_if(|(at, ..)| *at <= now) {
             if done {
@@ -438,8 +518,10 @@ impl World {
             }
             election.saved(mono, terms, done);
         }
+
         self.checker.on_disk(number, &node.disk);
-        node.answers.sort_unstable_by_key(|answer| std::cmp::Reverse(answer.0));
+        node.answers
+            .sort_unstable_by_key(|answer| std::cmp::Reverse(answer.0));
         while let Some((_, order, answer)) = node.answers.pop_if(|answer| answer.0 <= now) {
             node.reaches_redis = !matches!(answer, LeaseResponse::Unreachable(_));
             if node.reaches_redis {
@@ -448,8 +530,13 @@ impl World {
             node.gave_up |= !node.reaches_redis && defect == Some(Defect::GiveUp);
             election.answered(mono, order, answer);
         }
+
         if now.is_multiple_of(GOSSIP_INTERVAL) {
-            let view = node.view.iter().enumerate().filter(|(about, known)| *about != number && known.beat.1 > 0);
+            let view = node
+                .view
+                .iter()
+                .enumerate()
+                .filter(|(about, known)| *about != number && known.beat.1 > 0);
             let ids: Vec<NodeId> = (0..node.view.len()).map(node_id).collect();
             let neighbours: Vec<Neighbour<'_>> = view
                 .map(|(about, known)| Neighbour {
@@ -461,8 +548,10 @@ impl World {
                     terms: Some(&known.published.report),
                 })
                 .collect();
+
             election.observe(mono, &neighbours);
         }
+
         for token in node.view.iter().filter_map(|known| known.published.plan) {
             election.observe_token(ROLE, token);
         }
@@ -470,7 +559,11 @@ impl World {
         if node.writing.is_none()
             && let Some(terms) = election.to_save(mono)
         {
-            let done_at = if bad_disk { now + 2_000 } else { now + write_takes };
+            let done_at = if bad_disk {
+                now + 2_000
+            } else {
+                now + write_takes
+            };
             let early = defect == Some(Defect::ActBeforeDisk);
             if early {
                 election.saved(mono, terms, true);
@@ -481,12 +574,18 @@ impl World {
         let status = election.status(mono);
         node.acted = match status {
             ElectionStatus::Acting { token, .. } => Some(token),
-            _ if defect == Some(Defect::ActPastExpiry) && node.state == NodeState::Active => node.acted,
+            _ if defect == Some(Defect::ActPastExpiry) && node.state == NodeState::Active => {
+                node.acted
+            }
             _ => None,
         };
+
         let mut growing = matches!(status, ElectionStatus::GrowOnly { .. });
         if defect == Some(Defect::GrowAlone) {
-            growing |= matches!(status, ElectionStatus::Idle(mtxfleet_leader::election::IdleReason::NoRedis(_)));
+            growing |= matches!(
+                status,
+                ElectionStatus::Idle(mtxfleet_leader::election::IdleReason::NoRedis(_))
+            );
         }
         if let Some(token) = node.acted {
             self.checker.acts(number, token, &node.disk)?;
@@ -494,14 +593,22 @@ impl World {
         }
         if growing && defect == Some(Defect::PlanWithoutLease) {
             let epoch = election.terms().of(ROLE).map_or(0, |token| token.epoch) + 1;
-            node.plan = Some(Token { epoch, run: run_id(number, node.starts) });
+            node.plan = Some(Token {
+                epoch,
+                run: run_id(number, node.starts),
+            });
         }
+
         // A process that was frozen between deciding and acting acts now.
         let unfinished = node.unfinished.take();
         node.plan = unfinished.or(node.plan);
 
         // Execute the newest plan whose fencing token this node accepts.
-        let mut plans = node.view.iter().filter_map(|known| known.published.plan).chain(node.plan);
+        let mut plans = node
+            .view
+            .iter()
+            .filter_map(|known| known.published.plan)
+            .chain(node.plan);
         let obeyed = match defect {
             Some(Defect::ObeyAnyone) => plans.next_back(),
             _ => plans.rfind(|token| election.accepts(ROLE, *token)),
@@ -509,34 +616,61 @@ impl World {
         if let Some(token) = obeyed {
             self.checker.obeys(number, token, &node.disk)?;
         }
+
         let writes_under = unfinished.or(node.acted.filter(|_| fenced_at));
         if growing {
             self.check_grow_only(number)?;
         }
-        if let Some(token) = writes_under.filter(|_| self.redis.up && self.nodes[number].redis_unreachable_until <= now)
+        if let Some(token) = writes_under
+            .filter(|_| self.redis.up && self.nodes[number].redis_unreachable_until <= now)
             && self.redis.takes_fenced(number, token)
         {
             self.checker.redis_took(token)?;
         }
-        let (start, gave_up) = (self.nodes[number].starts, self.nodes[number].gave_up);
+
+        let start = self.nodes[number].starts;
+        let gave_up = self.nodes[number].gave_up;
         for order in orders.into_iter().filter(|_| !gave_up) {
             let at = now + self.latency();
-            self.nodes[number].answers.push((now + 2_000, order.number, LeaseResponse::Unreachable(String::new())));
-            self.requests.push(Request { at, from: number, start, order });
+            self.nodes[number].answers.push((
+                now + 2_000,
+                order.number,
+                LeaseResponse::Unreachable(String::new()),
+            ));
+            self.requests.push(Request {
+                at,
+                from: number,
+                start,
+                order,
+            });
         }
+
         Ok(())
     }
 
     fn check_grow_only(&self, number: usize) -> CheckResult {
-        let (now, node) = (self.now, &self.nodes[number]);
-        require(Invariant::GrowOnlyNeedsMajority, now - node.majority_at <= VIEW_LAG, || {
-            format!("n{number} grows the cluster, but last had a majority {} ms ago", now - node.majority_at)
-        })?;
+        let now = self.now;
+        let node = &self.nodes[number];
+        require(
+            Invariant::GrowOnlyNeedsMajority,
+            now - node.majority_at <= VIEW_LAG,
+            || {
+                format!(
+                    "n{number} grows the cluster, but last had a majority {} ms ago",
+                    now - node.majority_at
+                )
+            },
+        )?;
+
         for (other, peer) in self.nodes.iter().enumerate() {
-            let should_know =
-                other != number && now - node.with[other] > VIEW_LAG && now - peer.reaches_since > VIEW_LAG;
+            let should_know = other != number
+                && now - node.with[other] > VIEW_LAG
+                && now - peer.reaches_since > VIEW_LAG;
             require(Invariant::GrowOnlyNeedsMajority, !should_know, || {
-                format!("n{number} grows the cluster, although n{other} has reported that it reaches Redis")
+                format!(
+                    "n{number} grows the cluster, although n{other} has reported that it \
+                     reaches Redis"
+                )
             })?;
         }
         Ok(())
@@ -546,22 +680,30 @@ impl World {
         if self.now <= self.overlap_until {
             return Ok(());
         }
-        let acting = |number: &usize| self.is_running(*number) && self.nodes[*number].acted.is_some();
+        let acting =
+            |number: &usize| self.is_running(*number) && self.nodes[*number].acted.is_some();
         let acting: Vec<usize> = (0..self.nodes.len()).filter(acting).collect();
-        require(Invariant::OneActingAtATime, acting.len() < 2 || !self.checker.epochs_are_unique, || {
-            format!("{acting:?} act at once")
-        })
+        require(
+            Invariant::OneActingAtATime,
+            acting.len() < 2 || !self.checker.epochs_are_unique,
+            || format!("{acting:?} act at once"),
+        )
     }
 
     fn check_final_state(&self) -> CheckResult {
         let actors: Vec<Token> = self.nodes.iter().filter_map(|node| node.acted).collect();
         let obeyed = actors.len() == 1
-            && self
-                .nodes
-                .iter()
-                .all(|node| node.election.as_ref().is_some_and(|election| election.accepts(ROLE, actors[0])));
+            && self.nodes.iter().all(|node| {
+                node.election
+                    .as_ref()
+                    .is_some_and(|election| election.accepts(ROLE, actors[0]))
+            });
         require(Invariant::EventuallyHasLeader, obeyed, || {
-            let all = self.nodes.iter().map(|node| node.election.as_ref().map(|e| e.status(node.mono(self.now))));
+            let all = self.nodes.iter().map(|node| {
+                node.election
+                    .as_ref()
+                    .map(|e| e.status(node.mono(self.now)))
+            });
             format!("at the end {actors:?} act; {:?}", all.collect::<Vec<_>>())
         })
     }
@@ -598,8 +740,8 @@ impl Node {
         }
     }
 
-    /// Returns the node's monotonic clock, which starts with its process and has its own drift. Wall-clock jumps are
-    /// not simulated because the election never reads a wall clock.
+    /// Returns the node's monotonic clock, which starts with its process and has its own drift.
+    /// Wall-clock jumps are not simulated because the election never reads a wall clock.
     fn mono(&self, now: u64) -> Mono {
         let micros = (now - self.started) as i64 * (1_000_000 + self.ppm) / 1_000;
         Mono(Duration::from_micros(micros as u64))
@@ -607,17 +749,31 @@ impl Node {
 
     fn publish(&mut self, number: usize, now: u64) {
         let mono = self.mono(now);
-        let Some(election) = &self.election else { return };
+        let Some(election) = &self.election else {
+            return;
+        };
+
         self.beats += 1;
         let report = election.report(mono);
-        let published =
-            Published { report, plan: self.plan, state: Some(self.state), reaches_redis: self.reaches_redis };
-        self.view[number] = Known { beat: (self.starts, self.beats), last_seen: mono, published: Arc::new(published) };
+        let published = Published {
+            report,
+            plan: self.plan,
+            state: Some(self.state),
+            reaches_redis: self.reaches_redis,
+        };
+        self.view[number] = Known {
+            beat: (self.starts, self.beats),
+            last_seen: mono,
+            published: Arc::new(published),
+        };
     }
 
     fn learn(&mut self, about: usize, theirs: &Known, now: u64) {
         if theirs.beat > self.view[about].beat {
-            self.view[about] = Known { last_seen: self.mono(now), ..theirs.clone() };
+            self.view[about] = Known {
+                last_seen: self.mono(now),
+                ..theirs.clone()
+            };
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Lists the ports and certificates that a configuration needs. MediaMTX exits if one of them is unavailable, even if
-//! the file is valid.
+//! Lists the ports and certificates that a configuration needs. MediaMTX exits if one of them is
+//! unavailable, even if the file is valid.
 
 use super::Document;
 use crate::yaml::Yaml;
@@ -14,8 +14,8 @@ pub enum Need {
     Certificate { certificate: String, key: String },
 }
 
-/// Describes a listener: the boolean settings that must be on to enable it, the name of its address setting, and the
-/// default address (`setDefaults` in `internal/conf/conf.go`, v1.20.1).
+/// Describes a listener: the boolean settings that must be on to enable it, the name of its address
+/// setting, and the default address (`setDefaults` in `internal/conf/conf.go`, v1.20.1).
 type Listener = (&'static [&'static str], &'static str, &'static str);
 
 const TCP: [Listener; 12] = [
@@ -47,7 +47,8 @@ const ENABLED_BY_DEFAULT: [&str; 6] = ["rtsp", "rtmp", "hls", "webrtc", "srt", "
 const WITH_TLS: [&str; 4] = ["rtsp", "rtmp", "hls", "webrtc"];
 
 impl Document {
-    /// Returns the ports and certificates that this configuration needs. It also works for hand-written files.
+    /// Returns the ports and certificates that this configuration needs. It also works for
+    /// hand-written files.
     pub fn needs(&self) -> Vec<Need> {
         let text = |key: &str, default: &str| match self.settings.get(key) {
             Some(Yaml::Text(text)) => text.clone(),
@@ -60,11 +61,16 @@ impl Document {
         };
         let address = |(switches, key, default): &Listener| {
             let is_used = switches.iter().all(|switch| is_on(switch));
-            is_used.then(|| text(key, default)).filter(|address| !address.is_empty())
+            is_used
+                .then(|| text(key, default))
+                .filter(|address| !address.is_empty())
         };
         let mut needs: Vec<Need> = TCP.iter().filter_map(address).map(Need::Tcp).collect();
+
         needs.extend(UDP.iter().filter_map(address).map(Need::Udp));
-        let encrypted = WITH_TLS.into_iter().filter(|name| is_on(name) && is_on(&format!("{name}Encryption")));
+        let encrypted = WITH_TLS
+            .into_iter()
+            .filter(|name| is_on(name) && is_on(&format!("{name}Encryption")));
         needs.extend(encrypted.map(|name| Need::Certificate {
             certificate: text(&format!("{name}ServerCert"), "server.crt"),
             key: text(&format!("{name}ServerKey"), "server.key"),
@@ -81,9 +87,19 @@ mod tests {
     fn enabled_protocols_need_their_addresses_and_certificates() {
         let text = "rtsp: yes\nrtspAddress: 127.0.0.1:8554\nrtspEncryption: optional\nrtspServerCert: /a.crt\nrtspServerKey: /a.key\n\
                     hlsEncryption: no\nsrt: yes\nsrtAddress: :9000\nrtmp: no\nrtmpEncryption: strict\nwebrtc: no\nmoq: no\n";
-        let certificate = Need::Certificate { certificate: "/a.crt".to_owned(), key: "/a.key".to_owned() };
+        let certificate = Need::Certificate {
+            certificate: "/a.crt".to_owned(),
+            key: "/a.key".to_owned(),
+        };
         let tcp = |address: &str| Need::Tcp(address.to_owned());
-        let expected = [tcp("127.0.0.1:8554"), tcp(":8322"), tcp(":8888"), Need::Udp(":9000".to_owned()), certificate];
+        let expected = [
+            tcp("127.0.0.1:8554"),
+            tcp(":8322"),
+            tcp(":8888"),
+            Need::Udp(":9000".to_owned()),
+            certificate,
+        ];
+
         assert_eq!(Document::parse(text).unwrap().needs(), expected);
     }
 }

@@ -1,8 +1,10 @@
-//! Writes the fleet's recording settings into a document, and protects recordings from a retention that would shrink by
-//! accident.
+//! Writes the fleet's recording settings into a document, and protects recordings from a retention
+//! that would shrink by accident.
 
 use super::Document;
-use crate::retention::{DEFAULT_SEGMENT, RecordingPolicy, RecordingRule, Retention, overridden_stream, override_path};
+use crate::retention::{
+    DEFAULT_SEGMENT, RecordingPolicy, RecordingRule, Retention, overridden_stream, override_path,
+};
 use crate::yaml::{Map, Yaml};
 
 const DELETE_AFTER: &str = "recordDeleteAfter";
@@ -19,49 +21,82 @@ impl Document {
 
     /// Adds a path for each camera that has its own recording settings.
     ///
-    /// Call this after [`Self::merge`], so that such a camera keeps the operator's other settings. A value in the
-    /// operator's own path for that camera takes precedence.
+    /// Call this after [`Self::merge`], so that such a camera keeps the operator's other settings.
+    /// A value in the operator's own path for that camera takes precedence.
     pub fn add_recording_overrides(&mut self, policy: &RecordingPolicy) {
-        let Some(default_retention) = self.retention() else { return };
+        let Some(default_retention) = self.retention() else {
+            return;
+        };
         let mut paths = self.settings.map("paths").clone();
         for (stream, rule) in &policy.cameras {
             let mut settings = Map::default();
             if let Some(retention) = rule.retention {
                 settings.put(DELETE_AFTER, retention.delete_after());
             }
-            let segment = rule.segment_duration.or(policy.defaults.segment_duration).unwrap_or(DEFAULT_SEGMENT);
-            settings.put(SEGMENT_DURATION, rule.retention.unwrap_or(default_retention).limit(segment));
-            paths.set(&override_path(stream), overlay(paths.map(CATCH_ALL), &settings));
+
+            let segment = rule
+                .segment_duration
+                .or(policy.defaults.segment_duration)
+                .unwrap_or(DEFAULT_SEGMENT);
+            settings.put(
+                SEGMENT_DURATION,
+                rule.retention.unwrap_or(default_retention).limit(segment),
+            );
+            paths.set(
+                &override_path(stream),
+                overlay(paths.map(CATCH_ALL), &settings),
+            );
+
             if paths.get(stream).is_some() {
                 paths.set(stream, overlay(&settings, paths.map(stream)));
             }
         }
+
         self.settings.set("paths", Yaml::Map(paths));
     }
 
-    /// Copies the default recording retention of `old` into this document if an operator chose it in order to keep
-    /// recordings long-term. Returns the copied retention.
+    /// Copies the default recording retention of `old` into this document if an operator chose it
+    /// in order to keep recordings long-term. Returns the copied retention.
     pub fn keep_retention_of(&mut self, old: &Self) -> Option<Retention> {
-        let retention = self.retention().and(old.retention()).filter(|retention| retention.is_long_term())?;
+        let retention = self
+            .retention()
+            .and(old.retention())
+            .filter(|retention| retention.is_long_term())?;
         let kept = recording_settings(old.settings.map("pathDefaults"));
-        self.settings.set("pathDefaults", overlay(self.settings.map("pathDefaults"), &kept));
+        self.settings.set(
+            "pathDefaults",
+            overlay(self.settings.map("pathDefaults"), &kept),
+        );
         Some(retention)
     }
 
-    /// Returns the per-camera recording settings whose retention an operator chose in order to keep recordings
-    /// long-term.
+    /// Returns the per-camera recording settings whose retention an operator chose in order to keep
+    /// recordings long-term.
     pub fn long_term_overrides(&self) -> RecordingPolicy {
         let paths = self.settings.map("paths");
         let camera = |(name, _): (&str, _)| {
-            let retention = duration_in(paths.map(name), DELETE_AFTER).filter(|retention| retention.is_long_term())?;
-            let segment_duration = duration_in(paths.map(name), SEGMENT_DURATION).map(Retention::delete_after);
-            Some((overridden_stream(name)?, RecordingRule { retention: Some(retention), segment_duration }))
+            let retention = duration_in(paths.map(name), DELETE_AFTER)
+                .filter(|retention| retention.is_long_term())?;
+            let segment_duration =
+                duration_in(paths.map(name), SEGMENT_DURATION).map(Retention::delete_after);
+            Some((
+                overridden_stream(name)?,
+                RecordingRule {
+                    retention: Some(retention),
+                    segment_duration,
+                },
+            ))
         };
-        RecordingPolicy { cameras: paths.entries().filter_map(camera).collect(), ..RecordingPolicy::default() }
+
+        RecordingPolicy {
+            cameras: paths.entries().filter_map(camera).collect(),
+            ..RecordingPolicy::default()
+        }
     }
 
-    /// Returns the settings that should be the same on all nodes of a role, in a form that ignores order and comments.
-    /// Addresses and the paths of pulled cameras belong to one node, so they are left out.
+    /// Returns the settings that should be the same on all nodes of a role, in a form that ignores
+    /// order and comments. Addresses and the paths of pulled cameras belong to one node, so they
+    /// are left out.
     pub fn shared_settings(&self) -> String {
         let mut lines = Vec::new();
         flatten(&self.settings, "", &mut lines);
@@ -70,7 +105,8 @@ impl Document {
     }
 }
 
-/// Copies a camera's own recording settings from their entry in `paths` into `path`, which pulls that camera.
+/// Copies a camera's own recording settings from their entry in `paths` into `path`, which pulls
+/// that camera.
 ///
 /// MediaMTX applies only the most specific path, so it would otherwise ignore that entry.
 pub(super) fn apply_override(paths: &Map, stream: &str, path: &mut Map) {
@@ -97,7 +133,9 @@ fn recording_settings(path: &Map) -> Map {
 
 fn overlay(below: &Map, above: &Map) -> Yaml {
     let mut both = below.clone();
-    above.entries().for_each(|(key, value)| both.set(key, value.clone()));
+    above
+        .entries()
+        .for_each(|(key, value)| both.set(key, value.clone()));
     Yaml::Map(both)
 }
 
@@ -128,11 +166,21 @@ mod tests {
             segment_duration: None,
         };
         let policy = RecordingPolicy {
-            defaults: RecordingRule { segment_duration: Some(DAY / 24), ..rule(retention) },
-            cameras: cameras.iter().map(|(name, retention)| ((*name).to_owned(), rule(Some(*retention)))).collect(),
+            defaults: RecordingRule {
+                segment_duration: Some(DAY / 24),
+                ..rule(retention)
+            },
+            cameras: cameras
+                .iter()
+                .map(|(name, retention)| ((*name).to_owned(), rule(Some(*retention))))
+                .collect(),
         };
+
         let recording = Some(Recording::default().with(policy.defaults));
-        let server = IngestionServer { recording, ..IngestionServer::new(Credential::new("fleet", "a")) };
+        let server = IngestionServer {
+            recording,
+            ..IngestionServer::new(Credential::new("fleet", "a"))
+        };
         let mut document = server.document().unwrap();
         document.merge(&Document::parse(own).unwrap());
         document.add_recording_overrides(&policy);
@@ -149,25 +197,54 @@ mod tests {
     #[test]
     fn override_applies_to_published_pulled_and_own_paths() {
         let own = "paths:\n  all_others: {runOnReady: notify}\n  lobby: {source: \"rtsp://a/b\"}\n";
-        let mut document = rendered(Some(7 * DAY), &[("gate", 30 * DAY), ("lobby", DAY / 144)], own);
+        let mut document = rendered(
+            Some(7 * DAY),
+            &[("gate", 30 * DAY), ("lobby", DAY / 144)],
+            own,
+        );
         let stale = r#"{"recordDeleteAfter":"1h"}"#;
-        document.add_paths(["gate", "yard"].map(|name| (name.to_owned(), stale.to_owned()))).unwrap();
+        document
+            .add_paths(["gate", "yard"].map(|name| (name.to_owned(), stale.to_owned())))
+            .unwrap();
         assert_eq!(document.retention(), Some(Retention::For(7 * DAY)));
+
         for path in ["gate", "~^(?:gate)$"] {
-            assert_eq!(setting(&document, path, DELETE_AFTER).as_deref(), Some("2592000s"), "{path}");
+            assert_eq!(
+                setting(&document, path, DELETE_AFTER).as_deref(),
+                Some("2592000s"),
+                "{path}"
+            );
         }
-        assert_eq!(setting(&document, "~^(?:gate)$", "runOnReady").as_deref(), Some("notify"));
-        assert_eq!(setting(&document, "lobby", DELETE_AFTER).as_deref(), Some("600s"));
-        assert_eq!(setting(&document, "lobby", SEGMENT_DURATION).as_deref(), Some("300s"), "half the retention");
+
+        assert_eq!(
+            setting(&document, "~^(?:gate)$", "runOnReady").as_deref(),
+            Some("notify")
+        );
+        assert_eq!(
+            setting(&document, "lobby", DELETE_AFTER).as_deref(),
+            Some("600s")
+        );
+        assert_eq!(
+            setting(&document, "lobby", SEGMENT_DURATION).as_deref(),
+            Some("300s"),
+            "half the retention"
+        );
         assert_eq!(setting(&document, "yard", DELETE_AFTER), None);
     }
 
     #[test]
     fn adding_or_removing_an_override_is_never_deferred() {
         let own = "paths:\n  all_others: {runOnReady: notify}\n";
-        let (without, with) = (rendered(Some(DAY), &[], own), rendered(Some(7 * DAY), &[("gate", 30 * DAY)], own));
-        assert_eq!(with.without_disruptive_changes(&without, |_| true).1, [] as [&str; 0]);
-        assert_eq!(without.without_disruptive_changes(&with, |_| true).1, [] as [&str; 0]);
+        let without = rendered(Some(DAY), &[], own);
+        let with = rendered(Some(7 * DAY), &[("gate", 30 * DAY)], own);
+        assert_eq!(
+            with.without_disruptive_changes(&without, |_| true).1,
+            [] as [&str; 0]
+        );
+        assert_eq!(
+            without.without_disruptive_changes(&with, |_| true).1,
+            [] as [&str; 0]
+        );
     }
 
     #[test]
@@ -183,8 +260,14 @@ mod tests {
     #[test]
     fn shared_settings_ignore_order_addresses_and_pulled_cameras() {
         let shared = |text: &str| Document::parse(text).unwrap().shared_settings();
-        let one = shared("hls: yes\nsrtAddress: 10.0.0.1:1\npathDefaults: {a: 1, b: 2}\npaths: {gate: {source: x}}\n");
-        assert_eq!(one, shared("# Note\npathDefaults: {b: 2, a: 1}\nhls: true\n"));
+        let one = shared(
+            "hls: yes\nsrtAddress: 10.0.0.1:1\npathDefaults: {a: 1, b: 2}\n\
+             paths: {gate: {source: x}}\n",
+        );
+        assert_eq!(
+            one,
+            shared("# Note\npathDefaults: {b: 2, a: 1}\nhls: true\n")
+        );
         assert_ne!(one, shared("pathDefaults: {b: 3, a: 1}\nhls: true\n"));
     }
 }

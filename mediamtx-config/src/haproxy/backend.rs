@@ -6,10 +6,11 @@ use std::net::SocketAddr;
 use super::server::{Kind, servers};
 use super::{DistributionFrontends, Frontend, Haproxy, Tls};
 
-/// The name of the ingestion backend. Nodes refer to backends by name in their `expected_pollers` setting.
+/// The name of the ingestion backend. Nodes refer to backends by name in their `expected_pollers`
+/// setting.
 ///
-/// Each frontend is named `to_` plus its backend's name, because HAProxy 3.3 and later forbid sections with the same
-/// name.
+/// Each frontend is named `to_` plus its backend's name, because HAProxy 3.3 and later forbid
+/// sections with the same name.
 pub(super) const INGESTION: &str = "ingestion";
 pub(super) const RTSP: &str = "distribution_rtsp";
 pub(super) const HLS: &str = "distribution_hls";
@@ -19,36 +20,38 @@ pub(super) const INGESTION_RTMP: &str = "ingestion_rtmp";
 pub(super) const RTMP: &str = "distribution_rtmp";
 pub(super) const AGENTS: &str = "agents";
 
-/// The HAProxy rules for one HTTP player protocol: how a new session is recognized, and how a session stays on its
-/// server.
+/// The HAProxy rules for one HTTP player protocol: how a new session is recognized, and how a
+/// session stays on its server.
 struct Players {
     backend: &'static str,
-    /// The protocol's name, as passed to the JavaScript function `mtxfleet.page` in `players/mtxfleet.js`.
+    /// The protocol's name, as passed to the JavaScript function `mtxfleet.page` in
+    /// `players/mtxfleet.js`.
     kind: &'static str,
-    /// The expression for the stream's hash key. It yields the same key as for RTSP, so all readers of a stream reach
-    /// the same node.
+    /// The expression for the stream's hash key. It yields the same key as for RTSP, so all readers
+    /// of a stream reach the same node.
     stream: &'static str,
     /// The condition that matches a request that opens a session.
     opens: &'static str,
-    /// The condition that matches pages and scripts. Any node can serve those, so they are not pinned to a server.
+    /// The condition that matches pages and scripts. Any node can serve those, so they are not
+    /// pinned to a server.
     page: &'static str,
     cookie: &'static str,
-    /// The HAProxy rules that keep a session on one backend server by adding that server's name to the session's URLs.
-    /// Cross-site pages and most apps need this, because they keep no cookies.
+    /// The HAProxy rules that keep a session on one backend server by adding that server's name to
+    /// the session's URLs. Cross-site pages and most apps need this, because they keep no cookies.
     address: &'static str,
 }
 
 /// The rules for HLS.
 ///
-/// MediaMTX answers a new session with a redirect, and repeats that redirect's query in all of the session's URLs
-/// (v1.20.1). HAProxy therefore adds the server's name to the redirect's URL. Some players reuse that URL to open their
-/// next session, when the server may have been drained. The URL is therefore valid only once and for ten seconds, and
-/// afterwards redirects to the plain URL.
+/// MediaMTX answers a new session with a redirect, and repeats that redirect's query in all of the
+/// session's URLs (v1.20.1). HAProxy therefore adds the server's name to the redirect's URL. Some
+/// players reuse that URL to open their next session, when the server may have been drained. The
+/// URL is therefore valid only once and for ten seconds, and afterwards redirects to the plain URL.
 ///
-/// MediaMTX also ties a session to the client address that opened it. If MediaMTX trusts all proxies, it uses the first
-/// address in `X-Forwarded-For` (gin's `ClientIP`). HAProxy puts the original address there, so the session survives a
-/// change of balancer or network. If MediaMTX trusts only some proxies, it uses the last address, which is the client's
-/// current one.
+/// MediaMTX also ties a session to the client address that opened it. If MediaMTX trusts all
+/// proxies, it uses the first address in `X-Forwarded-For` (gin's `ClientIP`). HAProxy puts the
+/// original address there, so the session survives a change of balancer or network. If MediaMTX
+/// trusts only some proxies, it uses the last address, which is the client's current one.
 const HLS_PLAYERS: Players = Players {
     backend: HLS,
     kind: "hls",
@@ -81,8 +84,9 @@ const HLS_PLAYERS: Players = Players {
 
 /// The rules for WHEP. The response to a session's first request contains the session's URL.
 ///
-/// That first request may take seconds and must not be sent twice, so HAProxy opens a new connection for each request.
-/// A dead machine then fails while connecting, before the request is sent, and that is safe to retry.
+/// That first request may take seconds and must not be sent twice, so HAProxy opens a new
+/// connection for each request. A dead machine then fails while connecting, before the request is
+/// sent, and that is safe to retry.
 const WHEP_PLAYERS: Players = Players {
     backend: WHEP,
     kind: "whep",
@@ -99,9 +103,10 @@ const WHEP_PLAYERS: Players = Players {
     http-response replace-header Location '^/[^?]*/(whep/[^/?]*([?].*)?)$' './\1'",
 };
 
-/// Spreads a popular stream's players over several nodes. `hash-balance-factor` cannot do this, because it counts
-/// requests in progress and HTTP requests are much shorter than sessions (HAProxy Configuration Manual, section 4.2).
-/// These rules count the sessions opened in the last hour instead, over both protocols.
+/// Spreads a popular stream's players over several nodes. `hash-balance-factor` cannot do this,
+/// because it counts requests in progress and HTTP requests are much shorter than sessions (HAProxy
+/// Configuration Manual, section 4.2). These rules count the sessions opened in the last hour
+/// instead, over both protocols.
 const SPREAD: &str = r#"
     # A stream's players use the same node as its RTSP readers. For every 50 sessions opened in the last hour, the stream gets
     # one more node, and each group of 50 goes to the next node. Failed requests are not counted.
@@ -113,25 +118,26 @@ const SPREAD: &str = r#"
     http-request set-var(txn.part) sc0_get_gpc0,div(50),mod(txn.nodes) if opens !named
     http-request set-var(txn.key) 'var(txn.stream),concat(" ",txn.part)' if { var(txn.part) -m int gt 0 }"#;
 
-/// The HAProxy stick table that counts each stream's recent sessions, which [`SPREAD`] uses to spread popular streams.
-/// It is declared in the backend that HLS and WHEP share.
-const VIEWERS: &str =
-    "stick-table type integer size 100k expire 1h store gpc0,gpc0_rate(1h),http_err_rate(1h),http_fail_rate(1h)";
+/// The HAProxy stick table that counts each stream's recent sessions, which [`SPREAD`] uses to
+/// spread popular streams. It is declared in the backend that HLS and WHEP share.
+const VIEWERS: &str = "stick-table type integer size 100k expire 1h store \
+     gpc0,gpc0_rate(1h),http_err_rate(1h),http_fail_rate(1h)";
 
-/// Makes redirects relative, because a reverse proxy in front of the balancer may serve streams under a path prefix.
+/// Makes redirects relative, because a reverse proxy in front of the balancer may serve streams
+/// under a path prefix.
 const RELATIVE: &str = r"
     http-response replace-header Location '^/([^?]*/)?([^/?]+/?([?].*)?)$' './\2'";
 
-/// Replaces MediaMTX's stream page with the mtxfleet player. HAProxy still requests the original page, so that MediaMTX
-/// checks the credentials. The new page falls back to MediaMTX's page if the player script is unavailable, or comes
-/// from an older release that cannot render a page.
+/// Replaces MediaMTX's stream page with the mtxfleet player. HAProxy still requests the original
+/// page, so that MediaMTX checks the credentials. The new page falls back to MediaMTX's page if the
+/// player script is unavailable, or comes from an older release that cannot render a page.
 const PAGE: &str = r#"
     # Authorized viewers get the mtxfleet player, or MediaMTX's own player with `?page=mediamtx`.
     http-request set-var(txn.shown) bool(true) if page { path_end / } !{ url_param(page) mediamtx }
     http-response return status 200 content-type "text/html; charset=utf-8" string "<!doctype html><meta name=viewport content='width=device-width'><body><script src=mtxfleet/player.js></script><script>window.mtxfleet&&mtxfleet.page?mtxfleet.page('KIND'):location.search='page=mediamtx&'+location.search.slice(1)</script>" hdr Cache-Control no-cache if { var(txn.shown) -m found } { status 200 } { res.hdr(Content-Type) -m beg text/html }"#;
 
-/// Pins sessions with a cookie. HAProxy's `cookie` directive is not used, because version 2.6 does not support it for
-/// servers added at runtime.
+/// Pins sessions with a cookie. HAProxy's `cookie` directive is not used, because version 2.6 does
+/// not support it for servers added at runtime.
 const COOKIE: &str = r#"
     http-request set-var(txn.held) req.cook(COOKIE) if !opens !page
     http-request set-var(txn.held) url_param(mtxfleet),url_dec if named
@@ -139,11 +145,11 @@ const COOKIE: &str = r#"
     http-response add-header Cache-Control private if { var(txn.part) -m found }
     use-server %[var(txn.held)] if { var(txn.held) -m found }"#;
 
-/// The HAProxy condition that matches the web player's own requests (`players/mtxfleet.js`), under a stream's URL or at
-/// the root.
+/// The HAProxy condition that matches the web player's own requests (`players/mtxfleet.js`), under
+/// a stream's URL or at the root.
 ///
-/// The agent serves them on its agent-check port, so HAProxy caches responses for one second to protect that port. The
-/// health check's URL tells the agent where this balancer serves pages.
+/// The agent serves them on its agent-check port, so HAProxy caches responses for one second to
+/// protect that port. The health check's URL tells the agent where this balancer serves pages.
 const PLAYER_REQUESTS: &str = "{ path_end /mtxfleet/leaving /mtxfleet/player.js }";
 const PLAYERS_RULES: &str = r"
     http-request replace-path .*(/mtxfleet/[^/]*) \1
@@ -156,19 +162,20 @@ const PLAYERS_RULES: &str = r"
     http-check send meth GET uri /mtxfleet/leaving?page=PAGE
     http-check expect status 200";
 
-/// The RTSP health check. Accepting a connection is not enough: the server must respond to OPTIONS, over TLS if it uses
-/// TLS.
+/// The RTSP health check. Accepting a connection is not enough: the server must respond to OPTIONS,
+/// over TLS if it uses TLS.
 const RTSP_HEALTH: &str = r#"
     option tcp-check
     tcp-check connect default
     tcp-check send "OPTIONS rtsp://health/ RTSP/1.0\r\nCSeq: 1\r\n\r\n"
     tcp-check expect string "RTSP/1.0 ""#;
 
-/// Extracts the stream's hash key from the RTSP request line: the path without `rtsp://host/`, the query and a trailing
-/// slash. `payload(0,0)` means all data received so far. With an explicit length, the variable would stay empty.
+/// Extracts the stream's hash key from the RTSP request line: the path without `rtsp://host/`, the
+/// query and a trailing slash. `payload(0,0)` means all data received so far. With an explicit
+/// length, the variable would stay empty.
 ///
-/// The URL is tested through a variable, because a false condition on the payload would delay the connection for the
-/// whole `inspect-delay`.
+/// The URL is tested through a variable, because a false condition on the payload would delay the
+/// connection for the whole `inspect-delay`.
 const RTSP_STREAM: &str = r#"
     # Wait for the first request line, and reject clients that do not send one.
     tcp-request inspect-delay 3s
@@ -181,27 +188,57 @@ const RTSP_STREAM: &str = r#"
 
 pub(super) fn ingestion(haproxy: &Haproxy, frontend: &Frontend, out: &mut String) {
     rtsp_frontend(haproxy, INGESTION, frontend, |tls| tls.ingestion, "", out);
-    _ = writeln!(out, "\nbackend {INGESTION}\n    mode tcp\n    balance leastconn{RTSP_HEALTH}");
+    _ = writeln!(
+        out,
+        "\nbackend {INGESTION}\n    mode tcp\n    balance leastconn{RTSP_HEALTH}"
+    );
     servers(haproxy, INGESTION, &frontend.servers, Kind::Rtsp, out);
 }
 
 pub(super) fn distribution(haproxy: &Haproxy, frontends: &DistributionFrontends, out: &mut String) {
-    rtsp_frontend(haproxy, RTSP, &frontends.rtsp, |tls| tls.distribution, RTSP_STREAM, out);
+    rtsp_frontend(
+        haproxy,
+        RTSP,
+        &frontends.rtsp,
+        |tls| tls.distribution,
+        RTSP_STREAM,
+        out,
+    );
+
     let by_stream = by_stream("sess.stream", frontends.balance_factor);
-    _ = writeln!(out, "\nbackend {RTSP}\n    mode tcp\n    {by_stream}{RTSP_HEALTH}");
+    _ = writeln!(
+        out,
+        "\nbackend {RTSP}\n    mode tcp\n    {by_stream}{RTSP_HEALTH}"
+    );
     servers(haproxy, RTSP, &frontends.rtsp.servers, Kind::Rtsp, out);
-    for (frontend, players) in [(&frontends.hls, HLS_PLAYERS), (&frontends.whep, WHEP_PLAYERS)] {
+
+    for (frontend, players) in [
+        (&frontends.hls, HLS_PLAYERS),
+        (&frontends.whep, WHEP_PLAYERS),
+    ] {
         if let Some(frontend) = frontend {
             http(haproxy, frontend, &players, frontends.balance_factor, out);
         }
     }
+
     if let Some((agents, bind)) = frontends.agents().zip(frontends.page()) {
-        let page = format!("{}://{bind}", if haproxy.tls.is_some() { "https" } else { "http" });
+        let page = format!(
+            "{}://{bind}",
+            if haproxy.tls.is_some() {
+                "https"
+            } else {
+                "http"
+            }
+        );
         let rules = PLAYERS_RULES.replace("PAGE", &page);
-        _ = writeln!(out, "\ncache players\n    total-max-size 1\n    max-object-size 100000\n    max-age 1");
         _ = writeln!(
             out,
-            "\nbackend {PLAYERS}\n    mode http\n    # Counts the sessions opened per stream, over HLS and WHEP.\n    {VIEWERS}{rules}"
+            "\ncache players\n    total-max-size 1\n    max-object-size 100000\n    max-age 1"
+        );
+        _ = writeln!(
+            out,
+            "\n\
+             backend {PLAYERS}\n    mode http\n    # Counts the sessions opened per stream, over HLS and WHEP.\n    {VIEWERS}{rules}"
         );
         servers(haproxy, PLAYERS, &agents, Kind::Agent, out);
     }
@@ -213,35 +250,77 @@ const WORKER_ROUTES: &str = "
     acl by_worker path_beg /v1/recordings/ /v1/playback/
     http-request deny deny_status 404 unless by_worker";
 
-/// Renders the frontend for the agents' API. It uses round robin, so that a worker reaches a different agent when it
-/// reconnects. That matters when an isolated agent closes the worker's event stream.
+/// Renders the frontend for the agents' API. It uses round robin, so that a worker reaches a
+/// different agent when it reconnects. That matters when an isolated agent closes the worker's
+/// event stream.
 pub(super) fn agents(haproxy: &Haproxy, frontend: &Frontend, out: &mut String) {
     let name = AGENTS;
-    let tls = haproxy.tls.as_ref().map(|tls| format!(" ssl crt {}", tls.certificate)).unwrap_or_default();
-    _ = writeln!(out, "\nfrontend to_{name}\n    mode http\n    bind {}{tls}{WORKER_ROUTES}", frontend.bind);
-    _ = writeln!(out, "    default_backend {name}\n\nbackend {name}\n    mode http\n    balance roundrobin");
+    let tls = haproxy
+        .tls
+        .as_ref()
+        .map(|tls| format!(" ssl crt {}", tls.certificate))
+        .unwrap_or_default();
+    _ = writeln!(
+        out,
+        "\nfrontend to_{name}\n    mode http\n    bind {}{tls}{WORKER_ROUTES}",
+        frontend.bind
+    );
+    _ = writeln!(
+        out,
+        "    default_backend {name}\n\nbackend {name}\n    mode http\n    balance roundrobin"
+    );
     _ = writeln!(out, "    http-request set-header X-Forwarded-For %[src]");
-    _ = writeln!(out, "    # Forward events without buffering.\n    option http-no-delay\n    option httpchk");
-    _ = writeln!(out, "    http-check send meth GET uri /livez\n    http-check expect status 200");
+    _ = writeln!(
+        out,
+        "    # Forward events without buffering.\n    option http-no-delay\n    option httpchk"
+    );
+    _ = writeln!(
+        out,
+        "    http-check send meth GET uri /livez\n    http-check expect status 200"
+    );
     servers(haproxy, name, &frontend.servers, Kind::Http, out);
 }
 
-/// Renders an RTMP backend, and its frontend unless another program serves it. The health check is a plain TCP
-/// connection.
+/// Renders an RTMP backend, and its frontend unless another program serves it. The health check is
+/// a plain TCP connection.
 pub(super) fn rtmp(haproxy: &Haproxy, name: &str, frontend: &Frontend, out: &mut String) {
     if !(haproxy.rtsp_elsewhere && name == INGESTION_RTMP) {
-        _ = writeln!(out, "\nfrontend to_{name}\n    mode tcp\n    bind {}\n    default_backend {name}", frontend.bind);
+        _ = writeln!(
+            out,
+            "\nfrontend to_{name}\n    mode tcp\n    bind {}\n    default_backend {name}",
+            frontend.bind
+        );
     }
     _ = writeln!(out, "\nbackend {name}\n    mode tcp\n    balance leastconn");
     servers(haproxy, name, &frontend.servers, Kind::Rtsp, out);
 }
 
-fn http(haproxy: &Haproxy, frontend: &Frontend, players: &Players, balance_factor: u32, out: &mut String) {
-    let Players { backend, kind, stream, opens, page, cookie, address } = players;
+fn http(
+    haproxy: &Haproxy,
+    frontend: &Frontend,
+    players: &Players,
+    balance_factor: u32,
+    out: &mut String,
+) {
+    let Players {
+        backend,
+        kind,
+        stream,
+        opens,
+        page,
+        cookie,
+        address,
+    } = players;
+
     // Low-latency HLS needs HTTP/2 on Apple's players.
-    let tls = haproxy.tls.as_ref().map(|tls| format!(" ssl crt {} alpn h2,http/1.1", tls.certificate));
-    let (bind, tls) = (frontend.bind, tls.unwrap_or_default());
-    let (shown, cookie) = (PAGE.replace("KIND", kind), COOKIE.replace("COOKIE", cookie));
+    let tls = haproxy
+        .tls
+        .as_ref()
+        .map(|tls| format!(" ssl crt {} alpn h2,http/1.1", tls.certificate));
+    let bind = frontend.bind;
+    let tls = tls.unwrap_or_default();
+    let shown = PAGE.replace("KIND", kind);
+    let cookie = COOKIE.replace("COOKIE", cookie);
     let by_stream = by_stream("txn.key", balance_factor);
     *out += &format!("
 frontend to_{backend}
@@ -274,18 +353,34 @@ backend {backend}
     http-check send meth OPTIONS uri /
     http-check expect status 200-499
 ");
+
     servers(haproxy, backend, &frontend.servers, Kind::Http, out);
 }
 
-/// Renders an RTSP frontend, unless another program serves RTSP. The same frontend terminates RTSPS at the address that
-/// `rtsps` selects.
-fn rtsp_frontend(haproxy: &Haproxy, name: &str, frontend: &Frontend, rtsps: Rtsps, rules: &str, out: &mut String) {
+/// Renders an RTSP frontend, unless another program serves RTSP. The same frontend terminates RTSPS
+/// at the address that `rtsps` selects.
+fn rtsp_frontend(
+    haproxy: &Haproxy,
+    name: &str,
+    frontend: &Frontend,
+    rtsps: Rtsps,
+    rules: &str,
+    out: &mut String,
+) {
     if !haproxy.rtsp_elsewhere {
-        let tls = |tls: &Tls| Some(format!("\n    bind {} ssl crt {}", rtsps(tls)?, tls.certificate));
-        let (bind, tls) = (frontend.bind, haproxy.tls.as_ref().and_then(tls).unwrap_or_default());
+        let tls = |tls: &Tls| {
+            Some(format!(
+                "\n    bind {} ssl crt {}",
+                rtsps(tls)?,
+                tls.certificate
+            ))
+        };
+        let bind = frontend.bind;
+        let tls = haproxy.tls.as_ref().and_then(tls).unwrap_or_default();
         _ = writeln!(
             out,
-            "\nfrontend to_{name}\n    mode tcp\n    bind {bind}{tls}{rules}\n    default_backend {name}"
+            "\n\
+             frontend to_{name}\n    mode tcp\n    bind {bind}{tls}{rules}\n    default_backend {name}"
         );
     }
 }
@@ -294,5 +389,8 @@ fn rtsp_frontend(haproxy: &Haproxy, name: &str, frontend: &Frontend, rtsps: Rtsp
 type Rtsps = fn(&Tls) -> Option<SocketAddr>;
 
 fn by_stream(variable: &str, balance_factor: u32) -> String {
-    format!("balance hash var({variable})\n    hash-type consistent\n    hash-balance-factor {balance_factor}")
+    format!(
+        "balance hash var({variable})\n    hash-type consistent\n    hash-balance-factor \
+         {balance_factor}"
+    )
 }

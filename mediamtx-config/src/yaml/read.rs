@@ -1,5 +1,5 @@
-//! Parses a hand-written `mediamtx.yml` the way MediaMTX does. In particular, `yes` and `no` are booleans
-//! (`internal/conf/yamlwrapper`, v1.20.1).
+//! Parses a hand-written `mediamtx.yml` the way MediaMTX does. In particular, `yes` and `no` are
+//! booleans (`internal/conf/yamlwrapper`, v1.20.1).
 
 use std::collections::HashMap;
 
@@ -10,10 +10,12 @@ use super::{Map, Yaml};
 /// The nesting limit, which is deeper than any MediaMTX setting.
 const MAX_DEPTH: usize = 16;
 
-/// The limit on the total size of the values that YAML aliases expand to, in bytes. Nested aliases grow exponentially.
+/// The limit on the total size of the values that YAML aliases expand to, in bytes. Nested aliases
+/// grow exponentially.
 const MAX_ALIASED_BYTES: usize = 16 << 20;
 
-/// The limit on the number of values, which bounds the memory. An inventory of 20,000 cameras needs less than half.
+/// The limit on the number of values, which bounds the memory. An inventory of 20,000 cameras needs
+/// less than half.
 const MAX_VALUES: usize = 500_000;
 
 /// Parses a single document that is a mapping or is empty.
@@ -21,8 +23,13 @@ const MAX_VALUES: usize = 500_000;
 /// # Errors
 /// Returns the problem and its line number.
 pub(crate) fn parse(text: &str) -> Result<Map, String> {
-    let mut events =
-        Events { parser: Parser::new_from_str(text), anchors: HashMap::new(), values: 0, bytes: 0, aliased_bytes: 0 };
+    let mut events = Events {
+        parser: Parser::new_from_str(text),
+        anchors: HashMap::new(),
+        values: 0,
+        bytes: 0,
+        aliased_bytes: 0,
+    };
     let mut whole = Map::default();
     let mut documents = 0;
     loop {
@@ -30,7 +37,10 @@ pub(crate) fn parse(text: &str) -> Result<Map, String> {
             (Event::StreamEnd, _) => return Ok(whole),
             (Event::StreamStart | Event::DocumentStart(..) | Event::DocumentEnd, _) => {}
             (_, span) if documents > 0 => {
-                return Err(at(&span, "a second document starts here; the file must contain only one"));
+                return Err(at(
+                    &span,
+                    "a second document starts here; the file must contain only one",
+                ));
             }
             (event, span) => {
                 documents += 1;
@@ -53,8 +63,8 @@ struct Events<'a> {
     /// The value and the size of each anchor.
     anchors: HashMap<usize, (Yaml, usize)>,
     values: usize,
-    /// The approximate size of all YAML values parsed so far. `aliased_bytes` is the size of the copies that
-    /// anchors and aliases have made.
+    /// The approximate size of all YAML values parsed so far. `aliased_bytes` is the size of the
+    /// copies that anchors and aliases have made.
     bytes: usize,
     aliased_bytes: usize,
 }
@@ -70,19 +80,30 @@ impl<'a> Events<'a> {
     fn value(&mut self, event: Event<'a>, span: &Span, depth: usize) -> Result<Yaml, String> {
         self.values += 1;
         if self.values > MAX_VALUES {
-            return Err(at(span, &format!("the file has more than {MAX_VALUES} values")));
+            return Err(at(
+                span,
+                &format!("the file has more than {MAX_VALUES} values"),
+            ));
         }
-        let (anchor, before) = (event.anchor_id(), self.bytes);
+
+        let anchor = event.anchor_id();
+        let before = self.bytes;
         let value = self.build(event, span, depth)?;
-        self.bytes +=
-            size_of::<Yaml>() + if let Yaml::Text(text) | Yaml::Number(text) = &value { text.len() } else { 0 };
+        self.bytes += size_of::<Yaml>()
+            + if let Yaml::Text(text) | Yaml::Number(text) = &value {
+                text.len()
+            } else {
+                0
+            };
         if let Some(anchor) = anchor {
             self.aliased_bytes += self.bytes - before;
             if self.aliased_bytes > MAX_ALIASED_BYTES {
                 return Err(at(span, "anchors hold too much data"));
             }
-            self.anchors.insert(anchor, (value.clone(), self.bytes - before));
+            self.anchors
+                .insert(anchor, (value.clone(), self.bytes - before));
         }
+
         Ok(value)
     }
 
@@ -113,6 +134,7 @@ impl<'a> Events<'a> {
                     if map.get(&key).is_some() {
                         return Err(at(&span, &format!("duplicate key {key}")));
                     }
+
                     let (event, span) = self.next()?;
                     let value = self.value(event, &span, depth + 1)?;
                     self.bytes += key.len();
@@ -122,14 +144,17 @@ impl<'a> Events<'a> {
             Event::Alias(anchor) if let Some((value, bytes)) = self.anchors.get(&anchor) => {
                 (self.bytes, self.aliased_bytes) = (self.bytes + bytes, self.aliased_bytes + bytes);
                 let is_small = self.aliased_bytes <= MAX_ALIASED_BYTES;
-                is_small.then(|| value.clone()).ok_or_else(|| at(span, "aliases expand to too much data"))
+                is_small
+                    .then(|| value.clone())
+                    .ok_or_else(|| at(span, "aliases expand to too much data"))
             }
             _ => Err(at(span, "the alias does not refer to an earlier value")),
         }
     }
 }
 
-/// Resolves the merge key `<<`. The mapping's own keys take precedence, then those of earlier sources.
+/// Resolves the merge key `<<`. The mapping's own keys take precedence, then those of earlier
+/// sources.
 fn merged(mut map: Map) -> Map {
     let sources = match map.get("<<").cloned() {
         Some(Yaml::List(sources)) => sources,
@@ -138,6 +163,7 @@ fn merged(mut map: Map) -> Map {
     };
     map.set_or_remove("<<", None);
     map.update_index();
+
     for source in sources {
         let Yaml::Map(source) = source else { continue };
         for (key, value) in source.entries() {
@@ -150,12 +176,16 @@ fn merged(mut map: Map) -> Map {
 }
 
 pub(super) fn plain(text: &str) -> Yaml {
-    let is_number =
-        || text.parse::<f64>().is_ok_and(f64::is_finite) && text.starts_with(|c: char| c.is_ascii_digit() || c == '-');
+    let is_number = || {
+        text.parse::<f64>().is_ok_and(f64::is_finite)
+            && text.starts_with(|c: char| c.is_ascii_digit() || c == '-')
+    };
     match text {
         "" | "~" | "null" | "Null" | "NULL" => Yaml::Null,
         "true" | "True" | "TRUE" | "yes" | "Yes" | "YES" | "on" | "On" | "ON" => Yaml::Bool(true),
-        "false" | "False" | "FALSE" | "no" | "No" | "NO" | "off" | "Off" | "OFF" => Yaml::Bool(false),
+        "false" | "False" | "FALSE" | "no" | "No" | "NO" | "off" | "Off" | "OFF" => {
+            Yaml::Bool(false)
+        }
         _ if is_number() => Yaml::Number(text.to_owned()),
         _ => Yaml::Text(text.to_owned()),
     }
@@ -166,14 +196,22 @@ mod tests {
     use super::parse;
 
     fn round_trip(text: &str) -> String {
-        parse(text).unwrap_or_else(|error| panic!("{error}: {text}")).document()
+        parse(text)
+            .unwrap_or_else(|error| panic!("{error}: {text}"))
+            .document()
     }
 
     #[test]
     fn aliases_and_merge_keys_are_expanded_within_a_limit() {
-        assert_eq!(parse("a: &x {b: 1, c: 2}\nd: {c: 3, <<: *x}\n"), parse("a: {b: 1, c: 2}\nd: {b: 1, c: 3}\n"));
-        let doubling: String = (1..40).map(|n| format!("k{n}: &a{n} [*a{0}, *a{0}]\n", n - 1)).collect();
-        let error = parse(&format!("k0: &a0 {}\n{doubling}", "x".repeat(10_000))).expect_err("too large");
+        assert_eq!(
+            parse("a: &x {b: 1, c: 2}\nd: {c: 3, <<: *x}\n"),
+            parse("a: {b: 1, c: 2}\nd: {b: 1, c: 3}\n")
+        );
+        let doubling: String = (1..40)
+            .map(|n| format!("k{n}: &a{n} [*a{0}, *a{0}]\n", n - 1))
+            .collect();
+        let error =
+            parse(&format!("k0: &a0 {}\n{doubling}", "x".repeat(10_000))).expect_err("too large");
         assert!(error.contains("too much data"), "{error}");
     }
 
@@ -183,12 +221,17 @@ mod tests {
                     runOnReady: >\n    notify\n    $MTX_PATH\npaths:\n  all_others:\n  'a b': {source: publisher, rpiCameraEV: 0.5}\n  \
                     list: [udp, \"no\"]\n";
         let expected = concat!(
-            "hls: true\nhlsAddress: \":8888\"\nhlsSegmentCount: 7\npathDefaults:\n  recordDeleteAfter: \"30d\"\n",
+            "hls: true\nhlsAddress: \":8888\"\nhlsSegmentCount: 7\n\
+             pathDefaults:\n  recordDeleteAfter: \"30d\"\n",
             "  runOnReady: \"notify $MTX_PATH\\n\"\npaths:\n  all_others: null\n",
             "  \"a b\":\n    source: \"publisher\"\n    rpiCameraEV: 0.5\n  list:\n    - \"udp\"\n    - \"no\"\n"
         );
         assert_eq!(round_trip(text), expected);
-        assert_eq!(round_trip(expected), expected, "the output should round-trip");
+        assert_eq!(
+            round_trip(expected),
+            expected,
+            "the output should round-trip"
+        );
         assert_eq!(round_trip("# nothing yet\n"), "");
     }
 

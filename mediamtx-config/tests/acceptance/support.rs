@@ -1,4 +1,5 @@
-//! Helpers for the acceptance tests: child processes, free ports, waiting with a timeout, and a minimal HTTP client.
+//! Helpers for the acceptance tests: child processes, free ports, waiting with a timeout, and a
+//! minimal HTTP client.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -18,7 +19,14 @@ pub struct Running(pub Child);
 
 impl Running {
     pub fn start(command: &mut Command) -> Self {
-        Self(command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::inherit()).spawn().unwrap())
+        Self(
+            command
+                .stdin(Stdio::null())
+                .stdout(Stdio::null())
+                .stderr(Stdio::inherit())
+                .spawn()
+                .unwrap(),
+        )
     }
 }
 
@@ -35,7 +43,8 @@ pub struct TempDir(pub PathBuf);
 
 impl TempDir {
     pub fn new(name: &str) -> Self {
-        let path = std::env::temp_dir().join(format!("mediamtx-config-{}-{name}", std::process::id()));
+        let path =
+            std::env::temp_dir().join(format!("mediamtx-config-{}-{name}", std::process::id()));
         std::fs::create_dir_all(&path).unwrap();
         Self(path)
     }
@@ -53,8 +62,8 @@ impl Drop for TempDir {
     }
 }
 
-/// Returns a free loopback address that no other test in this process will get. The port is below Linux's ephemeral
-/// range.
+/// Returns a free loopback address that no other test in this process will get. The port is below
+/// Linux's ephemeral range.
 pub fn free() -> SocketAddr {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     loop {
@@ -62,7 +71,9 @@ pub fn free() -> SocketAddr {
         let port = 20_000 + (number % 12_000) as u16;
         // Check both TCP and UDP on all interfaces, because some servers listen that way.
         let any = ([0, 0, 0, 0], port);
-        if TcpListener::bind(SocketAddr::from(any)).is_ok() && UdpSocket::bind(SocketAddr::from(any)).is_ok() {
+        if TcpListener::bind(SocketAddr::from(any)).is_ok()
+            && UdpSocket::bind(SocketAddr::from(any)).is_ok()
+        {
             return ([127, 0, 0, 1], port).into();
         }
     }
@@ -74,17 +85,23 @@ pub fn wait_for<T>(what: &str, timeout: Duration, mut poll: impl FnMut() -> Opti
         if let Some(found) = poll() {
             return found;
         }
-        assert!(Instant::now() < end, "timed out after {timeout:?} waiting for {what}");
+        assert!(
+            Instant::now() < end,
+            "timed out after {timeout:?} waiting for {what}"
+        );
         std::thread::sleep(Duration::from_millis(20));
     }
 }
 
-/// Sends a GET request and returns the status, headers and body, or `None` if there is no response. It uses HTTP/1.0 to
-/// avoid chunked encoding.
+/// Sends a GET request and returns the status, headers and body, or `None` if there is no response.
+/// It uses HTTP/1.0 to avoid chunked encoding.
 pub fn get(address: SocketAddr, path: &str, headers: &str) -> Option<(u16, String, Vec<u8>)> {
     let mut stream = TcpStream::connect_timeout(&address, Duration::from_secs(60)).ok()?;
-    stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+    stream
+        .set_read_timeout(Some(Duration::from_secs(60)))
+        .unwrap();
     write!(stream, "GET {path} HTTP/1.0\r\nHost: test\r\n{headers}\r\n").ok()?;
+
     let mut answer = Vec::new();
     stream.read_to_end(&mut answer).ok()?;
     let split = answer.windows(4).position(|window| window == b"\r\n\r\n")?;
@@ -107,7 +124,14 @@ pub fn read_head(stream: &mut impl Read) -> Option<String> {
 }
 
 pub fn run(program: &Path, arguments: &[&str]) -> (bool, String) {
-    let output = Command::new(program).args(arguments).stdin(Stdio::null()).output().unwrap();
+    let output = Command::new(program)
+        .args(arguments)
+        .stdin(Stdio::null())
+        .output()
+        .unwrap();
     let combined = [output.stdout, output.stderr].concat();
-    (output.status.success(), String::from_utf8_lossy(&combined).into_owned())
+    (
+        output.status.success(),
+        String::from_utf8_lossy(&combined).into_owned(),
+    )
 }

@@ -16,18 +16,24 @@ pub struct Activity {
 }
 
 impl Activity {
-    /// Updates the status to match the stage of the instance that this activity launches or terminates.
+    /// Updates the status to match the stage of the instance that this activity launches or
+    /// terminates.
     pub fn follow(&mut self, stage: Stage, now: Mono) {
         self.status = match stage {
-            Stage::InService | Stage::Resting(_) | Stage::Standby => return self.end("Successful", now),
+            Stage::InService | Stage::Resting(_) | Stage::Standby => {
+                return self.end("Successful", now);
+            }
             Stage::PendingWait | Stage::TerminatingWait | Stage::Retained => "MidLifecycleAction",
-            Stage::Terminating | Stage::EnteringStandby | Stage::Detaching => "WaitingForELBConnectionDraining",
+            Stage::Terminating | Stage::EnteringStandby | Stage::Detaching => {
+                "WaitingForELBConnectionDraining"
+            }
             _ => "InProgress",
         };
     }
 
     pub fn end(&mut self, status: &'static str, now: Mono) {
-        (self.status, self.ended) = (status, Some(now));
+        self.status = status;
+        self.ended = Some(now);
     }
 
     /// Returns the progress in percent. Like AWS, the model reports only coarse steps.

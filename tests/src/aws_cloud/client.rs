@@ -1,4 +1,5 @@
-//! A minimal client for the AWS Query protocol. It sends signed form fields and extracts text from the XML response.
+//! A minimal client for the AWS Query protocol. It sends signed form fields and extracts text from
+//! the XML response.
 
 use std::collections::BTreeMap;
 
@@ -35,8 +36,16 @@ impl QueryClient {
 
     #[must_use]
     pub fn new(url: &str, service: &'static str, version: &'static str) -> Self {
-        let (key_id, secret) = (USER.0.to_owned(), USER.1.to_owned());
-        Self { url: url.to_owned(), service, version, key_id, secret, token: None }
+        let key_id = USER.0.to_owned();
+        let secret = USER.1.to_owned();
+        Self {
+            url: url.to_owned(),
+            service,
+            version,
+            key_id,
+            secret,
+            token: None,
+        }
     }
 
     /// Sends a signed request for the API action `action`, with `fields` as its parameters.
@@ -46,25 +55,55 @@ impl QueryClient {
     /// Fails if no complete response arrives. An AWS error response is returned as `Ok`.
     pub async fn call(&self, action: &str, fields: &[(&str, &str)]) -> Result<QueryResponse> {
         let mut form = url::form_urlencoded::Serializer::new(String::new());
-        form.append_pair("Action", action).append_pair("Version", self.version).extend_pairs(fields);
+        form.append_pair("Action", action)
+            .append_pair("Version", self.version)
+            .extend_pairs(fields);
+
         let body = form.finish();
-        let host = self.url.split_once("://").context("a URL")?.1.trim_end_matches('/').to_owned();
+        let host = self
+            .url
+            .split_once("://")
+            .context("a URL")?
+            .1
+            .trim_end_matches('/')
+            .to_owned();
         let mut headers = BTreeMap::from([
-            ("content-type".to_owned(), "application/x-www-form-urlencoded; charset=utf-8".to_owned()),
+            (
+                "content-type".to_owned(),
+                "application/x-www-form-urlencoded; charset=utf-8".to_owned(),
+            ),
             ("host".to_owned(), host),
-            ("x-amz-date".to_owned(), jiff::Timestamp::now().strftime("%Y%m%dT%H%M%SZ").to_string()),
+            (
+                "x-amz-date".to_owned(),
+                jiff::Timestamp::now()
+                    .strftime("%Y%m%dT%H%M%SZ")
+                    .to_string(),
+            ),
         ]);
+
         if let Some(token) = &self.token {
             headers.insert("x-amz-security-token".to_owned(), token.clone());
         }
-        let signed = Signable { method: "POST", path: "/", query: "", headers: &headers, body: body.as_bytes() };
+        let signed = Signable {
+            method: "POST",
+            path: "/",
+            query: "",
+            headers: &headers,
+            body: body.as_bytes(),
+        };
         let authorization = sign(&signed, REGION, self.service, &self.key_id, &self.secret);
-        let mut request = client().post(&self.url).header("authorization", authorization);
+        let mut request = client()
+            .post(&self.url)
+            .header("authorization", authorization);
+
         for (name, value) in headers.iter().filter(|(name, _)| *name != "host") {
             request = request.header(name, value);
         }
         let answer = request.body(body).send().await?;
-        Ok(QueryResponse { status: answer.status().as_u16(), text: answer.text().await? })
+        Ok(QueryResponse {
+            status: answer.status().as_u16(),
+            text: answer.text().await?,
+        })
     }
 }
 
@@ -78,9 +117,12 @@ impl QueryResponse {
     /// Returns the text of every XML element with this name, in document order.
     #[must_use]
     pub fn all(&self, name: &str) -> Vec<&str> {
-        let (open, close) = (format!("<{name}>"), format!("</{name}>"));
+        let open = format!("<{name}>");
+        let close = format!("</{name}>");
         let parts = self.text.split(&open).skip(1);
-        parts.filter_map(|part| Some(part.split_once(&close)?.0.trim())).collect()
+        parts
+            .filter_map(|part| Some(part.split_once(&close)?.0.trim()))
+            .collect()
     }
 
     /// Returns the text of the first XML element with this name.

@@ -1,5 +1,5 @@
-//! The state of one simulated AWS account: its Auto Scaling groups, its target groups and a simulated clock. This
-//! module does no I/O and reads no real clock.
+//! The state of one simulated AWS account: its Auto Scaling groups, its target groups and a
+//! simulated clock. This module does no I/O and reads no real clock.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -20,9 +20,11 @@ use super::targets::{TargetGroup, TargetGroups};
 pub struct Timings {
     /// Time from an instance's launch until its machine is running.
     pub boot: Duration,
-    /// Duration of each stage of an instance's lifecycle that waits for neither the machine nor a lifecycle hook.
+    /// Duration of each stage of an instance's lifecycle that waits for neither the machine nor a
+    /// lifecycle hook.
     pub step: Duration,
-    /// Delay between an instance being listed in a `:Wait` state and AWS accepting lifecycle calls for it.
+    /// Delay between an instance being listed in a `:Wait` state and AWS accepting lifecycle calls
+    /// for it.
     pub hook_delay: Duration,
     /// Time until a group notices that a machine is gone.
     pub health_check: Duration,
@@ -47,7 +49,8 @@ impl Default for Timings {
 }
 
 impl Timings {
-    /// Returns short timings for tests with real agents. The spot interruption notice keeps its real length.
+    /// Returns short timings for tests with real agents. The spot interruption notice keeps its
+    /// real length.
     #[must_use]
     pub fn quick() -> Self {
         Self {
@@ -60,20 +63,21 @@ impl Timings {
     }
 }
 
-/// AWS behaviour that neither the documentation nor any recorded session specifies. The agent must work with either
-/// value of each field.
+/// AWS behaviour that neither the documentation nor any recorded session specifies. The agent must
+/// work with either value of each field.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct UndocumentedBehavior {
-    /// Whether terminating the same instance again, with the option to decrement, lowers the group's desired capacity a
-    /// second time.
+    /// Whether terminating the same instance again, with the option to decrement, lowers the
+    /// group's desired capacity a second time.
     pub repeated_terminate_decrements: bool,
-    /// Whether rebalancing between availability zones spares instances that are protected from scale-in.
+    /// Whether rebalancing between availability zones spares instances that are protected from
+    /// scale-in.
     pub zone_balance_respects_protection: bool,
-    /// Whether an instance leaves the `Terminating` state sooner if it has already deregistered itself from its target
-    /// groups. If so, the state ends when that deregistration completes.
+    /// Whether an instance leaves the `Terminating` state sooner if it has already deregistered
+    /// itself from its target groups. If so, the state ends when that deregistration completes.
     pub self_deregistration_shortens_termination: bool,
-    /// Whether the Auto Scaling group registers an in-service instance again after it was deregistered from its target
-    /// groups.
+    /// Whether the Auto Scaling group registers an in-service instance again after it was
+    /// deregistered from its target groups.
     pub group_registers_again: bool,
     /// Whether lifecycle hooks run when an Auto Scaling group is force-deleted.
     pub forced_deletion_runs_hooks: bool,
@@ -105,7 +109,8 @@ impl Ids {
 
     /// Returns a new UUID.
     pub(super) fn token(&mut self) -> String {
-        let (high, low) = (self.0.next(), self.0.next());
+        let high = self.0.next();
+        let low = self.0.next();
         uuid::Builder::from_random_bytes(((u128::from(high) << 64) | u128::from(low)).to_be_bytes())
             .into_uuid()
             .to_string()
@@ -216,25 +221,40 @@ impl Cloud {
     /// Returns the instance with this ID and its group.
     #[must_use]
     pub fn find(&self, id: &str) -> Option<(&Group, &Instance)> {
-        self.groups.values().find_map(|group| Some((group, group.instance(id)?)))
+        self.groups
+            .values()
+            .find_map(|group| Some((group, group.instance(id)?)))
     }
 
     fn find_mut(&mut self, id: &str) -> Option<&mut Instance> {
-        self.groups.values_mut().flat_map(|group| &mut group.instances).find(|instance| instance.id == id)
+        self.groups
+            .values_mut()
+            .flat_map(|group| &mut group.instances)
+            .find(|instance| instance.id == id)
     }
 
-    /// Issues a rebalance recommendation for a spot instance. A group with capacity rebalancing launches a replacement.
+    /// Issues a rebalance recommendation for a spot instance. A group with capacity rebalancing
+    /// launches a replacement.
     pub fn recommend_rebalance(&mut self, id: &str) {
         let now = self.now;
-        let Some(instance) = self.find_mut(id) else { return };
+        let Some(instance) = self.find_mut(id) else {
+            return;
+        };
+
         instance.notices.rebalance.get_or_insert(now);
-        let name = self.find(id).filter(|(group, _)| group.capacity_rebalance).map(|(group, _)| group.name.clone());
+        let name = self
+            .find(id)
+            .filter(|(group, _)| group.capacity_rebalance)
+            .map(|(group, _)| group.name.clone());
         if let Some(name) = name {
-            self.in_group(&name, |group, context| group.swap(id, "a rebalance recommendation", None, context));
+            self.in_group(&name, |group, context| {
+                group.swap(id, "a rebalance recommendation", None, context)
+            });
         }
     }
 
-    /// Interrupts a spot instance. EC2 terminates it after the notice period, regardless of its group and hooks.
+    /// Interrupts a spot instance. EC2 terminates it after the notice period, regardless of its
+    /// group and hooks.
     pub fn interrupt(&mut self, id: &str) {
         let takes = self.now + self.timings.notice;
         if let Some(instance) = self.find_mut(id) {
@@ -253,16 +273,22 @@ impl Cloud {
 
     /// Simulates a machine that shuts itself down or whose host fails.
     pub fn lose(&mut self, id: &str) {
-        let Some(name) = self.find(id).map(|(group, _)| group.name.clone()) else { return };
+        let Some(name) = self.find(id).map(|(group, _)| group.name.clone()) else {
+            return;
+        };
         self.in_group(&name, |group, context| {
-            if let Some(at) = group.instances.iter().position(|instance| instance.id == id) {
+            if let Some(at) = group
+                .instances
+                .iter()
+                .position(|instance| instance.id == id)
+            {
                 group.lose_machine(at, context);
             }
         });
     }
 
-    /// Sets the instance's health, as a health check or `SetInstanceHealth` would. The group replaces unhealthy
-    /// instances.
+    /// Sets the instance's health, as a health check or `SetInstanceHealth` would. The group
+    /// replaces unhealthy instances.
     pub fn set_healthy(&mut self, id: &str, healthy: bool) {
         if let Some(instance) = self.find_mut(id) {
             instance.healthy = healthy;
@@ -274,7 +300,8 @@ impl Cloud {
     pub fn delete_by_force(&mut self, name: &str) {
         self.in_group(name, |group, context| {
             group.being_deleted = true;
-            (group.min, group.desired) = (0, 0);
+            group.min = 0;
+            group.desired = 0;
             if !context.undocumented.forced_deletion_runs_hooks {
                 group.hooks.clear();
             }
@@ -287,14 +314,17 @@ impl Cloud {
         self.targets.pass_time(self.now);
         let names: Vec<String> = self.groups.keys().cloned().collect();
         for name in names {
-            // Repeat until nothing changes, because each pass must count the instances that the previous pass launched.
+            // Repeat until nothing changes, because each pass must count the instances that the
+            // previous pass launched.
             while self.in_group(&name, |group, context| {
                 let stepped = group.pass_time(context);
                 group.replace_unhealthy(context) | group.size(context) | stepped
             }) == Some(true)
             {}
         }
-        self.groups.retain(|_, group| !(group.being_deleted && group.instances.is_empty()));
+
+        self.groups
+            .retain(|_, group| !(group.being_deleted && group.instances.is_empty()));
         self.take_snapshot();
     }
 
@@ -317,17 +347,29 @@ impl Cloud {
     }
 
     fn next_due(&self) -> Option<Mono> {
-        let groups = self.groups.values().filter_map(|group| group.next_due(self.now));
-        groups.chain(self.targets.next_due()).filter(|due| *due > self.now).min()
+        let groups = self
+            .groups
+            .values()
+            .filter_map(|group| group.next_due(self.now));
+        groups
+            .chain(self.targets.next_due())
+            .filter(|due| *due > self.now)
+            .min()
     }
 
-    /// Returns the groups as `Describe` calls report them. If the `lists_lag` fault is set, this is an earlier
-    /// snapshot, which simulates eventual consistency.
+    /// Returns the groups as `Describe` calls report them. If the `lists_lag` fault is set, this is
+    /// an earlier snapshot, which simulates eventual consistency.
     #[must_use]
     pub fn listed(&self) -> &BTreeMap<String, Group> {
         let shown = |(at, _): &&(Mono, _)| *at + self.faults.lists_lag <= self.now;
-        let past = self.snapshots.iter().rev().find(shown).or_else(|| self.snapshots.front());
-        past.filter(|_| !self.faults.lists_lag.is_zero()).map_or(&self.groups, |(_, groups)| groups)
+        let past = self
+            .snapshots
+            .iter()
+            .rev()
+            .find(shown)
+            .or_else(|| self.snapshots.front());
+        past.filter(|_| !self.faults.lists_lag.is_zero())
+            .map_or(&self.groups, |(_, groups)| groups)
     }
 
     fn take_snapshot(&mut self) {
@@ -335,21 +377,32 @@ impl Cloud {
             self.snapshots.clear();
             return;
         }
+
         self.snapshots.push_back((self.now, self.groups.clone()));
-        while self.snapshots.get(1).is_some_and(|(at, _)| *at + self.faults.lists_lag <= self.now) {
+        while self
+            .snapshots
+            .get(1)
+            .is_some_and(|(at, _)| *at + self.faults.lists_lag <= self.now)
+        {
             self.snapshots.pop_front();
         }
     }
 
-    /// Returns the credentials that the instance's metadata service serves. They rotate five minutes before they
-    /// expire.
+    /// Returns the credentials that the instance's metadata service serves. They rotate five
+    /// minutes before they expire.
     pub(super) fn credentials_of(&mut self, instance: &str) -> Credentials {
-        self.keys.current(instance, self.now, self.timings.credentials_lifetime, &mut self.ids)
+        self.keys.current(
+            instance,
+            self.now,
+            self.timings.credentials_lifetime,
+            &mut self.ids,
+        )
     }
 
     /// Returns whether the instance's machine is running. Its metadata service responds only then.
     #[must_use]
     pub fn runs(&self, id: &str) -> bool {
-        self.find(id).is_some_and(|(_, instance)| instance.machine == Machine::Running)
+        self.find(id)
+            .is_some_and(|(_, instance)| instance.machine == Machine::Running)
     }
 }

@@ -28,11 +28,20 @@ pub struct Credentials {
 pub struct Keys(Vec<Credentials>);
 
 impl Keys {
-    pub(super) fn current(&mut self, instance: &str, now: Mono, lifetime: Duration, ids: &mut Ids) -> Credentials {
+    pub(super) fn current(
+        &mut self,
+        instance: &str,
+        now: Mono,
+        lifetime: Duration,
+        ids: &mut Ids,
+    ) -> Credentials {
         let newest = self.0.iter().rev().find(|keys| keys.instance == instance);
-        if let Some(good) = newest.filter(|keys| now + ROTATION_MARGIN.min(lifetime / 2) < keys.expires) {
+        if let Some(good) =
+            newest.filter(|keys| now + ROTATION_MARGIN.min(lifetime / 2) < keys.expires)
+        {
             return good.clone();
         }
+
         let short = |text: String| text.replace('-', "").to_uppercase();
         let new = Credentials {
             key_id: format!("ASIA{}", &short(ids.token())[..16]),
@@ -56,12 +65,25 @@ impl Keys {
         if key_id == USER.0 {
             return Ok((None, USER.1.to_owned()));
         }
-        let invalid =
-            || AwsError::new(403, "InvalidClientTokenId", "The security token included in the request is invalid.");
-        let known = self.0.iter().find(|keys| keys.key_id == key_id && Some(keys.token.as_str()) == token);
+        let invalid = || {
+            AwsError::new(
+                403,
+                "InvalidClientTokenId",
+                "The security token included in the request is invalid.",
+            )
+        };
+        let known = self
+            .0
+            .iter()
+            .find(|keys| keys.key_id == key_id && Some(keys.token.as_str()) == token);
         let keys = known.ok_or_else(invalid)?;
+
         if keys.expires <= now {
-            return Err(AwsError::new(403, "ExpiredToken", "The security token included in the request is expired"));
+            return Err(AwsError::new(
+                403,
+                "ExpiredToken",
+                "The security token included in the request is expired",
+            ));
         }
         Ok((Some(keys.instance.clone()), keys.secret.clone()))
     }

@@ -1,4 +1,5 @@
-//! Fault injection for the AWS model. Faults are either scripted by a test or drawn from a seeded random generator.
+//! Fault injection for the AWS model. Faults are either scripted by a test or drawn from a seeded
+//! random generator.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -24,12 +25,19 @@ impl Fault {
     pub fn refusal(self) -> Option<AwsError> {
         let (status, code, message) = match self {
             Self::Throttling => (400, "Throttling", "Rate exceeded"),
-            Self::ResourceContention => {
-                (500, "ResourceContention", "You already have a pending update to an Amazon EC2 Auto Scaling resource.")
-            }
-            Self::InternalFailure => (500, "InternalFailure", "We encountered an internal error. Please try again."),
+            Self::ResourceContention => (
+                500,
+                "ResourceContention",
+                "You already have a pending update to an Amazon EC2 Auto Scaling resource.",
+            ),
+            Self::InternalFailure => (
+                500,
+                "InternalFailure",
+                "We encountered an internal error. Please try again.",
+            ),
             Self::LostAnswer => return None,
         };
+
         Some(AwsError::new(status, code, message))
     }
 }
@@ -82,13 +90,18 @@ impl Faults {
         if let Some(at) = self.scripted.iter().position(|(meant, _)| meant == action) {
             return self.scripted.remove(at).map(|(_, fault)| fault);
         }
-        let mut drawn = if self.per_thousand.is_empty() { return None } else { self.random.below(1_000) };
+        let mut drawn = if self.per_thousand.is_empty() {
+            return None;
+        } else {
+            self.random.below(1_000)
+        };
         for (fault, share) in &self.per_thousand {
             if drawn < *share {
                 return Some(*fault);
             }
             drawn -= share;
         }
+
         None
     }
 }

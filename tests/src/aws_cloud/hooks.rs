@@ -1,11 +1,12 @@
-//! Lifecycle hooks, which pause an instance's launch or termination until a caller completes the hook or it times out.
+//! Lifecycle hooks, which pause an instance's launch or termination until a caller completes the
+//! hook or it times out.
 
 use std::time::Duration;
 
 use mtxfleet_wire::Mono;
 
-/// Regardless of heartbeats, an instance waits for no more than 48 hours or 100 heartbeat timeouts, whichever is
-/// shorter (AWS API reference, `PutLifecycleHook`).
+/// Regardless of heartbeats, an instance waits for no more than 48 hours or 100 heartbeat timeouts,
+/// whichever is shorter (AWS API reference, `PutLifecycleHook`).
 const MAX_WAIT: Duration = Duration::from_secs(48 * 3600);
 const MAX_TIMEOUTS: u32 = 100;
 
@@ -26,7 +27,9 @@ impl Transition {
 
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
-        [Self::Launching, Self::Terminating].into_iter().find(|transition| transition.as_str() == text)
+        [Self::Launching, Self::Terminating]
+            .into_iter()
+            .find(|transition| transition.as_str() == text)
     }
 }
 
@@ -47,7 +50,9 @@ impl HookResult {
 
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
-        [Self::Continue, Self::Abandon].into_iter().find(|result| result.as_str() == text)
+        [Self::Continue, Self::Abandon]
+            .into_iter()
+            .find(|result| result.as_str() == text)
     }
 }
 
@@ -55,7 +60,8 @@ impl HookResult {
 pub struct Hook {
     pub name: String,
     pub transition: Transition,
-    /// How long the hook waits without a heartbeat before it times out. AWS allows 30 seconds to 2 hours.
+    /// How long the hook waits without a heartbeat before it times out. AWS allows 30 seconds to 2
+    /// hours.
     pub heartbeat_timeout: Duration,
     pub default_result: HookResult,
 }
@@ -65,13 +71,20 @@ impl Hook {
     #[must_use]
     pub fn new(name: &str, transition: Transition) -> Self {
         let heartbeat_timeout = Duration::from_secs(3600);
-        Self { name: name.to_owned(), transition, heartbeat_timeout, default_result: HookResult::Abandon }
+        Self {
+            name: name.to_owned(),
+            transition,
+            heartbeat_timeout,
+            default_result: HookResult::Abandon,
+        }
     }
 
     /// Returns the maximum total wait in seconds.
     #[must_use]
     pub fn global_timeout(&self) -> u64 {
-        MAX_WAIT.min(self.heartbeat_timeout * MAX_TIMEOUTS).as_secs()
+        MAX_WAIT
+            .min(self.heartbeat_timeout * MAX_TIMEOUTS)
+            .as_secs()
     }
 }
 
@@ -80,8 +93,8 @@ impl Hook {
 pub struct Wait {
     pub hook: Hook,
     pub token: String,
-    /// Calls that complete this lifecycle action or send it a heartbeat are rejected before this time, although the
-    /// instance is already listed as waiting.
+    /// Calls that complete this lifecycle action or send it a heartbeat are rejected before this
+    /// time, although the instance is already listed as waiting.
     opens: Mono,
     last_heartbeat: Mono,
     ends: Mono,
@@ -91,7 +104,13 @@ impl Wait {
     #[must_use]
     pub fn new(hook: &Hook, token: String, now: Mono, opens: Mono) -> Self {
         let ends = now + Duration::from_secs(hook.global_timeout());
-        Self { hook: hook.clone(), token, opens, last_heartbeat: now, ends }
+        Self {
+            hook: hook.clone(),
+            token,
+            opens,
+            last_heartbeat: now,
+            ends,
+        }
     }
 
     #[must_use]

@@ -6,8 +6,8 @@
 //!                  |  abandoned                   v    |          |                 v  abandoned, if the group retains
 //!                  +----------------------> EnteringStandby, Standby        Terminating:Retained
 //! ```
-//! Warm pool instances go through the same states with the prefix `Warmed:`, and wait in the pool instead of entering
-//! `InService`.
+//! Warm pool instances go through the same states with the prefix `Warmed:`, and wait in the pool
+//! instead of entering `InService`.
 
 use std::fmt::{self, Display};
 
@@ -26,7 +26,8 @@ pub enum Stage {
     Terminating,
     TerminatingWait,
     TerminatingProceed,
-    /// The termination hook was abandoned, and the group keeps the instance until an operator terminates it.
+    /// The termination hook was abandoned, and the group keeps the instance until an operator
+    /// terminates it.
     Retained,
     EnteringStandby,
     Standby,
@@ -51,12 +52,18 @@ impl Stage {
     /// Returns whether the instance is being terminated, which cannot be undone.
     #[must_use]
     pub const fn is_terminating(self) -> bool {
-        matches!(self, Self::Terminating | Self::TerminatingWait | Self::TerminatingProceed | Self::Retained)
+        matches!(
+            self,
+            Self::Terminating | Self::TerminatingWait | Self::TerminatingProceed | Self::Retained
+        )
     }
 
     #[must_use]
     pub const fn is_pending(self) -> bool {
-        matches!(self, Self::Pending | Self::PendingWait | Self::PendingProceed)
+        matches!(
+            self,
+            Self::Pending | Self::PendingWait | Self::PendingProceed
+        )
     }
 }
 
@@ -100,8 +107,8 @@ pub struct Instance {
     pub missed_at: Option<Mono>,
     pub notices: Notices,
     pub launched: Mono,
-    /// The index, in the Auto Scaling group's list of scaling activities, of the activity that launches or terminates
-    /// this instance.
+    /// The index, in the Auto Scaling group's list of scaling activities, of the activity that
+    /// launches or terminates this instance.
     pub activity: usize,
 }
 
@@ -129,11 +136,17 @@ impl Instance {
             Stage::Standby => "Standby",
             Stage::Detaching => "Detaching",
         };
-        if self.warm { format!("Warmed:{stage}") } else { stage.to_owned() }
+
+        if self.warm {
+            format!("Warmed:{stage}")
+        } else {
+            stage.to_owned()
+        }
     }
 
-    /// Returns the `target-lifecycle-state` that the metadata service reports. It changes to `Terminated` as soon as
-    /// the instance enters `Terminating`, long before the termination hook starts.
+    /// Returns the `target-lifecycle-state` that the metadata service reports. It changes to
+    /// `Terminated` as soon as the instance enters `Terminating`, long before the termination hook
+    /// starts.
     #[must_use]
     pub fn target_lifecycle_state(&self, pool: Option<PoolState>) -> String {
         let target = match self.stage {
@@ -141,18 +154,32 @@ impl Instance {
                 return format!("Warmed:{}", pool.unwrap_or(PoolState::Running));
             }
             Stage::Resting(rest) => return format!("Warmed:{rest}"),
-            Stage::Pending | Stage::PendingWait | Stage::PendingProceed | Stage::InService => "InService",
-            Stage::Terminating | Stage::TerminatingWait | Stage::TerminatingProceed | Stage::Retained => "Terminated",
+            Stage::Pending | Stage::PendingWait | Stage::PendingProceed | Stage::InService => {
+                "InService"
+            }
+            Stage::Terminating
+            | Stage::TerminatingWait
+            | Stage::TerminatingProceed
+            | Stage::Retained => "Terminated",
             Stage::EnteringStandby | Stage::Standby => "Standby",
             Stage::Detaching => "Detached",
         };
-        if self.warm { format!("Warmed:{target}") } else { target.to_owned() }
+
+        if self.warm {
+            format!("Warmed:{target}")
+        } else {
+            target.to_owned()
+        }
     }
 
     /// Returns the time of the instance's next automatic state change.
     #[must_use]
     pub fn next_due(&self) -> Option<Mono> {
         let waits = self.waits.iter().map(Wait::times_out);
-        waits.chain(self.until).chain(self.missed_at).chain(self.notices.interruption).min()
+        waits
+            .chain(self.until)
+            .chain(self.missed_at)
+            .chain(self.notices.interruption)
+            .min()
     }
 }

@@ -33,7 +33,8 @@ pub struct Metadata {
     pub addresses: BTreeMap<String, Addresses>,
     /// User data by group name.
     pub user_data: BTreeMap<String, String>,
-    /// Whether the metadata service hides the instance's tags, as with `InstanceMetadataTags=disabled`.
+    /// Whether the metadata service hides the instance's tags, as with
+    /// `InstanceMetadataTags=disabled`.
     pub hides_tags: bool,
     /// How long after launch `target-lifecycle-state` becomes available.
     pub target_state_after: Duration,
@@ -55,19 +56,28 @@ pub struct MetadataRequest<'a> {
 pub struct Reply {
     pub status: u16,
     pub body: String,
-    /// The lifetime of a session token in seconds, which the response sends in the [`TTL_HEADER`] header.
+    /// The lifetime of a session token in seconds, which the response sends in the [`TTL_HEADER`]
+    /// header.
     pub ttl: Option<u64>,
 }
 
 impl Reply {
     fn status(status: u16) -> Self {
-        Self { status, body: String::new(), ttl: None }
+        Self {
+            status,
+            body: String::new(),
+            ttl: None,
+        }
     }
 }
 
 impl Cloud {
     /// Returns the response to this instance's request, and how long to delay it.
-    pub fn ask_metadata(&mut self, instance: &str, request: &MetadataRequest<'_>) -> (Reply, Duration) {
+    pub fn ask_metadata(
+        &mut self,
+        instance: &str,
+        request: &MetadataRequest<'_>,
+    ) -> (Reply, Duration) {
         let mut late = Duration::ZERO;
         let reply = match self.faults.metadata {
             Some(MetadataFault::Off) => Reply::status(403),
@@ -81,7 +91,13 @@ impl Cloud {
                 self.metadata_reply(instance, request)
             }
         };
-        self.metadata.requests.push((self.now(), instance.to_owned(), request.path.to_owned(), reply.status));
+
+        self.metadata.requests.push((
+            self.now(),
+            instance.to_owned(),
+            request.path.to_owned(),
+            reply.status,
+        ));
         (reply, late)
     }
 
@@ -93,13 +109,22 @@ impl Cloud {
                 if header("x-forwarded-for").is_some() {
                     return Reply::status(403);
                 }
+
                 let ttl = header(TTL_HEADER).and_then(|ttl| ttl.parse().ok());
-                let Some(ttl) = ttl.filter(|ttl| (1..=MAX_TTL).contains(ttl)) else { return Reply::status(400) };
+                let Some(ttl) = ttl.filter(|ttl| (1..=MAX_TTL).contains(ttl)) else {
+                    return Reply::status(400);
+                };
+
                 let token = self.ids.token();
-                self.metadata
-                    .tokens
-                    .insert(token.clone(), (instance.to_owned(), self.now() + Duration::from_secs(ttl)));
-                Reply { status: 200, body: token, ttl: Some(ttl) }
+                self.metadata.tokens.insert(
+                    token.clone(),
+                    (instance.to_owned(), self.now() + Duration::from_secs(ttl)),
+                );
+                Reply {
+                    status: 200,
+                    body: token,
+                    ttl: Some(ttl),
+                }
             }
             ("GET", path) => {
                 let known = header(TOKEN_HEADER).and_then(|token| self.metadata.tokens.get(token));
@@ -120,7 +145,11 @@ impl Cloud {
             None => self.metadata_document(instance, path),
         };
         match value {
-            Some(body) => Reply { status: 200, body, ttl: None },
+            Some(body) => Reply {
+                status: 200,
+                body,
+                ttl: None,
+            },
             None => Reply::status(404),
         }
     }
@@ -148,15 +177,21 @@ impl Cloud {
                 _ => None,
             };
         }
+
         let (group, instance) = self.find(id)?;
         if let Some(tag) = key.strip_prefix("tags/instance") {
             let mut tags = group.tags.clone();
             tags.insert("aws:autoscaling:groupName".to_owned(), group.name.clone());
             let tag = tag.trim_start_matches('/');
             let keys = || tags.keys().cloned().collect::<Vec<_>>().join("\n");
-            let found = if tag.is_empty() { Some(keys()) } else { tags.get(tag).cloned() };
+            let found = if tag.is_empty() {
+                Some(keys())
+            } else {
+                tags.get(tag).cloned()
+            };
             return found.filter(|_| !self.metadata.hides_tags);
         }
+
         let text = match key {
             "instance-id" => id.to_owned(),
             "instance-type" => INSTANCE_TYPE.to_owned(),
@@ -167,7 +202,9 @@ impl Cloud {
             "public-ipv4" => self.addresses(id).public?,
             "autoscaling/target-lifecycle-state" => {
                 let known = self.now().since(instance.launched) >= self.metadata.target_state_after;
-                known.then(|| instance.target_lifecycle_state(group.warm_pool.map(|pool| pool.rest)))?
+                known.then(|| {
+                    instance.target_lifecycle_state(group.warm_pool.map(|pool| pool.rest))
+                })?
             }
             "spot/instance-action" => {
                 let time = seconds(self.wall(instance.notices.interruption?));
@@ -179,13 +216,17 @@ impl Cloud {
             "events/maintenance/scheduled" => self.maintenance(instance),
             _ => return None,
         };
+
         Some(text)
     }
 
     fn maintenance(&self, instance: &Instance) -> String {
-        let Some(begins) = instance.notices.maintenance else { return "[]".to_owned() };
+        let Some(begins) = instance.notices.maintenance else {
+            return "[]".to_owned();
+        };
         let time = |at: Mono| {
-            let at = jiff::Timestamp::from_millisecond(self.wall(at).0.cast_signed()).unwrap_or_default();
+            let at = jiff::Timestamp::from_millisecond(self.wall(at).0.cast_signed())
+                .unwrap_or_default();
             at.strftime("%-d %b %Y %H:%M:%S GMT").to_string()
         };
         let event = json!({
@@ -193,6 +234,7 @@ impl Cloud {
             "Description": "The instance is running on degraded hardware", "EventId": "instance-event-0123456789abcdef0",
             "State": "active",
         });
+
         json!([event]).to_string()
     }
 
@@ -208,7 +250,10 @@ impl Cloud {
 
     fn addresses(&self, id: &str) -> Addresses {
         let own = self.metadata.addresses.get(id).cloned();
-        own.unwrap_or(Addresses { private: "127.0.0.1".to_owned(), public: None })
+        own.unwrap_or(Addresses {
+            private: "127.0.0.1".to_owned(),
+            public: None,
+        })
     }
 }
 

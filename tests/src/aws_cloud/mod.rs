@@ -1,5 +1,5 @@
-//! A model of the AWS services that a fleet uses: Auto Scaling groups with lifecycle hooks, target groups, and the
-//! instance metadata service.
+//! A model of the AWS services that a fleet uses: Auto Scaling groups with lifecycle hooks, target
+//! groups, and the instance metadata service.
 //!
 //! ```text
 //!  agents, tests --Query protocol, XML--> Server --> Cloud: groups, target groups, credentials, faults
@@ -7,12 +7,12 @@
 //!                                                      v actions: start or stop a machine
 //!                                              cluster::aws: a media server and an agent
 //! ```
-//! [`Cloud`] holds the state and a clock that the caller advances. [`Server`] exposes it on loopback. The behaviour
-//! follows the AWS documentation and recordings of real sessions. Anything that neither specifies is a switch in
-//! [`UndocumentedBehavior`].
+//! [`Cloud`] holds the state and a clock that the caller advances. [`Server`] exposes it on
+//! loopback. The behaviour follows the AWS documentation and recordings of real sessions. Anything
+//! that neither specifies is a switch in [`UndocumentedBehavior`].
 //!
-//! **Tests never contact the real metadata address.** Code that needs the metadata service is given the address of this
-//! model.
+//! **Tests never contact the real metadata address.** Code that needs the metadata service is given
+//! the address of this model.
 
 pub mod activity;
 pub mod balancer;

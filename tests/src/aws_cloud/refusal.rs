@@ -1,6 +1,7 @@
 //! Error responses of the AWS model.
 
-/// An AWS error response. Most errors share the code `ValidationError` and differ only in their message.
+/// An AWS error response. Most errors share the code `ValidationError` and differ only in their
+/// message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AwsError {
     pub status: u16,
@@ -11,7 +12,11 @@ pub struct AwsError {
 impl AwsError {
     #[must_use]
     pub fn new(status: u16, code: &'static str, message: impl Into<String>) -> Self {
-        Self { status, code, message: message.into() }
+        Self {
+            status,
+            code,
+            message: message.into(),
+        }
     }
 }
 

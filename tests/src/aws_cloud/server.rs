@@ -1,5 +1,5 @@
-//! The HTTP front end of the AWS model. It listens on loopback, with one port for the APIs and one metadata port per
-//! instance.
+//! The HTTP front end of the AWS model. It listens on loopback, with one port for the APIs and one
+//! metadata port per instance.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -43,7 +43,11 @@ impl Server {
     pub async fn start(cloud: Cloud) -> Result<Self> {
         let cloud = Arc::new(Mutex::new(cloud));
         let routes = Router::new().fallback(call).with_state(Arc::clone(&cloud));
-        let mut server = Self { url: String::new(), cloud, tasks: Mutex::default() };
+        let mut server = Self {
+            url: String::new(),
+            cloud,
+            tasks: Mutex::default(),
+        };
         server.url = server.serve(routes).await?;
         Ok(server)
     }
@@ -59,7 +63,8 @@ impl Server {
     /// Fails if no port can be bound.
     pub async fn metadata(&self, instance: &str) -> Result<String> {
         let state = (Arc::clone(&self.cloud), instance.to_owned());
-        self.serve(Router::new().fallback(metadata).with_state(state)).await
+        self.serve(Router::new().fallback(metadata).with_state(state))
+            .await
     }
 
     /// Makes the model's clock follow real time from now on. Tests can still advance it further.
@@ -84,7 +89,10 @@ impl Server {
     }
 
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.tasks.lock().unwrap_or_else(PoisonError::into_inner).spawn(task);
+        self.tasks
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .spawn(task);
     }
 }
 
@@ -93,14 +101,26 @@ fn lock(cloud: &Shared) -> MutexGuard<'_, Cloud> {
 }
 
 fn texts(headers: &HeaderMap) -> BTreeMap<String, String> {
-    let text =
-        |name| headers.get_all(name).iter().filter_map(|value| value.to_str().ok()).collect::<Vec<_>>().join(",");
-    headers.keys().map(|name| (name.as_str().to_owned(), text(name))).collect()
+    let text = |name| {
+        headers
+            .get_all(name)
+            .iter()
+            .filter_map(|value| value.to_str().ok())
+            .collect::<Vec<_>>()
+            .join(",")
+    };
+    headers
+        .keys()
+        .map(|name| (name.as_str().to_owned(), text(name)))
+        .collect()
 }
 
 async fn call(State(cloud): State<Shared>, request: Request) -> Response {
     let (head, body) = request.into_parts();
-    let Ok(body) = to_bytes(body, MAX_BODY).await else { return StatusCode::PAYLOAD_TOO_LARGE.into_response() };
+    let Ok(body) = to_bytes(body, MAX_BODY).await else {
+        return StatusCode::PAYLOAD_TOO_LARGE.into_response();
+    };
+
     let headers = texts(&head.headers);
     let signed = Signable {
         method: head.method.as_str(),
@@ -121,7 +141,9 @@ async fn call(State(cloud): State<Shared>, request: Request) -> Response {
 
 /// Returns a response whose connection breaks before the body is complete.
 fn broken_response() -> Response {
-    let broken = futures::stream::iter([Err::<bytes::Bytes, _>(std::io::Error::other("simulated lost response"))]);
+    let broken = futures::stream::iter([Err::<bytes::Bytes, _>(std::io::Error::other(
+        "simulated lost response",
+    ))]);
     Body::from_stream(broken).into_response()
 }
 
@@ -131,9 +153,14 @@ async fn metadata(
     uri: Uri,
     headers: HeaderMap,
 ) -> Response {
-    let question = MetadataRequest { method: method.as_str(), path: uri.path(), headers: &texts(&headers) };
+    let question = MetadataRequest {
+        method: method.as_str(),
+        path: uri.path(),
+        headers: &texts(&headers),
+    };
     let (reply, late) = lock(&cloud).ask_metadata(&instance, &question);
     tokio::time::sleep(late).await;
+
     let status = StatusCode::from_u16(reply.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     match reply.ttl {
         Some(ttl) => (status, [(TTL_HEADER, ttl.to_string())], reply.body).into_response(),

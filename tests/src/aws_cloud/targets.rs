@@ -1,5 +1,5 @@
-//! Target groups of Network and Application Load Balancers (NLB and ALB), and the rules for which targets receive
-//! connections.
+//! Target groups of Network and Application Load Balancers (NLB and ALB), and the rules for which
+//! targets receive connections.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,8 +8,9 @@ use mtxfleet_wire::Mono;
 
 use super::UndocumentedBehavior;
 
-/// How long an NLB may keep sending new connections to a deregistered target, regardless of the deregistration delay.
-/// AWS recommends a delay of at least this long, and users have measured about the same.
+/// How long an NLB may keep sending new connections to a deregistered target, regardless of the
+/// deregistration delay. AWS recommends a delay of at least this long, and users have measured
+/// about the same.
 pub const NLB_PROPAGATION_DELAY: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,14 +45,22 @@ impl Target {
     #[must_use]
     pub const fn health(&self) -> (&'static str, Option<&'static str>, &'static str) {
         match self.state {
-            TargetState::Initial(_) => {
-                ("initial", Some("Elb.RegistrationInProgress"), "Target registration is in progress")
-            }
+            TargetState::Initial(_) => (
+                "initial",
+                Some("Elb.RegistrationInProgress"),
+                "Target registration is in progress",
+            ),
             TargetState::Healthy => ("healthy", None, ""),
-            TargetState::Unhealthy => ("unhealthy", Some("Target.FailedHealthChecks"), "Health checks failed"),
-            TargetState::Draining { .. } => {
-                ("draining", Some("Target.DeregistrationInProgress"), "Target deregistration is in progress")
-            }
+            TargetState::Unhealthy => (
+                "unhealthy",
+                Some("Target.FailedHealthChecks"),
+                "Health checks failed",
+            ),
+            TargetState::Draining { .. } => (
+                "draining",
+                Some("Target.DeregistrationInProgress"),
+                "Target deregistration is in progress",
+            ),
         }
     }
 }
@@ -63,8 +72,8 @@ pub struct TargetGroup {
     pub kind: BalancerKind,
     pub port: u16,
     pub deregistration_delay: Duration,
-    /// Whether a Network Load Balancer closes a target's connections when its deregistration delay ends
-    /// (`deregistration_delay.connection_termination.enabled`).
+    /// Whether a Network Load Balancer closes a target's connections when its deregistration delay
+    /// ends (`deregistration_delay.connection_termination.enabled`).
     pub cuts_drained: bool,
     /// Whether a Network Load Balancer closes a target's connections when it becomes unhealthy
     /// (`target_health_state.unhealthy.connection_termination.enabled`).
@@ -72,8 +81,8 @@ pub struct TargetGroup {
     /// Time from registration until the first health check passes.
     pub first_checks: Duration,
     pub targets: Vec<Target>,
-    /// Targets that are no longer listed but may still get connections, because their removal has not yet reached every
-    /// node of the Network Load Balancer.
+    /// Targets that are no longer listed but may still get connections, because their removal has
+    /// not yet reached every node of the Network Load Balancer.
     pub propagating: Vec<Target>,
 }
 
@@ -103,30 +112,63 @@ impl TargetGroup {
     pub fn register(&mut self, instance: &str, port: Option<u16>, now: Mono) {
         let port = port.unwrap_or(self.port);
         let state = TargetState::Initial(now + self.first_checks);
-        self.propagating.retain(|target| target.instance != instance);
-        match self.targets.iter_mut().find(|target| target.instance == instance && target.port == port) {
-            Some(target) if matches!(target.state, TargetState::Draining { .. }) => target.state = state,
+        self.propagating
+            .retain(|target| target.instance != instance);
+
+        match self
+            .targets
+            .iter_mut()
+            .find(|target| target.instance == instance && target.port == port)
+        {
+            Some(target) if matches!(target.state, TargetState::Draining { .. }) => {
+                target.state = state
+            }
             Some(_) => {}
-            None => self.targets.push(Target { instance: instance.to_owned(), port, state }),
+            None => self.targets.push(Target {
+                instance: instance.to_owned(),
+                port,
+                state,
+            }),
         }
     }
 
-    /// Starts draining the instance's targets, or only the one on `port` if given. Unknown targets are ignored.
+    /// Starts draining the instance's targets, or only the one on `port` if given. Unknown targets
+    /// are ignored.
     pub fn deregister(&mut self, instance: &str, port: Option<u16>, now: Mono) {
         let until = now + self.deregistration_delay;
-        for target in self.targets.iter_mut().filter(|target| target.instance == instance) {
+        for target in self
+            .targets
+            .iter_mut()
+            .filter(|target| target.instance == instance)
+        {
             let unhealthy = target.state == TargetState::Unhealthy;
-            if port.is_none_or(|port| port == target.port) && !matches!(target.state, TargetState::Draining { .. }) {
-                target.state = TargetState::Draining { since: now, until, unhealthy };
+            if port.is_none_or(|port| port == target.port)
+                && !matches!(target.state, TargetState::Draining { .. })
+            {
+                target.state = TargetState::Draining {
+                    since: now,
+                    until,
+                    unhealthy,
+                };
             }
         }
     }
 
     pub fn set_health(&mut self, instance: &str, healthy: bool) {
-        for target in self.targets.iter_mut().filter(|target| target.instance == instance) {
+        for target in self
+            .targets
+            .iter_mut()
+            .filter(|target| target.instance == instance)
+        {
             match &mut target.state {
                 TargetState::Draining { unhealthy, .. } => *unhealthy = !healthy,
-                state => *state = if healthy { TargetState::Healthy } else { TargetState::Unhealthy },
+                state => {
+                    *state = if healthy {
+                        TargetState::Healthy
+                    } else {
+                        TargetState::Unhealthy
+                    }
+                }
             }
         }
     }
@@ -136,24 +178,48 @@ impl TargetGroup {
     pub fn receivers(&self, now: Mono) -> Vec<&Target> {
         let fits = |target: &&Target| match target.state {
             TargetState::Healthy => true,
-            TargetState::Draining { since, unhealthy, .. } => {
-                self.kind == BalancerKind::Network && !unhealthy && now.since(since) < NLB_PROPAGATION_DELAY
+            TargetState::Draining {
+                since, unhealthy, ..
+            } => {
+                self.kind == BalancerKind::Network
+                    && !unhealthy
+                    && now.since(since) < NLB_PROPAGATION_DELAY
             }
             TargetState::Initial(_) | TargetState::Unhealthy => false,
         };
-        let healthy: Vec<&Target> = self.targets.iter().chain(&self.propagating).filter(fits).collect();
-        if healthy.iter().any(|target| target.state == TargetState::Healthy) {
+        let healthy: Vec<&Target> = self
+            .targets
+            .iter()
+            .chain(&self.propagating)
+            .filter(fits)
+            .collect();
+
+        if healthy
+            .iter()
+            .any(|target| target.state == TargetState::Healthy)
+        {
             return healthy;
         }
+
         // If no target is healthy, the load balancer fails open and uses all that are not draining.
-        self.targets.iter().filter(|target| !matches!(target.state, TargetState::Draining { .. })).collect()
+        self.targets
+            .iter()
+            .filter(|target| !matches!(target.state, TargetState::Draining { .. }))
+            .collect()
     }
 
     /// Returns whether the instance's existing connections through this group stay open.
     #[must_use]
     pub fn keeps_connections(&self, instance: &str) -> bool {
-        let cuts = |unhealthy: bool| self.kind == BalancerKind::Network && self.cuts_unhealthy && unhealthy;
-        match self.targets.iter().find(|target| target.instance == instance).map(|target| target.state) {
+        let cuts = |unhealthy: bool| {
+            self.kind == BalancerKind::Network && self.cuts_unhealthy && unhealthy
+        };
+        match self
+            .targets
+            .iter()
+            .find(|target| target.instance == instance)
+            .map(|target| target.state)
+        {
             Some(TargetState::Unhealthy) => !cuts(true),
             Some(TargetState::Draining { unhealthy, .. }) => !cuts(unhealthy),
             Some(_) => true,
@@ -169,7 +235,8 @@ impl TargetGroup {
             }
         }
         let is_over = |target: &mut Target| matches!(target.state, TargetState::Draining { until, .. } if until <= now);
-        self.propagating.extend(self.targets.extract_if(.., is_over));
+        self.propagating
+            .extend(self.targets.extract_if(.., is_over));
         let spreads = |target: &Target| matches!(target.state, TargetState::Draining { since, .. } if now.since(since) < NLB_PROPAGATION_DELAY);
         self.propagating.retain(spreads);
     }
@@ -196,9 +263,9 @@ impl TargetGroups {
         }
     }
 
-    /// Deregisters an instance from its target groups, and returns the time at which its Auto Scaling group may
-    /// proceed. If the instance was in service (`served`), the Auto Scaling group waits for the full deregistration
-    /// delay even if there are no connections.
+    /// Deregisters an instance from its target groups, and returns the time at which its Auto
+    /// Scaling group may proceed. If the instance was in service (`served`), the Auto Scaling group
+    /// waits for the full deregistration delay even if there are no connections.
     pub(super) fn deregister(
         &mut self,
         arns: &[String],
@@ -209,9 +276,15 @@ impl TargetGroups {
     ) -> Mono {
         let mut last = now;
         for arn in arns {
-            let Some(group) = self.0.get_mut(arn) else { continue };
+            let Some(group) = self.0.get_mut(arn) else {
+                continue;
+            };
             group.deregister(instance, None, now);
-            let drains = group.targets.iter().filter(|target| target.instance == instance);
+
+            let drains = group
+                .targets
+                .iter()
+                .filter(|target| target.instance == instance);
             let until = drains.filter_map(|target| match target.state {
                 TargetState::Draining { until, .. } => Some(until),
                 _ => None,
@@ -221,15 +294,20 @@ impl TargetGroups {
                 _ if served => now + group.deregistration_delay,
                 ends => ends.unwrap_or(now),
             };
+
             last = last.max(ends);
         }
+
         last
     }
 
     /// Returns whether the instance is registered, and not draining, in all of these target groups.
     pub(super) fn all_contain(&self, arns: &[String], instance: &str) -> bool {
         let has = |group: &TargetGroup| {
-            let mut own = group.targets.iter().filter(|target| target.instance == instance);
+            let mut own = group
+                .targets
+                .iter()
+                .filter(|target| target.instance == instance);
             own.any(|target| !matches!(target.state, TargetState::Draining { .. }))
         };
         arns.iter().filter_map(|arn| self.0.get(arn)).all(has)

@@ -1,5 +1,5 @@
-//! Reads Auto Scaling groups from `packaging/aws/fleet.yaml`, so that agents under test meet the same lifecycle hooks
-//! as in a user's stack.
+//! Reads Auto Scaling groups from `packaging/aws/fleet.yaml`, so that agents under test meet the
+//! same lifecycle hooks as in a user's stack.
 
 use std::time::Duration;
 
@@ -40,27 +40,46 @@ struct Tag {
 
 impl Specification {
     fn hook(self) -> Result<Hook> {
-        let Self { lifecycle_hook_name: name, lifecycle_transition, heartbeat_timeout, default_result } = self;
+        let Self {
+            lifecycle_hook_name: name,
+            lifecycle_transition,
+            heartbeat_timeout,
+            default_result,
+        } = self;
         let transition = Transition::parse(&lifecycle_transition).context(lifecycle_transition)?;
         let default_result = HookResult::parse(&default_result).context(default_result)?;
-        Ok(Hook { name, transition, heartbeat_timeout: Duration::from_secs(heartbeat_timeout), default_result })
+        Ok(Hook {
+            name,
+            transition,
+            heartbeat_timeout: Duration::from_secs(heartbeat_timeout),
+            default_result,
+        })
     }
 }
 
-/// Returns a group with the hooks, tags and scale-in protection of this template resource. Its minimum, maximum and
-/// desired size are zero.
+/// Returns a group with the hooks, tags and scale-in protection of this template resource. Its
+/// minimum, maximum and desired size are zero.
 ///
 /// # Errors
 /// Fails if the template uses a value that the model does not support.
 pub fn group(resource: &str, stack: &str) -> Result<Group> {
     // The properties read here use no other CloudFormation functions.
-    let text = TEMPLATE.replace("!Ref AWS::StackName", stack).replace("${AWS::StackName}", stack);
+    let text = TEMPLATE
+        .replace("!Ref AWS::StackName", stack)
+        .replace("${AWS::StackName}", stack);
     let template: Value = serde_saphyr::from_str(&text)?;
     let properties = Properties::deserialize(&template["Resources"][resource]["Properties"])?;
-    let hooks = properties.lifecycle_hook_specification_list.into_iter().map(Specification::hook);
+    let hooks = properties
+        .lifecycle_hook_specification_list
+        .into_iter()
+        .map(Specification::hook);
     Ok(Group {
         hooks: hooks.collect::<Result<_>>()?,
-        tags: properties.tags.into_iter().map(|tag| (tag.key, tag.value)).collect(),
+        tags: properties
+            .tags
+            .into_iter()
+            .map(|tag| (tag.key, tag.value))
+            .collect(),
         protects_new_instances: properties.new_instances_protected_from_scale_in,
         ..Group::new(resource, 0, 0, 0)
     })

@@ -15,7 +15,8 @@ use super::signature::{Authorization, Signable};
 use parameters::Parameters;
 use xml::Xml;
 
-/// The status and body of a response. `None` means that the call was executed but its response is lost.
+/// The status and body of a response. `None` means that the call was executed but its response is
+/// lost.
 pub type Answer = Option<(u16, String)>;
 
 /// The AWS service, identified by the `Version` parameter of a call.
@@ -56,7 +57,14 @@ impl Cloud {
             Err(refusal) => Outcome::Refused(refusal.code),
         };
         let parameters: BTreeMap<String, String> = parameters.all();
-        self.calls.push(Call { at: self.now(), action, caller, parameters, outcome });
+        self.calls.push(Call {
+            at: self.now(),
+            action,
+            caller,
+            parameters,
+            outcome,
+        });
+
         match answer {
             Ok(_) if lost => None,
             Ok(body) => Some((200, body)),
@@ -73,10 +81,14 @@ impl Cloud {
         lost: &mut bool,
     ) -> Result<String, AwsError> {
         let authorization = Authorization::parse(signed.headers)?;
-        let token = signed.headers.get("x-amz-security-token").map(String::as_str);
+        let token = signed
+            .headers
+            .get("x-amz-security-token")
+            .map(String::as_str);
         let (whose, secret) = self.keys.check(authorization.key_id, token, self.now())?;
         authorization.check(signed, &secret)?;
         *caller = whose;
+
         let service = match parameters.required("Version")? {
             "2011-01-01" => Service::AutoScaling,
             "2015-12-01" => Service::Balancing,
@@ -85,34 +97,54 @@ impl Cloud {
                 return Err(AwsError::new(400, "InvalidAction", message));
             }
         };
-        if !authorization.scope.split('/').any(|part| part == service.name()) {
-            let message = format!("Credential should be scoped to correct service: '{}'.", service.name());
+        if !authorization
+            .scope
+            .split('/')
+            .any(|part| part == service.name())
+        {
+            let message = format!(
+                "Credential should be scoped to correct service: '{}'.",
+                service.name()
+            );
             return Err(AwsError::new(403, "SignatureDoesNotMatch", message));
         }
+
         self.check_permission(service, action, caller.as_deref())?;
         let fault = self.faults.take_fault(action);
         if let Some(refusal) = fault.and_then(Fault::refusal) {
             return Err(refusal);
         }
+
         let mut result = Xml::default();
         match service {
             Service::AutoScaling => self.auto_scaling(action, parameters, &mut result)?,
             Service::Balancing => self.balancing(action, parameters, &mut result)?,
         }
+
         self.settle();
         *lost = fault == Some(Fault::LostAnswer);
         let id = self.ids.token();
         Ok(Xml::response(service.namespace(), action, &result, &id))
     }
 
-    /// Checks IAM permissions. The instance role may do everything except the actions in `Faults::denied`.
-    fn check_permission(&self, service: Service, action: &str, caller: Option<&str>) -> Result<(), AwsError> {
-        let (Some(instance), true) = (caller, self.faults.denied.contains(action)) else { return Ok(()) };
-        let (account, role, permission) =
-            (super::ACCOUNT, super::metadata::ROLE, format!("{}:{action}", service.name()));
+    /// Checks IAM permissions. The instance role may do everything except the actions in
+    /// `Faults::denied`.
+    fn check_permission(
+        &self,
+        service: Service,
+        action: &str,
+        caller: Option<&str>,
+    ) -> Result<(), AwsError> {
+        let (Some(instance), true) = (caller, self.faults.denied.contains(action)) else {
+            return Ok(());
+        };
+        let account = super::ACCOUNT;
+        let role = super::metadata::ROLE;
+        let permission = format!("{}:{action}", service.name());
         let message = format!(
-            "User: arn:aws:sts::{account}:assumed-role/{role}/{instance} is not authorized to perform: {permission} because no \
-             identity-based policy allows the {permission} action"
+            "User: arn:aws:sts::{account}:assumed-role/{role}/{instance} is not authorized to \
+             perform: {permission} because no identity-based policy allows the {permission} \
+             action"
         );
         Err(AwsError::new(403, "AccessDenied", message))
     }
@@ -125,5 +157,9 @@ impl Cloud {
 
 /// Returns the error with which both services reject an unknown action.
 fn unknown_action<T>(action: &str) -> Result<T, AwsError> {
-    Err(AwsError::new(400, "InvalidAction", format!("The action {action} is not valid for this web service.")))
+    Err(AwsError::new(
+        400,
+        "InvalidAction",
+        format!("The action {action} is not valid for this web service."),
+    ))
 }

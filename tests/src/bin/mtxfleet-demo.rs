@@ -1,5 +1,5 @@
-//! The program behind `make demo`. It starts a fleet on this machine, drains a node, and checks every frame that the
-//! readers received.
+//! The program behind `make demo`. It starts a fleet on this machine, drains a node, and checks
+//! every frame that the readers received.
 
 use std::process::ExitCode;
 
@@ -11,7 +11,11 @@ use tracing_subscriber::EnvFilter;
 async fn main() -> ExitCode {
     // Logging is off by default. RUST_LOG=mtxfleet_ai_client=debug shows what the workers do.
     let filter = EnvFilter::from_default_env();
-    tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).init();
+    tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .with_writer(std::io::stderr)
+        .init();
+
     let options = demo::Options::parse();
     let done = tokio::select! {
         // Poll the demo first, because with --keep it handles Ctrl-C itself.

@@ -1,5 +1,6 @@
-//! `mtxfleet-find-server` prints the path of the real MediaMTX, and downloads it first if it is neither configured nor
-//! installed. If MediaMTX is unavailable, the program prints why and exits with status 1.
+//! `mtxfleet-find-server` prints the path of the real MediaMTX, and downloads it first if it is
+//! neither configured nor installed. If MediaMTX is unavailable, the program prints why and exits
+//! with status 1.
 //!
 //! `make test` runs this once and passes the path to all tests in `$MEDIAMTX_BIN`.
 

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 
-/// The range from which test ports are allocated. It is below Linux's ephemeral range, which starts at 32768.
+/// The range from which test ports are allocated. It is below Linux's ephemeral range, which starts
+/// at 32768.
 const PORTS: Range<u16> = 20_000..32_000;
 
 /// Ports for services that need the same port number on several addresses.
@@ -18,9 +19,10 @@ static NEXT_PORTS: [AtomicU16; 4] = [const { AtomicU16::new(PORTS.start) }; 4];
 
 /// A loopback address that only this process uses, and its port allocator.
 ///
-/// All of 127.0.0.0/8 is local, so each process gets its own addresses and allocates ports in sequence. Another server
-/// may listen on the wildcard address, so each port is probed first. The probe connects instead of binding, because a
-/// child forked by another thread at that moment would inherit the bound socket and hold the port until it calls exec.
+/// All of 127.0.0.0/8 is local, so each process gets its own addresses and allocates ports in
+/// sequence. Another server may listen on the wildcard address, so each port is probed first. The
+/// probe connects instead of binding, because a child forked by another thread at that moment would
+/// inherit the bound socket and hold the port until it calls exec.
 #[derive(Debug)]
 pub struct Loopback {
     ip: Ipv4Addr,
@@ -28,12 +30,16 @@ pub struct Loopback {
 }
 
 impl Loopback {
-    /// Returns the next of this process's four addresses, in rotation. No port is allocated twice on the same address.
+    /// Returns the next of this process's four addresses, in rotation. No port is allocated twice
+    /// on the same address.
     #[must_use]
     pub fn next() -> Self {
         static COUNTER: AtomicU32 = AtomicU32::new(0);
         let counter = COUNTER.fetch_add(1, Ordering::Relaxed);
-        Self { ip: address(std::process::id(), counter), next_port: &NEXT_PORTS[counter as usize % NEXT_PORTS.len()] }
+        Self {
+            ip: address(std::process::id(), counter),
+            next_port: &NEXT_PORTS[counter as usize % NEXT_PORTS.len()],
+        }
     }
 
     #[must_use]
@@ -70,7 +76,8 @@ pub fn common_port() -> Result<u16> {
         if !COMMON_PORTS.contains(&port) {
             bail!("all ports in {COMMON_PORTS:?} have been allocated");
         }
-        // Only a wildcard listener can hold a port on this process's addresses, so probing one address is enough.
+        // Only a wildcard listener can hold a port on this process's addresses, so probing one
+        // address is enough.
         let any = SocketAddr::from((address(std::process::id(), 0), port));
         if TcpStream::connect_timeout(&any, Duration::from_millis(100)).is_err() {
             return Ok(port);
@@ -78,11 +85,16 @@ pub fn common_port() -> Result<u16> {
     }
 }
 
-/// Builds the 24 host bits of a 127.0.0.0/8 address from 22 bits of PID (the Linux maximum) and 2 bits of counter.
+/// Builds the 24 host bits of a 127.0.0.0/8 address from 22 bits of PID (the Linux maximum) and 2
+/// bits of counter.
 fn address(pid: u32, counter: u32) -> Ipv4Addr {
     let host = ((pid & 0x3f_ffff) << 2) | (counter & 3);
     // Avoid 127.0.0.1, which other programs use, and the broadcast address 127.255.255.255.
-    let host = if host == 0xff_ffff || host < 4 { 4 } else { host };
+    let host = if host == 0xff_ffff || host < 4 {
+        4
+    } else {
+        host
+    };
     Ipv4Addr::from(0x7f00_0000 | host)
 }
 
@@ -109,11 +121,18 @@ mod tests {
     fn ports_are_unique_and_can_be_bound() {
         let mut loopback = Loopback::next();
         let _everywhere = TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORTS.start + 1));
-        let mut again =
-            std::iter::repeat_with(Loopback::next).find(|next| next.ip() == loopback.ip()).expect("in time");
-        let ports: Vec<SocketAddr> =
-            (0..10).flat_map(|_| [loopback.port(), again.port()]).map(|port| port.expect("a free port")).collect();
+        let mut again = std::iter::repeat_with(Loopback::next)
+            .find(|next| next.ip() == loopback.ip())
+            .expect("in time");
+        let ports: Vec<SocketAddr> = (0..10)
+            .flat_map(|_| [loopback.port(), again.port()])
+            .map(|port| port.expect("a free port"))
+            .collect();
         assert_eq!(ports.iter().collect::<HashSet<_>>().len(), 20);
-        let _all: Vec<TcpListener> = ports.iter().map(|p| TcpListener::bind(p).expect("free")).collect();
+
+        let _all: Vec<TcpListener> = ports
+            .iter()
+            .map(|p| TcpListener::bind(p).expect("free"))
+            .collect();
     }
 }

@@ -6,8 +6,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use mtxfleet_wire::{
-    AvailabilitySubject, AvailabilityView, CLIENT_IDLE_TIMEOUT, ControlCommand, DecisionView, DrainCommand,
-    DrainRefusal, DrainView, FleetView, HealthView, MemberView, NodeId, OrchestratorView, Role, StreamView,
+    AvailabilitySubject, AvailabilityView, CLIENT_IDLE_TIMEOUT, ControlCommand, DecisionView,
+    DrainCommand, DrainRefusal, DrainView, FleetView, HealthView, MemberView, NodeId,
+    OrchestratorView, Role, StreamView,
 };
 use reqwest::{Method, StatusCode};
 use serde::de::DeserializeOwned;
@@ -18,8 +19,8 @@ use super::wait::{TIMEOUT, wait_for};
 /// The timeout for a request to an agent. An agent that takes longer to respond is considered hung.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// How long a camera must be connected before the agent would report it as missing after a disconnect. This covers
-/// three consecutive polls by the agent.
+/// How long a camera must be connected before the agent would report it as missing after a
+/// disconnect. This covers three consecutive polls by the agent.
 const KNOWN_AFTER: Duration = Duration::from_secs(20);
 
 /// An agent that the test cluster started directly, rather than through a cloud driver.
@@ -53,13 +54,16 @@ impl Api {
         self.url.clone()
     }
 
-    /// Calls `GET /v1/orchestrators`, which returns each role's orchestrator with its plan and recent decisions.
+    /// Calls `GET /v1/orchestrators`, which returns each role's orchestrator with its plan and
+    /// recent decisions.
     ///
     /// # Errors
     ///
     /// Fails if the agent does not respond or the response is invalid, as [`Self::fleet`] does.
     pub async fn orchestrators(&self) -> Result<Vec<OrchestratorView>> {
-        self.get("/v1/orchestrators").await?.context("no orchestrators")
+        self.get("/v1/orchestrators")
+            .await?
+            .context("no orchestrators")
     }
 
     /// Calls `POST` or `DELETE /v1/protect`. The orchestrator never drains a protected node.
@@ -67,8 +71,14 @@ impl Api {
     /// # Errors
     /// Fails if the agent does not respond or rejects the request.
     pub async fn protect(&self, protected: bool) -> Result<()> {
-        let method = if protected { Method::POST } else { Method::DELETE };
-        let request = client().request(method, self.url() + "/v1/protect").bearer_auth(&self.token);
+        let method = if protected {
+            Method::POST
+        } else {
+            Method::DELETE
+        };
+        let request = client()
+            .request(method, self.url() + "/v1/protect")
+            .bearer_auth(&self.token);
         request.send().await?.error_for_status()?;
         Ok(())
     }
@@ -120,41 +130,60 @@ impl Api {
     ///
     /// Fails if the agent does not respond or the response is invalid, as [`Self::fleet`] does.
     pub async fn orchestrator(&self, role: Role) -> Result<OrchestratorView> {
-        let views: Vec<OrchestratorView> = self.get("/v1/orchestrators").await?.context("no orchestrators")?;
-        views.into_iter().find(|view| view.role == role).with_context(|| format!("no orchestrator of {role}"))
+        let views: Vec<OrchestratorView> = self
+            .get("/v1/orchestrators")
+            .await?
+            .context("no orchestrators")?;
+        views
+            .into_iter()
+            .find(|view| view.role == role)
+            .with_context(|| format!("no orchestrator of {role}"))
     }
 
-    /// Calls `GET /v1/decisions`, which lists one role's scaling decisions, including those that the agent received
-    /// from other nodes.
+    /// Calls `GET /v1/decisions`, which lists one role's scaling decisions, including those that
+    /// the agent received from other nodes.
     ///
     /// # Errors
     ///
     /// Fails if the agent does not respond or the response is invalid, as [`Self::fleet`] does.
     pub async fn decisions(&self, role: Role) -> Result<Vec<DecisionView>> {
-        self.get(&format!("/v1/decisions?role={role}")).await?.context("no decisions")
+        self.get(&format!("/v1/decisions?role={role}"))
+            .await?
+            .context("no decisions")
     }
 
-    /// Calls `GET /v1/availability`, which returns uptime statistics that the agent computed within the last minute.
+    /// Calls `GET /v1/availability`, which returns uptime statistics that the agent computed within
+    /// the last minute.
     ///
     /// # Errors
     ///
     /// Fails if the agent does not respond or the response is invalid, as [`Self::fleet`] does.
     pub async fn availability(&self) -> Result<AvailabilityView> {
-        self.get("/v1/availability").await?.context("no availability")
+        self.get("/v1/availability")
+            .await?
+            .context("no availability")
     }
 
-    /// Waits until the agent would report this camera as missing if it disconnected. The agent treats a camera that was
-    /// connected for only a few seconds as a trial and forgets it.
+    /// Waits until the agent would report this camera as missing if it disconnected. The agent
+    /// treats a camera that was connected for only a few seconds as a trial and forgets it.
     ///
     /// # Errors
     /// Fails if the agent does not see the camera in time.
     pub async fn wait_known(&self, camera: &str) -> Result<()> {
         wait_for("the camera to be known", TIMEOUT, async || {
             let lines = self.availability().await?.lines;
-            let camera = lines.iter().find(|line| line.of == AvailabilitySubject::Stream(camera.to_owned()));
-            let since = camera.and_then(|line| line.up_since).with_context(|| format!("{lines:?}"))?;
+            let camera = lines
+                .iter()
+                .find(|line| line.of == AvailabilitySubject::Stream(camera.to_owned()));
+            let since = camera
+                .and_then(|line| line.up_since)
+                .with_context(|| format!("{lines:?}"))?;
             let now = SystemTime::now().duration_since(UNIX_EPOCH)?;
-            ensure!(now >= Duration::from_millis(since.0) + KNOWN_AFTER, "{lines:?}");
+            ensure!(
+                now >= Duration::from_millis(since.0) + KNOWN_AFTER,
+                "{lines:?}"
+            );
+
             Ok(())
         })
         .await
@@ -167,13 +196,24 @@ impl Api {
     /// Fails if the agent does not respond or rejects the request.
     pub async fn pause(&self, role: Role, why: &str) -> Result<()> {
         let path = "/v1/pause";
-        let order = ControlCommand { role, why: why.to_owned() };
-        let request = client().post(self.url() + path).bearer_auth(&self.token).json(&order);
-        request.send().await?.error_for_status().with_context(|| format!("{}: POST {path}", self.node))?;
+        let order = ControlCommand {
+            role,
+            why: why.to_owned(),
+        };
+        let request = client()
+            .post(self.url() + path)
+            .bearer_auth(&self.token)
+            .json(&order);
+        request
+            .send()
+            .await?
+            .error_for_status()
+            .with_context(|| format!("{}: POST {path}", self.node))?;
         Ok(())
     }
 
-    /// Calls `GET /v1/drain`. Returns the current or most recent drain, or `None` if there has been none.
+    /// Calls `GET /v1/drain`. Returns the current or most recent drain, or `None` if there has been
+    /// none.
     ///
     /// # Errors
     ///
@@ -200,29 +240,48 @@ impl Api {
 
     async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>> {
         let call = format!("{}: GET {path}", self.node);
-        let answer = client().get(self.url() + path).send().await.with_context(|| call.clone())?;
+        let answer = client()
+            .get(self.url() + path)
+            .send()
+            .await
+            .with_context(|| call.clone())?;
         match answer.status() {
             StatusCode::OK => {
                 let body = answer.text().await.with_context(|| call.clone())?;
-                Ok(Some(serde_json::from_str(&body).with_context(|| format!("{call} answered {body}"))?))
+                Ok(Some(
+                    serde_json::from_str(&body)
+                        .with_context(|| format!("{call} answered {body}"))?,
+                ))
             }
             StatusCode::NOT_FOUND | StatusCode::NO_CONTENT => Ok(None),
-            other => bail!("{call} answered {other}: {}", answer.text().await.unwrap_or_default()),
+            other => bail!(
+                "{call} answered {other}: {}",
+                answer.text().await.unwrap_or_default()
+            ),
         }
     }
 
-    async fn change(&self, method: Method, order: Option<&DrainCommand>) -> Result<Result<DrainView, DrainRefusal>> {
+    async fn change(
+        &self,
+        method: Method,
+        order: Option<&DrainCommand>,
+    ) -> Result<Result<DrainView, DrainRefusal>> {
         let call = format!("{}: {method} /v1/drain", self.node);
-        let mut request = client().request(method, self.url() + "/v1/drain").bearer_auth(&self.token);
+        let mut request = client()
+            .request(method, self.url() + "/v1/drain")
+            .bearer_auth(&self.token);
         if let Some(order) = order {
             request = request.json(order);
         }
+
         let answer = request.send().await.with_context(|| call.clone())?;
         let status = answer.status();
         let body = answer.text().await.with_context(|| call.clone())?;
         let unexpected = || format!("{call} answered {status}: {body}");
         match status {
-            status if status.is_success() => Ok(Ok(serde_json::from_str(&body).with_context(unexpected)?)),
+            status if status.is_success() => {
+                Ok(Ok(serde_json::from_str(&body).with_context(unexpected)?))
+            }
             StatusCode::CONFLICT => Ok(Err(serde_json::from_str(&body).with_context(unexpected)?)),
             _ => bail!(unexpected()),
         }

@@ -1,5 +1,5 @@
-//! Runs workers and plain RTSP readers against a test cluster, and compares the frames that each received with what the
-//! cameras sent.
+//! Runs workers and plain RTSP readers against a test cluster, and compares the frames that each
+//! received with what the cameras sent.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -18,8 +18,8 @@ use crate::compare::{self, Arrival, Comparison};
 #[derive(Debug, Clone, Copy)]
 pub struct PerCamera {
     pub workers: usize,
-    /// The number of control readers, which are plain RTSP readers that reconnect immediately. Their frames are checked
-    /// in the same way as the workers' frames.
+    /// The number of control readers, which are plain RTSP readers that reconnect immediately.
+    /// Their frames are checked in the same way as the workers' frames.
     pub controls: usize,
     /// Plain readers that only add load. Their frames are not checked.
     pub viewers: usize,
@@ -28,8 +28,8 @@ pub struct PerCamera {
 /// All running readers of a test cluster.
 #[derive(Debug)]
 pub struct Audience {
-    /// For each stream name, the reader that records what the camera sent. The other readers are compared with this
-    /// reference.
+    /// For each stream name, the reader that records what the camera sent. The other readers are
+    /// compared with this reference.
     reference: Vec<(String, ReconnectingReader)>,
     pub workers: Vec<Worker>,
     pub controls: Vec<(String, ReconnectingReader)>,
@@ -45,12 +45,13 @@ pub struct ReaderResult {
     pub stream: String,
     #[serde(flatten)]
     pub frames: Comparison,
-    /// How often the reader's connection was lost. This is `None` for workers, and set only for ordinary RTSP readers.
+    /// How often the reader's connection was lost. This is `None` for workers, and set only for
+    /// ordinary RTSP readers.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[serde(rename = "times_cut_off")]
     pub disconnects: Option<usize>,
-    /// Frames that arrived between a reconnect and the next keyframe, which a decoder cannot use. They are not counted
-    /// as lost. This is `None` for workers.
+    /// Frames that arrived between a reconnect and the next keyframe, which a decoder cannot use.
+    /// They are not counted as lost. This is `None` for workers.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub undecodable: Option<u64>,
     /// The worker library's own counters. The comparison in `frames` does not use them.
@@ -79,11 +80,14 @@ impl Audience {
     /// Fails if a reader receives nothing.
     pub async fn start(cluster: &TestCluster, each: PerCamera) -> Result<Self> {
         let published = cluster.cameras.iter().map(|camera| camera.name.clone());
-        let streams: Vec<String> = published.chain(cluster.pulled.iter().map(|camera| camera.name.clone())).collect();
+        let streams: Vec<String> = published
+            .chain(cluster.pulled.iter().map(|camera| camera.name.clone()))
+            .collect();
         let mut reference = Vec::new();
         for stream in &streams {
             reference.push((stream.clone(), cluster.record_camera(stream).await?));
         }
+
         for (stream, reader) in &reference {
             wait_for_frames(&format!("the recording of {stream}"), reader).await?;
         }
@@ -95,20 +99,40 @@ impl Audience {
                 opening.push(async move { cluster.worker(&id, stream).await });
             }
         }
+
         let workers = futures::future::try_join_all(opening).await?;
         let plain = |count: usize| -> Vec<(String, ReconnectingReader)> {
-            let each_camera = streams.iter().flat_map(|stream| std::iter::repeat_n(stream, count));
-            each_camera.map(|stream| (stream.clone(), cluster.plain_reader(stream))).collect()
+            let each_camera = streams
+                .iter()
+                .flat_map(|stream| std::iter::repeat_n(stream, count));
+            each_camera
+                .map(|stream| (stream.clone(), cluster.plain_reader(stream)))
+                .collect()
         };
         let controls = plain(each.controls);
-        let viewers = plain(each.viewers).into_iter().map(|(_, viewer)| viewer).collect();
-        let audience = Self { reference, workers, controls, via_balancer: Vec::new(), viewers };
+        let viewers = plain(each.viewers)
+            .into_iter()
+            .map(|(_, viewer)| viewer)
+            .collect();
+        let audience = Self {
+            reference,
+            workers,
+            controls,
+            via_balancer: Vec::new(),
+            viewers,
+        };
+
         for worker in &audience.workers {
             wait_for(format!("frames at {}", worker.id), TIMEOUT, async || {
-                if worker.frames() > 0 { Ok(()) } else { Err("none") }
+                if worker.frames() > 0 {
+                    Ok(())
+                } else {
+                    Err("none")
+                }
             })
             .await?;
         }
+
         for (stream, reader) in &audience.controls {
             wait_for_frames(&format!("the plain reader of {stream}"), reader).await?;
         }
@@ -124,28 +148,46 @@ impl Audience {
     /// Fails if a reader receives nothing.
     pub async fn watch_through(&mut self, balancer: SocketAddr) -> Result<()> {
         let watch = |(stream, _): &(String, _)| {
-            (stream.clone(), ReconnectingReader::start(&format!("rtsp://{balancer}/{stream}")))
+            (
+                stream.clone(),
+                ReconnectingReader::start(&format!("rtsp://{balancer}/{stream}")),
+            )
         };
         self.via_balancer = self.reference.iter().map(watch).collect();
+
         for (stream, reader) in &self.via_balancer {
             wait_for_frames(&format!("the viewer of {stream}"), reader).await?;
         }
         Ok(())
     }
 
-    /// Waits until every worker has received this many more frames, which shows that the fleet has settled.
+    /// Waits until every worker has received this many more frames, which shows that the fleet has
+    /// settled.
     ///
     /// # Errors
     /// Fails if a worker does not receive them in time.
     pub async fn wait_for_more(&self, frames: usize, timeout: Duration) -> Result<()> {
-        let wanted: Vec<usize> = self.workers.iter().map(|worker| worker.frames() + frames).collect();
+        let wanted: Vec<usize> = self
+            .workers
+            .iter()
+            .map(|worker| worker.frames() + frames)
+            .collect();
         for (worker, wanted) in self.workers.iter().zip(wanted) {
-            wait_for(format!("{frames} more frames at {}", worker.id), timeout, async || {
-                let have = worker.frames();
-                if have >= wanted { Ok(()) } else { Err(format!("{have} of {wanted}")) }
-            })
+            wait_for(
+                format!("{frames} more frames at {}", worker.id),
+                timeout,
+                async || {
+                    let have = worker.frames();
+                    if have >= wanted {
+                        Ok(())
+                    } else {
+                        Err(format!("{have} of {wanted}"))
+                    }
+                },
+            )
             .await?;
         }
+
         Ok(())
     }
 
@@ -159,31 +201,56 @@ impl Audience {
             (name, worker.stop().await)
         }))
         .await;
-        let (plain, readers) = (self.controls.len(), self.controls.into_iter().chain(self.via_balancer));
-        let controls = futures::future::join_all(readers.map(async |(s, reader)| (s, reader.stop().await))).await;
+        let plain = self.controls.len();
+        let readers = self.controls.into_iter().chain(self.via_balancer);
+        let controls =
+            futures::future::join_all(readers.map(async |(s, reader)| (s, reader.stop().await)))
+                .await;
         drop(self.viewers);
+
         let mut reference = Vec::new();
         for (stream, reader) in self.reference {
-            let of_workers = stopped.iter().filter(|((_, of), _)| *of == stream).map(|(_, worker)| &worker.arrivals);
-            let of_controls = controls.iter().filter(|(of, _)| *of == stream).map(|(_, control)| &control.arrivals);
-            let recording = reader.stop_when_caught_up(of_workers.chain(of_controls)).await;
+            let of_workers = stopped
+                .iter()
+                .filter(|((_, of), _)| *of == stream)
+                .map(|(_, worker)| &worker.arrivals);
+            let of_controls = controls
+                .iter()
+                .filter(|(of, _)| *of == stream)
+                .map(|(_, control)| &control.arrivals);
+            let recording = reader
+                .stop_when_caught_up(of_workers.chain(of_controls))
+                .await;
             ensure!(
                 recording.ends.is_empty(),
-                "cannot compare frames: the reference recording of {stream} at the ingestion node was \
-                 disconnected ({:?})",
+                "cannot compare frames: the reference recording of {stream} at the ingestion \
+                 node was disconnected ({:?})",
                 recording.ends
             );
+
             reference.push((stream, recording.arrivals));
         }
+
         let of = |stream: &str| -> Result<&[Arrival]> {
             let found = reference.iter().find(|(name, _)| name == stream);
-            Ok(&found.with_context(|| format!("{stream} was not recorded"))?.1)
+            Ok(&found
+                .with_context(|| format!("{stream} was not recorded"))?
+                .1)
         };
 
-        let mut results = Results { workers: Vec::new(), control: Vec::new(), via_balancer: Vec::new() };
+        let mut results = Results {
+            workers: Vec::new(),
+            control: Vec::new(),
+            via_balancer: Vec::new(),
+        };
         for ((id, stream), recording) in stopped {
             let frames = compare::compare(of(&stream)?, &recording.arrivals, recording.ended)
-                .with_context(|| format!("{id} on {stream}; the worker library reported: {:?}", recording.failed))?;
+                .with_context(|| {
+                    format!(
+                        "{id} on {stream}; the worker library reported: {:?}",
+                        recording.failed
+                    )
+                })?;
             results.workers.push(ReaderResult {
                 worker: id,
                 stream,
@@ -194,6 +261,7 @@ impl Audience {
                 discontinuities: recording.discontinuities,
             });
         }
+
         for (index, (stream, recording)) in controls.into_iter().enumerate() {
             let (worker, rows) = match index.checked_sub(plain) {
                 None => (format!("plain-{}", index + 1), &mut results.control),
@@ -212,13 +280,14 @@ impl Audience {
                 discontinuities: Vec::new(),
             });
         }
+
         Ok(results)
     }
 }
 
 impl Results {
-    /// Returns the workers and balancer viewers that were disconnected or did not receive every frame once and in
-    /// order.
+    /// Returns the workers and balancer viewers that were disconnected or did not receive every
+    /// frame once and in order.
     pub fn imperfect(&self) -> impl Iterator<Item = &ReaderResult> {
         self.workers
             .iter()
@@ -228,12 +297,17 @@ impl Results {
 
     /// Returns the number of frames that the control readers lost or could not decode.
     ///
-    /// Control readers are plain RTSP readers that reconnect immediately. One that reconnects quickly may lose no
-    /// frames, but must still wait for a keyframe. A result of zero means that the drain affected no reader, so the
-    /// test proves nothing.
+    /// Control readers are plain RTSP readers that reconnect immediately. One that reconnects
+    /// quickly may lose no frames, but must still wait for a keyframe. A result of zero means that
+    /// the drain affected no reader, so the test proves nothing.
     #[must_use]
     pub fn missed_by_control(&self) -> u64 {
-        self.lost_by_control() + self.control.iter().filter_map(|row| row.undecodable).sum::<u64>()
+        self.lost_by_control()
+            + self
+                .control
+                .iter()
+                .filter_map(|row| row.undecodable)
+                .sum::<u64>()
     }
 
     /// Returns the number of frames that the control readers lost.
@@ -245,7 +319,11 @@ impl Results {
 
 async fn wait_for_frames(name: &str, reader: &ReconnectingReader) -> Result<()> {
     wait_for(format!("frames at {name}"), TIMEOUT, async || {
-        if reader.receives() { Ok(()) } else { Err(format!("none; disconnected {} times", reader.disconnects())) }
+        if reader.receives() {
+            Ok(())
+        } else {
+            Err(format!("none; disconnected {} times", reader.disconnects()))
+        }
     })
     .await
 }

@@ -1,8 +1,8 @@
-//! Runs test cluster nodes on the AWS model. Launching an instance starts a media server and an agent with the `aws`
-//! driver, and terminating it kills both.
+//! Runs test cluster nodes on the AWS model. Launching an instance starts a media server and an
+//! agent with the `aws` driver, and terminating it kills both.
 //!
-//! Each machine occupies a slot with fixed addresses, as in the local cloud, so that HAProxy can be configured in
-//! advance.
+//! Each machine occupies a slot with fixed addresses, as in the local cloud, so that HAProxy can be
+//! configured in advance.
 
 mod machine;
 
@@ -71,7 +71,8 @@ struct Slot {
     at: Listeners,
     http: SocketAddr,
     agent_check: SocketAddr,
-    /// The agent's configuration. It has no node ID, which the agent reads from the metadata service.
+    /// The agent's configuration. It has no node ID, which the agent reads from the metadata
+    /// service.
     config: String,
 }
 
@@ -126,13 +127,20 @@ impl Aws {
         let epoch = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH)?;
         let mut cloud = Cloud::new(settings.seed, UnixMillis(epoch.as_millis() as u64));
         cloud.timings = settings.pace;
-        let targets = settings.target_groups.drain(..).map(|group| cloud.create_target_group(group));
+
+        let targets = settings
+            .target_groups
+            .drain(..)
+            .map(|group| cloud.create_target_group(group));
         settings.group.target_groups.extend(targets);
+
         let group = settings.group.name.clone();
         cloud.create_group(settings.group);
         let server = Arc::new(Server::start(cloud).await?);
         server.follow_real_time();
-        let slots = (1..=settings.slots).map(|number| slot(number, &settings.tables, shared, loopback));
+
+        let slots =
+            (1..=settings.slots).map(|number| slot(number, &settings.tables, shared, loopback));
         let slots = slots.collect::<Result<Vec<_>>>()?;
         let image = Arc::new(Image {
             server: shared.binary.clone(),
@@ -143,14 +151,29 @@ impl Aws {
             logs: logs.to_owned(),
         });
         let machines = Arc::<Mutex<Machines>>::default();
-        let task = tokio::spawn(run(Arc::clone(&server), slots.clone(), Arc::clone(&image), Arc::clone(&machines)));
-        Ok(Self { server, slots, image, machines, group, task })
+        let task = tokio::spawn(run(
+            Arc::clone(&server),
+            slots.clone(),
+            Arc::clone(&image),
+            Arc::clone(&machines),
+        ));
+
+        Ok(Self {
+            server,
+            slots,
+            image,
+            machines,
+            group,
+            task,
+        })
     }
 
-    /// Returns an HAProxy backend server for each slot, which is a fixed set of addresses that one simulated machine
-    /// can occupy.
+    /// Returns an HAProxy backend server for each slot, which is a fixed set of addresses that one
+    /// simulated machine can occupy.
     pub(super) fn balanced(&self) -> impl Iterator<Item = Balanced> {
-        self.slots.iter().map(|slot| Balanced::new(&slot.name, slot.at.rtsp, slot.agent_check))
+        self.slots
+            .iter()
+            .map(|slot| Balanced::new(&slot.name, slot.at.rtsp, slot.agent_check))
     }
 
     fn machines(&self) -> MutexGuard<'_, Machines> {
@@ -183,7 +206,10 @@ impl Aws {
     ///
     /// Fails if the call is still rejected after the retries of [`Self::call`].
     pub async fn set_desired(&self, desired: usize) -> Result<()> {
-        let fields = [("AutoScalingGroupName", self.group.as_str()), ("DesiredCapacity", &desired.to_string())];
+        let fields = [
+            ("AutoScalingGroupName", self.group.as_str()),
+            ("DesiredCapacity", &desired.to_string()),
+        ];
         self.call("SetDesiredCapacity", &fields).await
     }
 
@@ -193,14 +219,22 @@ impl Aws {
     ///
     /// Fails if the call is still rejected after the retries of [`Self::call`].
     pub async fn replace(&self, instance: &str) -> Result<()> {
-        let fields = [("InstanceId", instance), ("ShouldDecrementDesiredCapacity", "false")];
-        self.call("TerminateInstanceInAutoScalingGroup", &fields).await
+        let fields = [
+            ("InstanceId", instance),
+            ("ShouldDecrementDesiredCapacity", "false"),
+        ];
+        self.call("TerminateInstanceInAutoScalingGroup", &fields)
+            .await
     }
 
     /// # Errors
     /// Fails if the instance has no running machine.
     pub fn api(&self, instance: &str) -> Result<Api> {
-        let found = self.machines().running.get(instance).map(|machine| machine.api.clone());
+        let found = self
+            .machines()
+            .running
+            .get(instance)
+            .map(|machine| machine.api.clone());
         found.with_context(|| format!("{instance} has no running machine"))
     }
 
@@ -210,7 +244,11 @@ impl Aws {
     /// Fails if the instance has no running machine.
     pub fn kill_agent(&self, instance: &str) -> Result<()> {
         let mut machines = self.machines();
-        machines.running.get_mut(instance).with_context(|| format!("{instance} has no running machine"))?.kill_agent();
+        machines
+            .running
+            .get_mut(instance)
+            .with_context(|| format!("{instance} has no running machine"))?
+            .kill_agent();
         Ok(())
     }
 
@@ -220,8 +258,8 @@ impl Aws {
         super::process::tail(&self.image.logs.join(format!("{instance}.log")))
     }
 
-    /// If `hold` is true, new machines start without a media server. If it is false, they start with one, and all
-    /// missing servers start now.
+    /// If `hold` is true, new machines start without a media server. If it is false, they start
+    /// with one, and all missing servers start now.
     ///
     /// # Errors
     /// Fails if a missing server does not start.
@@ -229,12 +267,16 @@ impl Aws {
         let mut machines = self.machines();
         machines.without_server = hold;
         if !hold {
-            machines.running.values_mut().try_for_each(|machine| machine.start_server(&self.image))?;
+            machines
+                .running
+                .values_mut()
+                .try_for_each(|machine| machine.start_server(&self.image))?;
         }
         Ok(())
     }
 
-    /// Returns the number of machines that are actually running, which may differ from the group's view.
+    /// Returns the number of machines that are actually running, which may differ from the group's
+    /// view.
     #[must_use]
     pub fn running(&self) -> usize {
         self.machines().running.len()
@@ -245,8 +287,18 @@ impl Aws {
     /// # Errors
     /// Fails if the group has no target group or no port can be bound.
     pub async fn balancer(&self) -> Result<Balancer> {
-        let group = self.group().target_groups.first().cloned().context("the group has no target group")?;
-        Balancer::start(Arc::clone(&self.server), &group, Arc::new(Servers(Arc::clone(&self.machines)))).await
+        let group = self
+            .group()
+            .target_groups
+            .first()
+            .cloned()
+            .context("the group has no target group")?;
+        Balancer::start(
+            Arc::clone(&self.server),
+            &group,
+            Arc::new(Servers(Arc::clone(&self.machines))),
+        )
+        .await
     }
 
     /// Returns the final state of every machine that has been terminated.
@@ -259,7 +311,11 @@ impl Aws {
     #[must_use]
     pub fn executed_calls(&self, action: &str, instance: &str) -> usize {
         let cloud = self.server.cloud();
-        cloud.calls.iter().filter(|call| call.action == action && call.was_done() && call.concerns(instance)).count()
+        cloud
+            .calls
+            .iter()
+            .filter(|call| call.action == action && call.was_done() && call.concerns(instance))
+            .count()
     }
 }
 
@@ -268,7 +324,10 @@ struct Servers(Arc<Mutex<Machines>>);
 
 impl Addresses for Servers {
     fn address_of(&self, instance: &str) -> Option<SocketAddr> {
-        lock(&self.0).running.get(instance).map(|machine| machine.at.rtsp)
+        lock(&self.0)
+            .running
+            .get(instance)
+            .map(|machine| machine.at.rtsp)
     }
 }
 
@@ -276,7 +335,9 @@ impl Drop for Aws {
     fn drop(&mut self) {
         self.task.abort();
         let machines = std::mem::take(&mut self.machines().running);
-        machines.into_values().for_each(|machine| drop(machine.power_off()));
+        machines
+            .into_values()
+            .for_each(|machine| drop(machine.power_off()));
     }
 }
 
@@ -285,9 +346,16 @@ fn lock(machines: &Mutex<Machines>) -> MutexGuard<'_, Machines> {
 }
 
 fn slot(number: usize, tables: &str, shared: &Shared, loopback: &mut Loopback) -> Result<Slot> {
-    let (name, at) = (format!("aws-slot-{number}"), Listeners::next(loopback)?);
-    let (gossip, http, agent_check) = (loopback.port()?, loopback.port()?, loopback.port()?);
-    let seeds: Vec<String> = shared.seeds.iter().map(|seed| format!("\"{seed}\"")).collect();
+    let name = format!("aws-slot-{number}");
+    let at = Listeners::next(loopback)?;
+    let gossip = loopback.port()?;
+    let http = loopback.port()?;
+    let agent_check = loopback.port()?;
+    let seeds: Vec<String> = shared
+        .seeds
+        .iter()
+        .map(|seed| format!("\"{seed}\""))
+        .collect();
     let fields = Fields {
         id: "{id}".to_owned(),
         role: Role::Distribution,
@@ -307,14 +375,28 @@ fn slot(number: usize, tables: &str, shared: &Shared, loopback: &mut Loopback) -
         web: false,
         disk: None,
     };
+
     // The agent gets its node ID and address from the metadata service.
-    let config = agent_config(&fields, shared).replace("id = \"{id}\"\n", "").replace("advertise = \"{ip}\"\n", "");
-    Ok(Slot { name, at, http, agent_check, config: config + tables })
+    let config = agent_config(&fields, shared)
+        .replace("id = \"{id}\"\n", "")
+        .replace("advertise = \"{ip}\"\n", "");
+    Ok(Slot {
+        name,
+        at,
+        http,
+        agent_check,
+        config: config + tables,
+    })
 }
 
-/// Starts and stops the processes of simulated machines as the AWS model requests, and restarts agents that have
-/// exited.
-async fn run(server: Arc<Server>, slots: Vec<Slot>, image: Arc<Image>, machines: Arc<Mutex<Machines>>) {
+/// Starts and stops the processes of simulated machines as the AWS model requests, and restarts
+/// agents that have exited.
+async fn run(
+    server: Arc<Server>,
+    slots: Vec<Slot>,
+    image: Arc<Image>,
+    machines: Arc<Mutex<Machines>>,
+) {
     loop {
         let actions = server.cloud().take_actions();
         for action in actions {
@@ -326,14 +408,25 @@ async fn run(server: Arc<Server>, slots: Vec<Slot>, image: Arc<Image>, machines:
                     }
                 }
                 MachineAction::Pause { instance, .. } | MachineAction::Stop { instance, .. } => {
-                    let Some(machine) = lock(&machines).running.remove(&instance) else { continue };
-                    let drain = tokio::task::spawn_blocking(move || machine.power_off()).await.ok().flatten();
-                    lock(&machines).final_states.push(FinalState { instance, drain });
+                    let Some(machine) = lock(&machines).running.remove(&instance) else {
+                        continue;
+                    };
+                    let drain = tokio::task::spawn_blocking(move || machine.power_off())
+                        .await
+                        .ok()
+                        .flatten();
+                    lock(&machines)
+                        .final_states
+                        .push(FinalState { instance, drain });
                 }
                 MachineAction::Launched { .. } => {}
             }
         }
-        lock(&machines).running.values_mut().for_each(Machine::restart_agent_if_exited);
+
+        lock(&machines)
+            .running
+            .values_mut()
+            .for_each(Machine::restart_agent_if_exited);
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
@@ -347,10 +440,24 @@ async fn boot(
 ) -> Result<()> {
     let metadata = server.metadata(instance).await?;
     let mut machines = lock(machines);
-    let is_free = |slot: &&Slot| machines.running.values().all(|machine| machine.slot != slot.name);
+    let is_free = |slot: &&Slot| {
+        machines
+            .running
+            .values()
+            .all(|machine| machine.slot != slot.name)
+    };
     let slot = slots.iter().find(is_free).context("no slot is free")?;
-    let address = crate::aws_cloud::metadata::Addresses { private: slot.at.rtsp.ip().to_string(), public: None };
-    server.cloud().metadata.addresses.insert(instance.to_owned(), address);
+    let address = crate::aws_cloud::metadata::Addresses {
+        private: slot.at.rtsp.ip().to_string(),
+        public: None,
+    };
+
+    server
+        .cloud()
+        .metadata
+        .addresses
+        .insert(instance.to_owned(), address);
+
     let mut machine = Machine::boot(slot, image, instance, &metadata, &server.url)?;
     if !machines.without_server {
         machine.start_server(image)?;
@@ -366,10 +473,13 @@ impl TestCluster {
     ///
     /// Fails if the test cluster was built without AWS.
     pub fn aws(&self) -> Result<&Aws> {
-        self.aws.as_ref().context("this test cluster has no AWS model; build it with Builder::aws")
+        self.aws
+            .as_ref()
+            .context("this test cluster has no AWS model; build it with Builder::aws")
     }
 
-    /// Waits until the cloud, the fleet and HAProxy all see `count` instances in service, and returns their IDs.
+    /// Waits until the cloud, the fleet and HAProxy all see `count` instances in service, and
+    /// returns their IDs.
     ///
     /// # Errors
     /// Fails on timeout.
@@ -378,34 +488,72 @@ impl TestCluster {
         let what = format!("{count} AWS instances to be in service");
         let waited = wait_for(what, timeout, async || -> Result<Vec<String>> {
             let group = aws.group();
-            let serving = group.instances.iter().filter(|it| it.lifecycle_state() == "InService");
+            let serving = group
+                .instances
+                .iter()
+                .filter(|it| it.lifecycle_state() == "InService");
             let serving: Vec<String> = serving.map(|instance| instance.id.clone()).collect();
-            let states: Vec<String> = group.instances.iter().map(|it| it.lifecycle_state()).collect();
+            let states: Vec<String> = group
+                .instances
+                .iter()
+                .map(|it| it.lifecycle_state())
+                .collect();
             ensure!(serving.len() == count, "{states:?}");
+
             let fleet = self.any_agent().await?.fleet().await?;
             let is_active = |member: &MemberView| {
                 member.liveness == Liveness::Alive
-                    && member.load.as_ref().is_some_and(|load| load.state == NodeState::Active)
+                    && member
+                        .load
+                        .as_ref()
+                        .is_some_and(|load| load.state == NodeState::Active)
             };
             for id in &serving {
-                let member = fleet.members.iter().find(|member| member.node.as_str() == id);
+                let member = fleet
+                    .members
+                    .iter()
+                    .find(|member| member.node.as_str() == id);
                 ensure!(member.is_some_and(is_active), "{id} is {member:?}");
-                let slot = aws.machines().running.get(id).map(|machine| machine.slot.clone()).context("no machine")?;
-                let balanced = self.balancer.statistics().server(Role::Distribution, &NodeId::new(slot)?).await?;
-                ensure!(balanced.status == "UP", "HAProxy sees {id} as {}", balanced.status);
+
+                let slot = aws
+                    .machines()
+                    .running
+                    .get(id)
+                    .map(|machine| machine.slot.clone())
+                    .context("no machine")?;
+                let balanced = self
+                    .balancer
+                    .statistics()
+                    .server(Role::Distribution, &NodeId::new(slot)?)
+                    .await?;
+                ensure!(
+                    balanced.status == "UP",
+                    "HAProxy sees {id} as {}",
+                    balanced.status
+                );
             }
+
             Ok(serving)
         });
+
         waited.await.with_context(|| {
-            let logs = aws.group().instances.into_iter().map(|it| format!("{}:\n{}", it.id, aws.log_of(&it.id)));
-            format!("last lines of the agents' logs:\n{}", logs.collect::<Vec<_>>().join("\n"))
+            let logs = aws
+                .group()
+                .instances
+                .into_iter()
+                .map(|it| format!("{}:\n{}", it.id, aws.log_of(&it.id)));
+            format!(
+                "last lines of the agents' logs:\n{}",
+                logs.collect::<Vec<_>>().join("\n")
+            )
         })
     }
 
-    /// Returns each instance with the number of RTSP connections that workers have to it, busiest first.
+    /// Returns each instance with the number of RTSP connections that workers have to it, busiest
+    /// first.
     ///
-    /// It waits until there is at least one connection, because a worker that is changing nodes may briefly be listed
-    /// nowhere.
+    /// It waits until there is at least one connection, because a worker that is changing nodes may
+    /// briefly be listed nowhere.
     ///
     /// # Errors
     ///
@@ -418,10 +566,17 @@ impl TestCluster {
                 let api = aws.api(&instance.id)?;
                 let streams = api.streams().await?;
                 let here = streams.iter().filter(|it| it.node == api.node);
-                machines.push((instance.id.clone(), here.map(|it| it.stream.legs.len()).sum::<usize>()));
+                machines.push((
+                    instance.id.clone(),
+                    here.map(|it| it.stream.legs.len()).sum::<usize>(),
+                ));
             }
+
             machines.sort_by_key(|(_, legs)| std::cmp::Reverse(*legs));
-            ensure!(machines.first().is_some_and(|(_, legs)| *legs > 0), "{machines:?}");
+            ensure!(
+                machines.first().is_some_and(|(_, legs)| *legs > 0),
+                "{machines:?}"
+            );
             Ok(machines)
         })
         .await

@@ -46,7 +46,8 @@ pub struct Balancer {
     pub ingest: SocketAddr,
     /// The address for RTMP publishers, if RTMP is enabled.
     pub ingest_rtmp: Option<SocketAddr>,
-    /// The address from which workers and RTSP viewers read, like `live.example` in the documentation.
+    /// The address from which workers and RTSP viewers read, like `live.example` in the
+    /// documentation.
     pub live: SocketAddr,
     /// The frontends for browsers, if enabled.
     pub web: Option<Web>,
@@ -67,26 +68,45 @@ impl Balancer {
         dir: &Path,
         logs: &Path,
     ) -> Result<Self> {
-        let (ingest, live) = (loopback.port()?, loopback.port()?);
+        let ingest = loopback.port()?;
+        let live = loopback.port()?;
         let ingest_rtmp = rtmp.as_ref().map(|rtmp| rtmp.bind);
         let socket = dir.join("haproxy.sock");
         let settings = Haproxy {
             stats_socket: Some(socket.display().to_string()),
-            ingestion: Some(Frontend { bind: ingest, servers: ingestion }),
+            ingestion: Some(Frontend {
+                bind: ingest,
+                servers: ingestion,
+            }),
             distribution: Some(DistributionFrontends {
                 hls: web.as_ref().map(|web| web.hls.clone()),
                 whep: web.as_ref().map(|web| web.whep.clone()),
-                ..DistributionFrontends::rtsp_only(Frontend { bind: live, servers: distribution })
+                ..DistributionFrontends::rtsp_only(Frontend {
+                    bind: live,
+                    servers: distribution,
+                })
             }),
-            rtmp: RtmpFrontends { ingestion: rtmp, distribution: None },
+            rtmp: RtmpFrontends {
+                ingestion: rtmp,
+                distribution: None,
+            },
             ..Haproxy::new(NAME)
         };
+
         let file = dir.join("haproxy.cfg");
         std::fs::write(&file, settings.render()?)?;
         // Run one foreground process without a master, so that it exits with the test.
         let spec = ProcessSpec::new("haproxy", programs::find("haproxy")?).args(["-db", "-f"]);
         let process = spec.args([file.display().to_string()]).start(logs)?;
-        let mut balancer = Self { process, ingest, ingest_rtmp, live, web, socket };
+        let mut balancer = Self {
+            process,
+            ingest,
+            ingest_rtmp,
+            live,
+            web,
+            socket,
+        };
+
         wait_for("HAProxy to answer", TIMEOUT, async || -> Result<()> {
             balancer.process.check_alive()?;
             balancer.statistics().servers().await?;
@@ -99,7 +119,9 @@ impl Balancer {
     /// Returns a handle for reading HAProxy's statistics, which other tasks can also use.
     #[must_use]
     pub fn statistics(&self) -> Statistics {
-        Statistics { socket: self.socket.clone() }
+        Statistics {
+            socket: self.socket.clone(),
+        }
     }
 }
 
@@ -131,7 +153,10 @@ impl Statistics {
     pub async fn server(&self, role: Role, node: &NodeId) -> Result<ServerState> {
         let backend = rtsp_backend(role);
         let key = (backend.to_owned(), node.to_string());
-        self.servers().await?.remove(&key).with_context(|| format!("{node} is not in {backend}"))
+        self.servers()
+            .await?
+            .remove(&key)
+            .with_context(|| format!("{node} is not in {backend}"))
     }
 }
 
@@ -144,7 +169,8 @@ pub const fn rtsp_backend(role: Role) -> &'static str {
     }
 }
 
-/// The state of one server in one backend, from the `show stat` fields `status`, `weight`, `stot` and `scur`.
+/// The state of one server in one backend, from the `show stat` fields `status`, `weight`, `stot`
+/// and `scur`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServerState {
     /// `UP`, `DRAIN`, `DRAIN (agent)`, `DOWN`, `no check` and so on.
@@ -171,34 +197,61 @@ pub(super) async fn send_command(socket: &Path, command: &str) -> Result<String>
         .await
         .context("no response within 2 s")
         .flatten()
-        .with_context(|| format!("cannot run `{command}` on the HAProxy socket {}", socket.display()))
+        .with_context(|| {
+            format!(
+                "cannot run `{command}` on the HAProxy socket {}",
+                socket.display()
+            )
+        })
 }
 
 /// Parses the CSV output of `show stat` into server states, keyed by backend and server name.
 fn parse_states(csv: &str) -> Result<BTreeMap<(String, String), ServerState>> {
     let mut lines = csv.lines().filter(|line| !line.is_empty());
-    let header = lines.next().context("empty response")?.trim_start_matches("# ");
+    let header = lines
+        .next()
+        .context("empty response")?
+        .trim_start_matches("# ");
     let names: Vec<&str> = header.split(',').collect();
-    let column = |name: &str| names.iter().position(|n| *n == name).with_context(|| format!("no column {name}"));
-    let (backend, server) = (column("pxname")?, column("svname")?);
-    let (status, weight, total, current) = (column("status")?, column("weight")?, column("stot")?, column("scur")?);
+    let column = |name: &str| {
+        names
+            .iter()
+            .position(|n| *n == name)
+            .with_context(|| format!("no column {name}"))
+    };
+    let backend = column("pxname")?;
+    let server = column("svname")?;
+    let status = column("status")?;
+    let weight = column("weight")?;
+    let total = column("stot")?;
+    let current = column("scur")?;
     let mut states = BTreeMap::new();
+
     for line in lines {
         let fields: Vec<&str> = line.split(',').collect();
         if fields.len() < names.len() {
-            bail!("line has {} fields, but the header has {}: {line}", fields.len(), names.len());
+            bail!(
+                "line has {} fields, but the header has {}: {line}",
+                fields.len(),
+                names.len()
+            );
         }
         if ["FRONTEND", "BACKEND"].contains(&fields[server]) {
             continue;
         }
+
         let state = ServerState {
             status: fields[status].to_owned(),
             weight: fields[weight].parse().unwrap_or_default(),
             total: fields[total].parse().unwrap_or_default(),
             current: fields[current].parse().unwrap_or_default(),
         };
-        states.insert((fields[backend].to_owned(), fields[server].to_owned()), state);
+        states.insert(
+            (fields[backend].to_owned(), fields[server].to_owned()),
+            state,
+        );
     }
+
     Ok(states)
 }
 
@@ -213,8 +266,16 @@ mod tests {
                    dist_rtsp,dist-1,2,7,DRAIN (agent),100,L7OK\n\
                    dist_rtsp,BACKEND,3,9,UP,100,\n";
         let states = parse_states(csv).expect("readable");
-        let wanted = ServerState { status: "DRAIN (agent)".into(), weight: 100, total: 7, current: 2 };
-        assert_eq!(states, BTreeMap::from([(("dist_rtsp".into(), "dist-1".into()), wanted)]));
+        let wanted = ServerState {
+            status: "DRAIN (agent)".into(),
+            weight: 100,
+            total: 7,
+            current: 2,
+        };
+        assert_eq!(
+            states,
+            BTreeMap::from([(("dist_rtsp".into(), "dist-1".into()), wanted)])
+        );
         assert!(parse_states("").is_err());
         assert!(parse_states("# pxname,svname\na,b\n").is_err());
     }

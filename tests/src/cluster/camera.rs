@@ -1,4 +1,5 @@
-//! Test cameras. Each is an ffmpeg process that encodes a test pattern in real time and publishes it over RTSP.
+//! Test cameras. Each is an ffmpeg process that encodes a test pattern in real time and publishes
+//! it over RTSP.
 
 use std::path::Path;
 
@@ -19,7 +20,8 @@ pub enum CameraKind {
     H265,
     /// H.264 with AAC audio.
     H264WithAudio,
-    /// H.264 with two B-frames between reference frames, so decode order differs from display order.
+    /// H.264 with two B-frames between reference frames, so decode order differs from display
+    /// order.
     H264WithBFrames,
     /// H.264 with several slices per frame.
     H264Slices,
@@ -33,7 +35,12 @@ pub enum CameraKind {
 
 impl CameraKind {
     /// The cameras that the demo uses.
-    pub const DEMO: [Self; 4] = [Self::H264, Self::H265, Self::H264WithAudio, Self::H264WithBFrames];
+    pub const DEMO: [Self; 4] = [
+        Self::H264,
+        Self::H265,
+        Self::H264WithAudio,
+        Self::H264WithBFrames,
+    ];
 
     /// Returns a short label for tables.
     #[must_use]
@@ -84,7 +91,8 @@ impl CameraKind {
             ],
             // JPEG over RTP supports only the standard Huffman tables.
             Self::Mjpeg => &["-c:v", "mjpeg", "-huffman", "default", "-q:v", "8"],
-            // Disable x265's thread pool, whose threads lower their own priority and fall behind on a busy machine.
+            // Disable x265's thread pool, whose threads lower their own priority and fall behind on
+            // a busy machine.
             Self::H265 | Self::H265WithG711 => &[
                 "-c:v",
                 "libx265",
@@ -134,33 +142,88 @@ impl Camera {
     /// # Errors
     ///
     /// Fails if ffmpeg is not installed or cannot be started.
-    pub fn with_keyframe_interval(frames: u32, name: &str, kind: CameraKind, to: &str, log_dir: &Path) -> Result<Self> {
+    pub fn with_keyframe_interval(
+        frames: u32,
+        name: &str,
+        kind: CameraKind,
+        to: &str,
+        log_dir: &Path,
+    ) -> Result<Self> {
         let ffmpeg = programs::find("ffmpeg")?;
-        // A moving test pattern with added noise makes almost every frame unique. The `realtime` filter paces frames
-        // evenly, whereas `-re` sends them in pairs. The resolution is low because encoding costs more CPU than the
-        // fleet under test.
-        let pattern = format!("testsrc2=size=160x90:rate={FRAME_RATE},noise=alls=6:allf=t,realtime");
-        let mut args: Vec<String> =
-            ["-hide_banner", "-loglevel", "warning", "-nostdin", "-f", "lavfi", "-i"].map(str::to_owned).to_vec();
+        // A moving test pattern with added noise makes almost every frame unique. The `realtime`
+        // filter paces frames evenly, whereas `-re` sends them in pairs. The resolution is low
+        // because encoding costs more CPU than the fleet under test.
+        let pattern =
+            format!("testsrc2=size=160x90:rate={FRAME_RATE},noise=alls=6:allf=t,realtime");
+        let mut args: Vec<String> = [
+            "-hide_banner",
+            "-loglevel",
+            "warning",
+            "-nostdin",
+            "-f",
+            "lavfi",
+            "-i",
+        ]
+        .map(str::to_owned)
+        .to_vec();
+
         args.push(pattern);
-        let more = |args: &mut Vec<String>, these: &[&str]| args.extend(these.iter().map(|arg| (*arg).to_owned()));
+        let more = |args: &mut Vec<String>, these: &[&str]| {
+            args.extend(these.iter().map(|arg| (*arg).to_owned()))
+        };
         if let Some(encoder) = kind.audio_encoder() {
             // Noise makes almost every audio frame unique, in any codec.
-            more(&mut args, &["-f", "lavfi", "-i", "anoisesrc=sample_rate=48000:amplitude=0.3,arealtime"]);
+            more(
+                &mut args,
+                &[
+                    "-f",
+                    "lavfi",
+                    "-i",
+                    "anoisesrc=sample_rate=48000:amplitude=0.3,arealtime",
+                ],
+            );
             more(&mut args, encoder);
         }
-        let pixels = if kind == CameraKind::Mjpeg { "yuvj420p" } else { "yuv420p" };
+
+        let pixels = if kind == CameraKind::Mjpeg {
+            "yuvj420p"
+        } else {
+            "yuv420p"
+        };
         more(&mut args, &["-pix_fmt", pixels, "-threads", "1"]);
         more(&mut args, kind.encoder());
+
         let gop = frames.to_string();
-        more(&mut args, &["-g", &gop, "-keyint_min", &gop, "-b:v", "300k", "-maxrate", "300k", "-bufsize", "300k"]);
+        more(
+            &mut args,
+            &[
+                "-g",
+                &gop,
+                "-keyint_min",
+                &gop,
+                "-b:v",
+                "300k",
+                "-maxrate",
+                "300k",
+                "-bufsize",
+                "300k",
+            ],
+        );
+
         more(&mut args, &["-f", "rtsp", "-rtsp_transport", "tcp"]);
         args.push(format!("rtsp://{to}/{name}"));
-        // Raise the priority, because a camera that falls behind its clock leaves gaps in MediaMTX's recording. Without
-        // the privilege to do so, `nice` keeps the normal priority.
+        // Raise the priority, because a camera that falls behind its clock leaves gaps in
+        // MediaMTX's recording. Without the privilege to do so, `nice` keeps the normal priority.
         let first = ["-n", "-10", &ffmpeg.display().to_string()].map(str::to_owned);
         let log = format!("camera-{}", name.replace('/', "-"));
-        let process = ProcessSpec::new(log, programs::find("nice")?).args(first).args(args).start(log_dir)?;
-        Ok(Self { name: name.to_owned(), kind, process })
+        let process = ProcessSpec::new(log, programs::find("nice")?)
+            .args(first)
+            .args(args)
+            .start(log_dir)?;
+        Ok(Self {
+            name: name.to_owned(),
+            kind,
+            process,
+        })
     }
 }

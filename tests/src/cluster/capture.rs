@@ -1,4 +1,5 @@
-//! Captures the packets to and from chosen loopback addresses, so that tests can check what is visible on the network.
+//! Captures the packets to and from chosen loopback addresses, so that tests can check what is
+//! visible on the network.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read as _};
@@ -32,28 +33,45 @@ impl Capture {
         let mut socket = Socket::new(Domain::PACKET, Type::DGRAM, Some(ipv4.into()))?;
         socket.set_read_timeout(Some(Duration::from_millis(100)))?;
         socket.set_recv_buffer_size(8 << 20)?;
+
         let ends = Arc::<AtomicBool>::default();
         let has_ended = Arc::clone(&ends);
         let listen = move || {
-            let (mut flows, mut packet) = (Flows::new(), vec![0; 1 << 17]);
+            let mut flows = Flows::new();
+            let mut packet = vec![0; 1 << 17];
             while !has_ended.load(Ordering::Relaxed) {
-                let Some(([from, to], payload)) = socket.read(&mut packet).ok().and_then(|read| parse(&packet[..read]))
+                let Some(([from, to], payload)) = socket
+                    .read(&mut packet)
+                    .ok()
+                    .and_then(|read| parse(&packet[..read]))
                 else {
                     continue;
                 };
-                if let Some(flow) = [(from, to), (to, from)].into_iter().find(|(end, _)| addresses.contains(end)) {
+
+                if let Some(flow) = [(from, to), (to, from)]
+                    .into_iter()
+                    .find(|(end, _)| addresses.contains(end))
+                {
                     flows.entry(flow).or_default().extend_from_slice(payload);
                 }
             }
+
             flows
         };
-        Ok(Self { ends, thread: Some(std::thread::spawn(listen)) })
+
+        Ok(Self {
+            ends,
+            thread: Some(std::thread::spawn(listen)),
+        })
     }
 
     #[must_use]
     pub fn stop(mut self) -> Flows {
         self.ends.store(true, Ordering::Relaxed);
-        self.thread.take().and_then(|thread| thread.join().ok()).unwrap_or_default()
+        self.thread
+            .take()
+            .and_then(|thread| thread.join().ok())
+            .unwrap_or_default()
     }
 }
 
@@ -68,8 +86,16 @@ fn parse(packet: &[u8]) -> Option<([SocketAddr; 2], &[u8])> {
     let (head, rest) = packet.split_at_checked(usize::from(packet.first()? & 0x0f) * 4)?;
     let end = |ip: usize, port: usize| {
         let ip = Ipv4Addr::from(<[u8; 4]>::try_from(head.get(ip..ip + 4)?).ok()?);
-        Some(SocketAddr::from((ip, u16::from_be_bytes(rest.get(port..port + 2)?.try_into().ok()?))))
+        Some(SocketAddr::from((
+            ip,
+            u16::from_be_bytes(rest.get(port..port + 2)?.try_into().ok()?),
+        )))
     };
-    let length = if *head.get(9)? == TCP { usize::from(rest.get(12)? >> 4) * 4 } else { 8 };
+    let length = if *head.get(9)? == TCP {
+        usize::from(rest.get(12)? >> 4) * 4
+    } else {
+        8
+    };
+
     Some(([end(12, 0)?, end(16, 2)?], rest.get(length..)?))
 }

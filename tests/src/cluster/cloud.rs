@@ -1,7 +1,7 @@
 //! Runs `mtxfleet local-cloud`, which launches the test cluster's nodes of one or both roles.
 //!
-//! Each instance occupies a slot, which has a fixed name and fixed addresses. HAProxy is configured with all slots in
-//! advance, and its health checks find the occupied ones.
+//! Each instance occupies a slot, which has a fixed name and fixed addresses. HAProxy is configured
+//! with all slots in advance, and its health checks find the occupied ones.
 
 mod files;
 mod nodes;
@@ -26,8 +26,8 @@ use super::node::{Fields, Shared, agent_config};
 use super::process::{Process, ProcessSpec};
 use super::wait::{TIMEOUT, wait_for};
 
-/// Settings for one group of the local cloud. The scaling windows are seconds long, rather than minutes as in
-/// production.
+/// Settings for one group of the local cloud. The scaling windows are seconds long, rather than
+/// minutes as in production.
 #[derive(Debug, Clone)]
 pub struct CloudSettings {
     /// The role of the group's nodes.
@@ -35,8 +35,9 @@ pub struct CloudSettings {
     /// The minimum number of nodes, which is also the initial number.
     pub min: u32,
     pub max: u32,
-    /// The number of slots in addition to `max`. A slot is a fixed name and set of addresses for one instance. The
-    /// extra slots are for instances that are still terminating, and for a faulty cloud that launches too many.
+    /// The number of slots in addition to `max`. A slot is a fixed name and set of addresses for
+    /// one instance. The extra slots are for instances that are still terminating, and for a faulty
+    /// cloud that launches too many.
     pub spare_slots: u32,
     /// Time from launch until MediaMTX and the agent start.
     pub launch_delay: Duration,
@@ -44,19 +45,21 @@ pub struct CloudSettings {
     pub policy: String,
     /// Whether an agent or MediaMTX that exits is restarted, as a service manager would do.
     pub restart: bool,
-    /// The pattern for node IDs, in which `{n}` is a counter. The IDs must differ from those of nodes that the test
-    /// cluster starts directly.
+    /// The pattern for node IDs, in which `{n}` is a counter. The IDs must differ from those of
+    /// nodes that the test cluster starts directly.
     pub nodes: &'static str,
-    /// The cloud group's minimum size, if it differs from the policy's `min` because other nodes of the role run
-    /// outside the group.
+    /// The cloud group's minimum size, if it differs from the policy's `min` because other nodes of
+    /// the role run outside the group.
     pub group_min: Option<u32>,
     /// How long a requested instance counts as launching.
     pub boot_deadline: Duration,
-    /// Whether recordings go to a separate 4 MiB file system, for [`CloudGroup::fill_disk`]. Requires [`can_mount`].
+    /// Whether recordings go to a separate 4 MiB file system, for [`CloudGroup::fill_disk`].
+    /// Requires [`can_mount`].
     pub small_disk: bool,
     /// The maximum number of machines replaced in ten minutes.
     pub max_replacements: u32,
-    /// Whether the agents use the `exec` driver with three shell scripts instead of the `local` driver.
+    /// Whether the agents use the `exec` driver with three shell scripts instead of the `local`
+    /// driver.
     pub exec_driver: bool,
 }
 
@@ -81,7 +84,8 @@ impl Default for CloudSettings {
 }
 
 impl CloudSettings {
-    /// Returns a simple policy with a fixed number of readers per node, and no headroom or prediction.
+    /// Returns a simple policy with a fixed number of readers per node, and no headroom or
+    /// prediction.
     #[must_use]
     pub fn policy(readers_per_node: u32, up_window: Duration, down_window: Duration) -> String {
         Self::policy_by("readers_per_node", readers_per_node, up_window, down_window)
@@ -89,7 +93,11 @@ impl CloudSettings {
 
     /// Like [`Self::policy`], but for ingestion nodes, with a fixed number of cameras per node.
     #[must_use]
-    pub fn policy_by_cameras(cameras_per_node: u32, up_window: Duration, down_window: Duration) -> String {
+    pub fn policy_by_cameras(
+        cameras_per_node: u32,
+        up_window: Duration,
+        down_window: Duration,
+    ) -> String {
         Self::policy_by("cameras_per_node", cameras_per_node, up_window, down_window)
     }
 
@@ -106,11 +114,14 @@ impl CloudSettings {
 /// The mount point of the small disk, relative to the instance's directory.
 const DISK: &str = "disk";
 
-/// Returns whether this process may mount a file system in a new mount namespace. This usually requires root.
+/// Returns whether this process may mount a file system in a new mount namespace. This usually
+/// requires root.
 #[must_use]
 pub fn can_mount() -> bool {
     let mut tried = std::process::Command::new("unshare");
-    tried.args(["-m", "mount", "-t", "tmpfs", "none", "/tmp"]).stderr(std::process::Stdio::null());
+    tried
+        .args(["-m", "mount", "-t", "tmpfs", "none", "/tmp"])
+        .stderr(std::process::Stdio::null());
     tried.status().is_ok_and(|status| status.success())
 }
 
@@ -133,8 +144,8 @@ pub struct CloudGroup {
     log: PathBuf,
 }
 
-/// Starts the local cloud with the minimum number of instances in each group. The instances stop when its process
-/// exits.
+/// Starts the local cloud with the minimum number of instances in each group. The instances stop
+/// when its process exits.
 pub(super) async fn start(
     wanted: Vec<CloudSettings>,
     shared: &Shared,
@@ -146,7 +157,8 @@ pub(super) async fn start(
     std::fs::create_dir(&dir)?;
     let at = loopback.port()?;
     let spec = ProcessSpec::new("local-cloud", &shared.agent).args(["local-cloud", "--config"]);
-    let (file, log) = (dir.join("cloud.toml"), spec.log_in(logs));
+    let file = dir.join("cloud.toml");
+    let log = spec.log_in(logs);
     let mut groups = Vec::new();
     for settings in wanted {
         let mut slots = Vec::new();
@@ -159,31 +171,55 @@ pub(super) async fn start(
                 agent_check: loopback.port()?,
             });
         }
-        groups.push(CloudGroup { settings, slots, at, dir: dir.clone(), log: log.clone() });
+
+        groups.push(CloudGroup {
+            settings,
+            slots,
+            at,
+            dir: dir.clone(),
+            log: log.clone(),
+        });
     }
-    // If the test cluster starts no nodes directly, use the gossip address reserved for each cloud group's first
-    // instance as a seed.
+
+    // If the test cluster starts no nodes directly, use the gossip address reserved for each cloud
+    // group's first instance as a seed.
     let seeds = match shared.seeds.as_slice() {
-        [] => groups.iter().filter_map(|cloud| Some(cloud.slots.first()?.gossip)).collect(),
+        [] => groups
+            .iter()
+            .filter_map(|cloud| Some(cloud.slots.first()?.gossip))
+            .collect(),
         own => own.to_vec(),
     };
     let mut config = files::cloud_config(at, &dir);
-    for CloudGroup { settings, slots, .. } in &groups {
-        let driver = if settings.exec_driver { files::commands(&dir, at)? } else { files::local(at) };
+    for CloudGroup {
+        settings, slots, ..
+    } in &groups
+    {
+        let driver = if settings.exec_driver {
+            files::commands(&dir, at)?
+        } else {
+            files::local(at)
+        };
         let template = files::agent_template(settings, shared, &seeds, &driver);
         std::fs::write(dir.join(files::template_name(settings.role)), template)?;
         config += &files::group(settings, shared, slots, &dir);
     }
+
     std::fs::write(&file, config)?;
     let mut process = spec.args([file.display().to_string()]).start(logs)?;
-    wait_for("the local cloud to answer", TIMEOUT, async || -> Result<()> {
-        process.check_alive()?;
-        for cloud in &groups {
-            cloud.group().await?;
-        }
-        Ok(())
-    })
+    wait_for(
+        "the local cloud to answer",
+        TIMEOUT,
+        async || -> Result<()> {
+            process.check_alive()?;
+            for cloud in &groups {
+                cloud.group().await?;
+            }
+            Ok(())
+        },
+    )
     .await?;
+
     Ok((process, groups))
 }
 
@@ -193,15 +229,21 @@ impl CloudGroup {
         self.settings.group_min.unwrap_or(self.settings.min) as usize
     }
 
-    /// Returns an HAProxy backend server for each slot, which is a fixed set of addresses that one instance can occupy.
+    /// Returns an HAProxy backend server for each slot, which is a fixed set of addresses that one
+    /// instance can occupy.
     pub(super) fn servers(&self) -> Vec<Server> {
-        self.slots.iter().map(|slot| Server::new(&slot.name, slot.at.rtsp, slot.agent_check)).collect()
+        self.slots
+            .iter()
+            .map(|slot| Server::new(&slot.name, slot.at.rtsp, slot.agent_check))
+            .collect()
     }
 
-    /// Returns every URL at which an instance of this group can run its agent, whether or not an instance is running
-    /// there now.
+    /// Returns every URL at which an instance of this group can run its agent, whether or not an
+    /// instance is running there now.
     pub(super) fn agent_urls(&self) -> impl Iterator<Item = String> {
-        self.slots.iter().map(|slot| format!("http://{}", slot.http))
+        self.slots
+            .iter()
+            .map(|slot| format!("http://{}", slot.http))
     }
 
     /// Fetches the group's current state from the local cloud.
@@ -209,8 +251,11 @@ impl CloudGroup {
     /// # Errors
     /// Fails if the cloud does not respond or the response is invalid.
     pub async fn group(&self) -> Result<Group> {
-        let answer =
-            client().get(self.url(&format!("groups/{}", self.settings.role))).send().await?.error_for_status()?;
+        let answer = client()
+            .get(self.url(&format!("groups/{}", self.settings.role)))
+            .send()
+            .await?
+            .error_for_status()?;
         Ok(answer.json().await?)
     }
 
@@ -223,17 +268,28 @@ impl CloudGroup {
         Ok(self.group().await?.present().count())
     }
 
-    /// Waits until the desired capacity is `size` and exactly that many instances exist, all in service.
+    /// Waits until the desired capacity is `size` and exactly that many instances exist, all in
+    /// service.
     ///
     /// # Errors
     /// Fails on timeout.
     pub async fn wait_size(&self, size: u32, timeout: Duration) -> Result<()> {
-        wait_for(format!("{size} instances"), timeout, async || -> Result<()> {
-            let group = self.group().await?;
-            let run = group.instances.iter().all(|instance| instance.state == InstanceState::InService);
-            ensure!(group.desired == size && group.instances.len() == size as usize && run, "{group:?}");
-            Ok(())
-        })
+        wait_for(
+            format!("{size} instances"),
+            timeout,
+            async || -> Result<()> {
+                let group = self.group().await?;
+                let run = group
+                    .instances
+                    .iter()
+                    .all(|instance| instance.state == InstanceState::InService);
+                ensure!(
+                    group.desired == size && group.instances.len() == size as usize && run,
+                    "{group:?}"
+                );
+                Ok(())
+            },
+        )
         .await
     }
 
@@ -253,11 +309,17 @@ impl CloudGroup {
     /// # Errors
     /// Fails if the cloud does not respond.
     pub async fn faults(&self, faults: &Value) -> Result<()> {
-        client().put(self.url("faults")).json(faults).send().await?.error_for_status()?;
+        client()
+            .put(self.url("faults"))
+            .json(faults)
+            .send()
+            .await?
+            .error_for_status()?;
         Ok(())
     }
 
-    /// Sends SIGKILL to a node's `server` or `agent`. The cloud restarts it if [`CloudSettings::restart`] is set.
+    /// Sends SIGKILL to a node's `server` or `agent`. The cloud restarts it if
+    /// [`CloudSettings::restart`] is set.
     ///
     /// # Errors
     /// Fails if the program is not running.
@@ -265,7 +327,8 @@ impl CloudGroup {
         self.signal(node, program, libc::SIGKILL)
     }
 
-    /// Sends a signal to both programs of a node. SIGKILL simulates a lost machine and SIGSTOP a hung one.
+    /// Sends a signal to both programs of a node. SIGKILL simulates a lost machine and SIGSTOP a
+    /// hung one.
     ///
     /// # Errors
     /// Fails if either program is not running.
@@ -282,7 +345,8 @@ impl CloudGroup {
         let pid = self.pid(node, program)?;
         #[allow(
             unsafe_code,
-            reason = "kill(2) has no safe wrapper in std; the pid belongs to a child of the local cloud"
+            reason = "kill(2) has no safe wrapper in std; the pid belongs to a child of the local \
+                 cloud"
         )]
         // SAFETY: kill takes two integers and accesses no memory.
         let sent = unsafe { libc::kill(pid, signal) };
@@ -295,10 +359,14 @@ impl CloudGroup {
     /// # Errors
     /// Fails if the marker file cannot be written.
     pub fn launch_next_without_agent(&self) -> Result<()> {
-        Ok(std::fs::write(files::no_agent_marker(&self.dir, self.settings.role), "")?)
+        Ok(std::fs::write(
+            files::no_agent_marker(&self.dir, self.settings.role),
+            "",
+        )?)
     }
 
-    /// Makes the node's mock server stop forwarding the streams that it pulls, while it otherwise keeps running.
+    /// Makes the node's mock server stop forwarding the streams that it pulls, while it otherwise
+    /// keeps running.
     ///
     /// # Errors
     /// Fails if the server is not running.
@@ -328,7 +396,11 @@ impl CloudGroup {
     /// Fails if the log cannot be read.
     pub fn log_lines(&self, what: &str) -> Result<Vec<String>> {
         let log = std::fs::read_to_string(&self.log)?;
-        Ok(log.lines().filter(|line| line.contains(what)).map(str::to_owned).collect())
+        Ok(log
+            .lines()
+            .filter(|line| line.contains(what))
+            .map(str::to_owned)
+            .collect())
     }
 
     /// Finds a node's process by the path of its configuration file on the command line.
@@ -337,26 +409,50 @@ impl CloudGroup {
             "agent" => "agent.toml",
             _ => "mediamtx.yml",
         };
-        let named = self.dir.join("nodes").join(node.as_str()).join(file).display().to_string();
+        let named = self
+            .dir
+            .join("nodes")
+            .join(node.as_str())
+            .join(file)
+            .display()
+            .to_string();
         for entry in std::fs::read_dir("/proc")?.flatten() {
-            let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse::<i32>().ok()) else { continue };
+            let Some(pid) = entry
+                .file_name()
+                .to_str()
+                .and_then(|name| name.parse::<i32>().ok())
+            else {
+                continue;
+            };
+
             let line = std::fs::read(entry.path().join("cmdline")).unwrap_or_default();
-            if line.split(|byte| *byte == 0).any(|argument| argument == named.as_bytes()) {
+            if line
+                .split(|byte| *byte == 0)
+                .any(|argument| argument == named.as_bytes())
+            {
                 return Ok(pid);
             }
         }
+
         anyhow::bail!("no process has {named} on its command line")
     }
 
-    /// Returns the node's server name in HAProxy, which is the name of the slot (a fixed set of addresses) that its
-    /// instance occupies.
+    /// Returns the node's server name in HAProxy, which is the name of the slot (a fixed set of
+    /// addresses) that its instance occupies.
     ///
     /// # Errors
     ///
     /// Fails if the node occupies no slot.
     pub fn slot_of(&self, node: &CloudNode) -> Result<NodeId> {
-        let slot = self.slots.iter().find(|slot| format!("http://{}", slot.http) == node.api.url);
-        Ok(NodeId::new(&slot.with_context(|| format!("{} is in no slot", node.id))?.name)?)
+        let slot = self
+            .slots
+            .iter()
+            .find(|slot| format!("http://{}", slot.http) == node.api.url);
+        Ok(NodeId::new(
+            &slot
+                .with_context(|| format!("{} is in no slot", node.id))?
+                .name,
+        )?)
     }
 
     fn url(&self, path: &str) -> String {

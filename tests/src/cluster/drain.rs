@@ -12,20 +12,27 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Requests a drain of the agent's node, and retries while the request is refused.
 ///
-/// On a busy machine another node may briefly seem down. The drain is then refused because too few nodes would remain.
+/// On a busy machine another node may briefly seem down. The drain is then refused because too few
+/// nodes would remain.
 ///
 /// # Errors
 ///
 /// Fails if the drain is still refused at the timeout, or the agent does not respond.
 pub async fn request(agent: &Agent, reason: &str) -> Result<DrainView> {
-    let order = DrainCommand { reason: reason.to_owned(), ..DrainCommand::default() };
-    let admitted = wait_for(format!("a drain of {} to be admitted", agent.node), TIMEOUT, async || {
-        match agent.drain(&order).await {
+    let order = DrainCommand {
+        reason: reason.to_owned(),
+        ..DrainCommand::default()
+    };
+    let admitted = wait_for(
+        format!("a drain of {} to be admitted", agent.node),
+        TIMEOUT,
+        async || match agent.drain(&order).await {
             Ok(Ok(view)) => Ok(Ok(view)),
             Ok(Err(refused)) => Err(refused),
             Err(error) => Ok(Err(error)),
-        }
-    });
+        },
+    );
+
     admitted.await?
 }
 
@@ -53,6 +60,7 @@ pub async fn follow(
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+
     match last {
         Ok(Some(view)) => bail!(
             "drain {drain} of {} has not ended after {timeout:?}: phase {:?}, waiting for {:?}",
@@ -61,27 +69,42 @@ pub async fn follow(
             view.waiting_for
         ),
         Ok(None) => bail!("{} has no record of drain {drain}", agent.node),
-        Err(error) => Err(error.context(format!("drain {drain} of {} has not ended after {timeout:?}", agent.node))),
+        Err(error) => Err(error.context(format!(
+            "drain {drain} of {} has not ended after {timeout:?}",
+            agent.node
+        ))),
     }
 }
 
-/// Waits until a drain reaches `phase`. Returns `false` if the drain has already passed it, which happens when the
-/// phase has nothing to wait for.
+/// Waits until a drain reaches `phase`. Returns `false` if the drain has already passed it, which
+/// happens when the phase has nothing to wait for.
 ///
 /// # Errors
 /// Fails if the drain has not reached the phase after `timeout`.
-pub async fn wait_phase(agent: &Agent, drain: &DrainId, phase: Phase, timeout: Duration) -> Result<bool> {
+pub async fn wait_phase(
+    agent: &Agent,
+    drain: &DrainId,
+    phase: Phase,
+    timeout: Duration,
+) -> Result<bool> {
     let deadline = Instant::now() + timeout;
     loop {
-        let view = agent.drain_view().await?.with_context(|| format!("{} has no record of a drain", agent.node))?;
+        let view = agent
+            .drain_view()
+            .await?
+            .with_context(|| format!("{} has no record of a drain", agent.node))?;
         match view.phase {
             _ if view.drain != *drain => {}
             Some(now) if now == phase => return Ok(true),
             Some(now) if now < phase => {}
             Some(_) | None => return Ok(false),
         }
+
         if Instant::now() > deadline {
-            bail!("drain {drain} has not reached {phase} after {timeout:?}; it is waiting for {:?}", view.waiting_for);
+            bail!(
+                "drain {drain} has not reached {phase} after {timeout:?}; it is waiting for {:?}",
+                view.waiting_for
+            );
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }

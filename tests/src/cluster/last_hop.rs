@@ -1,5 +1,5 @@
-//! A test scenario in which cameras, viewers and workers all connect through `mtxfleet balancer`, while the nodes
-//! behind it are drained, killed or frozen.
+//! A test scenario in which cameras, viewers and workers all connect through `mtxfleet balancer`,
+//! while the nodes behind it are drained, killed or frozen.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -52,44 +52,79 @@ pub struct ChainResult {
 impl ChainResult {
     #[must_use]
     pub const fn noticed_nothing(&self) -> bool {
-        self.camera_disconnects + self.viewer_disconnects == 0 && self.viewer.is_perfect() && self.worker.is_perfect()
+        self.camera_disconnects + self.viewer_disconnects == 0
+            && self.viewer.is_perfect()
+            && self.worker.is_perfect()
     }
 }
 
 impl Chain {
-    /// Starts a camera with one viewer and one worker. The camera connects to the balancer at `ingest`, and the readers
-    /// at `live`.
+    /// Starts a camera with one viewer and one worker. The camera connects to the balancer at
+    /// `ingest`, and the readers at `live`.
     ///
     /// # Errors
     ///
     /// Fails if the camera cannot publish or the readers receive nothing.
-    pub async fn start(cluster: &TestCluster, [ingest, live]: [SocketAddr; 2], stream: &str, gop: u64) -> Result<Self> {
+    pub async fn start(
+        cluster: &TestCluster,
+        [ingest, live]: [SocketAddr; 2],
+        stream: &str,
+        gop: u64,
+    ) -> Result<Self> {
         let start = async || QuirkyCamera::start(ingest, stream, Quirk::Gop(gop)).await;
         let camera = wait_for("a node for the camera", TIMEOUT, start).await?;
         let config = cluster.worker_config(&format!("worker-{stream}"), stream);
-        let worker = Worker::open(StreamConfig { url: format!("rtsp://{live}"), ..config }).await?;
+        let worker = Worker::open(StreamConfig {
+            url: format!("rtsp://{live}"),
+            ..config
+        })
+        .await?;
         let viewer = ReconnectingReader::start(&format!("rtsp://{live}/{stream}"));
         let receives = async || viewer.receives().then_some(()).ok_or("none");
-        wait_for(format!("frames at the viewer of {stream}"), TIMEOUT, receives).await?;
-        Ok(Self { stream: stream.to_owned(), camera, viewer, worker })
+        wait_for(
+            format!("frames at the viewer of {stream}"),
+            TIMEOUT,
+            receives,
+        )
+        .await?;
+        Ok(Self {
+            stream: stream.to_owned(),
+            camera,
+            viewer,
+            worker,
+        })
     }
 
-    /// Waits until the viewer and the worker receive a frame sent after this call, and the worker is no longer
-    /// replaying a recording.
+    /// Waits until the viewer and the worker receive a frame sent after this call, and the worker
+    /// is no longer replaying a recording.
     ///
     /// # Errors
     /// Fails if they receive no new frames.
     pub async fn wait_for_new_frames(&self) -> Result<()> {
         let before = self.camera.sent.frames().len() + MAX_FRAMES_IN_FLIGHT;
-        wait_for(format!("new frames of {}", self.stream), RECOVERY_TIMEOUT, async || {
-            let sent = self.camera.sent.frames();
-            for (reader, frames) in [("viewer", self.viewer.so_far()), ("worker", self.worker.so_far())] {
-                let last = frames.last().map(|frame| frame.hash);
-                ensure!(sent.iter().skip(before).any(|sent| Some(sent.hash) == last), "no new frames at the {reader}");
-            }
-            ensure!(self.worker.status().replay.is_none(), "the worker is still replaying a recording");
-            Ok(())
-        })
+        wait_for(
+            format!("new frames of {}", self.stream),
+            RECOVERY_TIMEOUT,
+            async || {
+                let sent = self.camera.sent.frames();
+                for (reader, frames) in [
+                    ("viewer", self.viewer.so_far()),
+                    ("worker", self.worker.so_far()),
+                ] {
+                    let last = frames.last().map(|frame| frame.hash);
+                    ensure!(
+                        sent.iter().skip(before).any(|sent| Some(sent.hash) == last),
+                        "no new frames at the {reader}"
+                    );
+                }
+
+                ensure!(
+                    self.worker.status().replay.is_none(),
+                    "the worker is still replaying a recording"
+                );
+                Ok(())
+            },
+        )
         .await
     }
 
@@ -97,11 +132,14 @@ impl Chain {
     #[must_use]
     pub fn longest_pause_since(&self, start: Instant) -> Duration {
         let frames = self.viewer.so_far();
-        let last_before = frames.partition_point(|frame| frame.at < start).saturating_sub(1);
+        let last_before = frames
+            .partition_point(|frame| frame.at < start)
+            .saturating_sub(1);
         Duration::from_millis(longest_pause(&frames[last_before..], Instant::now()))
     }
 
-    /// Stops the viewer and the worker, and compares the frames that they received with those that the camera sent.
+    /// Stops the viewer and the worker, and compares the frames that they received with those that
+    /// the camera sent.
     ///
     /// # Errors
     ///
@@ -128,8 +166,8 @@ pub struct Scenario {
 }
 
 impl Scenario {
-    /// Starts one [`Chain`] of camera, viewer and worker for each keyframe interval in `gops`. The streams are named
-    /// `cam1`, `cam2` and so on.
+    /// Starts one [`Chain`] of camera, viewer and worker for each keyframe interval in `gops`. The
+    /// streams are named `cam1`, `cam2` and so on.
     ///
     /// # Errors
     ///
@@ -143,47 +181,85 @@ impl Scenario {
     /// # Errors
     ///
     /// Fails if a process does not start.
-    pub async fn start_with(server: ServerBinary, gops: &[u64], settings: Settings) -> Result<Self> {
-        let cluster = TestCluster::builder().ingestion(2).settings(settings).server(server).start().await?;
+    pub async fn start_with(
+        server: ServerBinary,
+        gops: &[u64],
+        settings: Settings,
+    ) -> Result<Self> {
+        let cluster = TestCluster::builder()
+            .ingestion(2)
+            .settings(settings)
+            .server(server)
+            .start()
+            .await?;
         let nodes: Vec<NodeId> = cluster.nodes.iter().map(|node| node.id.clone()).collect();
         let balancer = FleetBalancer::start("lb-1", &cluster, &nodes).await?;
         let chain = async |(number, gop): (usize, &u64)| {
-            Chain::start(&cluster, [balancer.ingest, balancer.live], &format!("cam{number}"), *gop).await
+            Chain::start(
+                &cluster,
+                [balancer.ingest, balancer.live],
+                &format!("cam{number}"),
+                *gop,
+            )
+            .await
         };
+
         let chains = futures::future::try_join_all((1..).zip(gops).map(chain)).await?;
-        Ok(Self { chains, balancer, cluster })
+        Ok(Self {
+            chains,
+            balancer,
+            cluster,
+        })
     }
 
-    /// Drains, kills or freezes the node of this role through which the balancer routes `stream`. Once all readers
-    /// receive frames again, the node returns to service.
+    /// Drains, kills or freezes the node of this role through which the balancer routes `stream`.
+    /// Once all readers receive frames again, the node returns to service.
     ///
     /// # Errors
     ///
     /// Fails if a reader does not recover or the node does not return.
     pub async fn disrupt(&mut self, event: Event, role: Role, stream: &str) -> Result<NodeId> {
-        let id = wait_for(format!("one {role} node for {stream}"), RECOVERY_TIMEOUT, async || {
-            self.node_of(role, stream).await
-        })
+        let id = wait_for(
+            format!("one {role} node for {stream}"),
+            RECOVERY_TIMEOUT,
+            async || self.node_of(role, stream).await,
+        )
         .await?;
         tracing::info!(?event, node = %id, "disrupting node");
+
         let node = self.cluster.node_mut(&id)?;
         match event {
             Event::Drain => {
                 let record = drain::run(&node.agent, "test", RECOVERY_TIMEOUT, |_| {}).await?;
-                let mut interrupted = record.cameras.iter().filter(|camera| camera.away_ms.is_some());
-                let were_handed_over = interrupted
-                    .all(|interrupted| self.chains.iter().all(|held| held.stream != interrupted.stream.as_str()));
-                ensure!(record.outcome == DrainOutcome::Completed && were_handed_over, "{record:#?}");
+                let mut interrupted = record
+                    .cameras
+                    .iter()
+                    .filter(|camera| camera.away_ms.is_some());
+                let were_handed_over = interrupted.all(|interrupted| {
+                    self.chains
+                        .iter()
+                        .all(|held| held.stream != interrupted.stream.as_str())
+                });
+                ensure!(
+                    record.outcome == DrainOutcome::Completed && were_handed_over,
+                    "{record:#?}"
+                );
             }
-            Event::Kill => [&mut node.server.process, &mut node.agent.process].into_iter().for_each(|part| part.kill()),
-            Event::Freeze => {
-                [&mut node.server.process, &mut node.agent.process].into_iter().for_each(|part| part.freeze())
-            }
+            Event::Kill => [&mut node.server.process, &mut node.agent.process]
+                .into_iter()
+                .for_each(|part| part.kill()),
+            Event::Freeze => [&mut node.server.process, &mut node.agent.process]
+                .into_iter()
+                .for_each(|part| part.freeze()),
         }
+
         futures::future::try_join_all(self.chains.iter().map(Chain::wait_for_new_frames)).await?;
         let node = self.cluster.node_mut(&id)?;
         if event == Event::Drain {
-            node.agent.undrain().await?.with_context(|| format!("{id} refused to return to service"))?;
+            node.agent
+                .undrain()
+                .await?
+                .with_context(|| format!("{id} refused to return to service"))?;
         } else {
             node.agent.process.kill();
             node.server.process.kill();
@@ -191,6 +267,7 @@ impl Scenario {
             node.server.wait_ready().await?;
             node.restart_agent().await?;
         }
+
         self.cluster.wait_in_service(&id, TIMEOUT).await?;
         self.balancer.wait_open(std::slice::from_ref(&id)).await?;
         Ok(id)
@@ -199,13 +276,30 @@ impl Scenario {
     async fn node_of(&self, role: Role, stream: &str) -> Result<NodeId> {
         let mut found = Vec::new();
         for node in self.cluster.of_role(role) {
-            let mut here = node.agent.streams().await?.into_iter().filter(|view| view.node == node.id);
-            let Some(view) = here.find(|view| view.stream.name.as_str() == stream) else { continue };
-            let is_read = view.stream.legs.iter().any(|leg| leg.worker.as_str().starts_with("lb-1-"));
-            if if role == Role::Ingestion { view.stream.owned } else { is_read } {
+            let mut here = node
+                .agent
+                .streams()
+                .await?
+                .into_iter()
+                .filter(|view| view.node == node.id);
+            let Some(view) = here.find(|view| view.stream.name.as_str() == stream) else {
+                continue;
+            };
+
+            let is_read = view
+                .stream
+                .legs
+                .iter()
+                .any(|leg| leg.worker.as_str().starts_with("lb-1-"));
+            if if role == Role::Ingestion {
+                view.stream.owned
+            } else {
+                is_read
+            } {
                 found.push(view.node);
             }
         }
+
         ensure!(found.len() == 1, "{found:?}");
         Ok(found.remove(0))
     }

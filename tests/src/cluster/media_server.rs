@@ -1,10 +1,13 @@
-//! Configures and runs the media server of one test cluster node, which is either MediaMTX or the mock server.
+//! Configures and runs the media server of one test cluster node, which is either MediaMTX or the
+//! mock server.
 
 use std::net::SocketAddr;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
-use mediamtx_config::{Common, Credential, DistributionServer, Hls, IngestionServer, Protocols, Recording, WebRtc};
+use mediamtx_config::{
+    Common, Credential, DistributionServer, Hls, IngestionServer, Protocols, Recording, WebRtc,
+};
 use mtxfleet_wire::{NodeId, Role};
 
 use super::address::Loopback;
@@ -13,7 +16,8 @@ use super::process::{Process, ProcessSpec};
 use super::wait::{TIMEOUT, wait_for};
 use crate::server_binary::ServerBinary;
 
-/// This environment variable overrides the time zone that `packaging/systemd/mediamtx.service` sets for MediaMTX.
+/// This environment variable overrides the time zone that `packaging/systemd/mediamtx.service` sets
+/// for MediaMTX.
 pub const ZONE: &str = "MTXFLEET_LAB_ZONE";
 
 /// The loopback addresses of one node's media server.
@@ -49,11 +53,18 @@ impl Web {
     /// Fails if no port is free.
     pub fn next(loopback: &mut Loopback) -> Result<Self> {
         // MoQ needs two consecutive ports.
-        let (mut moq, mut next) = (loopback.port()?, loopback.port()?);
+        let mut moq = loopback.port()?;
+        let mut next = loopback.port()?;
         while next.port() != moq.port() + 1 {
             (moq, next) = (next, loopback.port()?);
         }
-        Ok(Self { hls: loopback.port()?, whep: loopback.port()?, media: loopback.port()?, moq })
+
+        Ok(Self {
+            hls: loopback.port()?,
+            whep: loopback.port()?,
+            media: loopback.port()?,
+            moq,
+        })
     }
 }
 
@@ -80,14 +91,34 @@ impl Listeners {
 /// Fails if the command fails.
 pub fn rendered(program: &Path, config: &Path, at: Listeners, dir: &Path) -> Result<String> {
     let mut render = std::process::Command::new(program);
-    render.args(["render", "mediamtx", "--config"]).arg(config).args(["--rtsp", &at.rtsp.to_string()]);
+    render
+        .args(["render", "mediamtx", "--config"])
+        .arg(config)
+        .args(["--rtsp", &at.rtsp.to_string()]);
     render.arg("--recordings").arg(dir.join("recordings"));
     if let Some(web) = at.web {
-        render.args(["--hls", &web.hls.to_string(), "--webrtc", &web.whep.to_string()]);
-        render.args(["--webrtc-media", &web.media.to_string(), "--webrtc-public", &web.media.ip().to_string()]);
+        render.args([
+            "--hls",
+            &web.hls.to_string(),
+            "--webrtc",
+            &web.whep.to_string(),
+        ]);
+        render.args([
+            "--webrtc-media",
+            &web.media.to_string(),
+            "--webrtc-public",
+            &web.media.ip().to_string(),
+        ]);
     }
-    let output = render.output().with_context(|| program.display().to_string())?;
-    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+
+    let output = render
+        .output()
+        .with_context(|| program.display().to_string())?;
+    ensure!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     Ok(String::from_utf8(output.stdout)?)
 }
 
@@ -125,7 +156,13 @@ impl MediaServer {
             Role::Ingestion => {
                 let defaults = IngestionServer::new(fleet.clone());
                 IngestionServer {
-                    common: common(Protocols { rtmp: at.rtmp, ..Protocols::default() }, defaults.common),
+                    common: common(
+                        Protocols {
+                            rtmp: at.rtmp,
+                            ..Protocols::default()
+                        },
+                        defaults.common,
+                    ),
                     recording: Some(Recording {
                         dir: dir.join("recordings").display().to_string(),
                         playback: at.playback,
@@ -138,7 +175,10 @@ impl MediaServer {
                 let defaults = DistributionServer::new(fleet.clone(), node.as_str(), at.resolver);
                 DistributionServer {
                     common: common(
-                        Protocols { moq: at.web.map(|web| web.moq), ..Protocols::default() },
+                        Protocols {
+                            moq: at.web.map(|web| web.moq),
+                            ..Protocols::default()
+                        },
                         defaults.common,
                     ),
                     hls: at.web.map(|web| Hls::new(web.hls)),
@@ -153,6 +193,7 @@ impl MediaServer {
                 .render()?
             }
         };
+
         Self::start_with(binary, node, at, &text, dir, logs)
     }
 
@@ -171,11 +212,16 @@ impl MediaServer {
         let file = dir.join("mediamtx.yml");
         std::fs::write(&file, text).with_context(|| file.display().to_string())?;
         let program = std::path::absolute(&binary.path)?;
-        let spec = ProcessSpec::new(format!("{node}-server"), program).args([file.display().to_string()]);
+        let spec =
+            ProcessSpec::new(format!("{node}-server"), program).args([file.display().to_string()]);
         let zone = std::env::var(ZONE).unwrap_or_else(|_| "UTC".to_owned());
+
         // MediaMTX writes the certificates that it generates to its working directory.
         let spec = spec.env("TZ", zone).current_dir(dir);
-        Ok(Self { process: spec.start(logs)?, at })
+        Ok(Self {
+            process: spec.start(logs)?,
+            at,
+        })
     }
 
     /// Waits until the server's API responds.
@@ -188,7 +234,10 @@ impl MediaServer {
         wait_for(what, TIMEOUT, async || -> Result<()> {
             self.process.check_alive()?;
             let status = client().get(&url).send().await?.status();
-            ensure!(status.is_success() || status == reqwest::StatusCode::UNAUTHORIZED, "{status}");
+            ensure!(
+                status.is_success() || status == reqwest::StatusCode::UNAUTHORIZED,
+                "{status}"
+            );
             Ok(())
         })
         .await

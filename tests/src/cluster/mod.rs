@@ -1,12 +1,13 @@
-//! The test cluster: a whole fleet of real processes on one machine, using loopback addresses and free ports.
+//! The test cluster: a whole fleet of real processes on one machine, using loopback addresses and
+//! free ports.
 //!
 //! ```text
 //! cameras (ffmpeg) --> HAProxy --> ingestion nodes  <--302--  distribution nodes <-- HAProxy <-- workers, viewers
 //!                                  MediaMTX + agent           MediaMTX + agent
 //!                                                    Redis
 //! ```
-//! Every process that [`Builder::start`] starts is stopped when the [`TestCluster`] is dropped or the test process
-//! dies.
+//! Every process that [`Builder::start`] starts is stopped when the [`TestCluster`] is dropped or
+//! the test process dies.
 
 pub mod address;
 pub mod agent;
@@ -108,31 +109,33 @@ impl Builder {
         self
     }
 
-    /// Adds cameras that wait to be pulled. Their names continue the numbering of the publishing cameras. No node pulls
-    /// them until [`TestCluster::pull`] is called.
+    /// Adds cameras that wait to be pulled. Their names continue the numbering of the publishing
+    /// cameras. No node pulls them until [`TestCluster::pull`] is called.
     #[must_use]
     pub fn pulled(mut self, kinds: impl Into<Vec<CameraKind>>) -> Self {
         self.pulled = kinds.into();
         self
     }
 
-    /// Sets what Redis persists across a crash, or runs without Redis if `None`. By default Redis runs and persists
-    /// nothing.
+    /// Sets what Redis persists across a crash, or runs without Redis if `None`. By default Redis
+    /// runs and persists nothing.
     #[must_use]
     pub const fn redis(mut self, redis: Option<Persistence>) -> Self {
         self.redis = redis;
         self
     }
 
-    /// Sets the media server. The default is the real MediaMTX if available, and otherwise the mock server.
+    /// Sets the media server. The default is the real MediaMTX if available, and otherwise the mock
+    /// server.
     #[must_use]
     pub fn server(mut self, server: ServerBinary) -> Self {
         self.server = Some(server);
         self
     }
 
-    /// Launches all nodes of one role through the local cloud, so that the orchestrator can scale them. This overrides
-    /// [`Builder::distribution`] or [`Builder::ingestion`]. Call it once per role.
+    /// Launches all nodes of one role through the local cloud, so that the orchestrator can scale
+    /// them. This overrides [`Builder::distribution`] or [`Builder::ingestion`]. Call it once per
+    /// role.
     #[must_use]
     pub fn cloud(mut self, settings: CloudSettings) -> Self {
         match settings.role {
@@ -143,8 +146,8 @@ impl Builder {
         self
     }
 
-    /// Launches all distribution nodes through the AWS model. There are none until the test raises the group's desired
-    /// capacity.
+    /// Launches all distribution nodes through the AWS model. There are none until the test raises
+    /// the group's desired capacity.
     #[must_use]
     pub fn aws(mut self, settings: aws::AwsSettings) -> Self {
         self.distribution = 0;
@@ -152,8 +155,8 @@ impl Builder {
         self
     }
 
-    /// Also accepts RTMP publishers. Each ingestion node gets its own address with the same RTMP port, so at most three
-    /// fit. The mock server does not support RTMP.
+    /// Also accepts RTMP publishers. Each ingestion node gets its own address with the same RTMP
+    /// port, so at most three fit. The mock server does not support RTMP.
     #[must_use]
     pub const fn rtmp(mut self) -> Self {
         self.rtmp = true;
@@ -167,8 +170,8 @@ impl Builder {
         self
     }
 
-    /// Gives each distribution node its own address with the same HLS and WebRTC ports, as `mtxfleet balancer`
-    /// requires. At most three nodes fit.
+    /// Gives each distribution node its own address with the same HLS and WebRTC ports, as
+    /// `mtxfleet balancer` requires. At most three nodes fit.
     #[must_use]
     pub const fn common_ports(mut self) -> Self {
         self.has_common_ports = true;
@@ -182,7 +185,8 @@ impl Builder {
         self
     }
 
-    /// Starts all processes, and waits until every node is in service and every camera is streaming.
+    /// Starts all processes, and waits until every node is in service and every camera is
+    /// streaming.
     ///
     /// # Errors
     /// Fails if a process does not start. The error includes the end of its log.
@@ -190,8 +194,12 @@ impl Builder {
         // RUST_LOG=mtxfleet_ai_client=debug shows what the workers in this process do.
         if std::env::var_os("RUST_LOG").is_some() {
             let filter = tracing_subscriber::EnvFilter::from_default_env();
-            let _ = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).try_init();
+            let _ = tracing_subscriber::fmt()
+                .with_env_filter(filter)
+                .with_writer(std::io::stderr)
+                .try_init();
         }
+
         let server = match self.server {
             Some(server) => server,
             // This blocks, because it may download a release.
@@ -203,6 +211,7 @@ impl Builder {
             .context("cannot create the test cluster's directory")?;
         let logs = directory.path().join("logs");
         std::fs::create_dir(&logs)?;
+
         let mut loopback = Loopback::next();
         let redis = match self.redis {
             Some(keeps) => Some(Redis::start(&mut loopback, keeps, directory.path(), &logs).await?),
@@ -215,20 +224,27 @@ impl Builder {
         };
         let rtmp_port = self.rtmp.then(address::common_port).transpose()?;
         let mut planned: Vec<node::Plan> = Vec::new();
-        for (role, short, count) in
-            [(Role::Ingestion, "ingest", self.ingestion), (Role::Distribution, "dist", self.distribution)]
-        {
+        for (role, short, count) in [
+            (Role::Ingestion, "ingest", self.ingestion),
+            (Role::Distribution, "dist", self.distribution),
+        ] {
             for number in 1..=count {
                 let is_new = |own: &Loopback| {
-                    own.ip() != loopback.ip() && planned.iter().all(|plan| plan.at.rtsp.ip() != own.ip())
+                    own.ip() != loopback.ip()
+                        && planned.iter().all(|plan| plan.at.rtsp.ip() != own.ip())
                 };
                 let rtmp_port = rtmp_port.filter(|_| role == Role::Ingestion);
-                let mut own = match common.is_some() && role == Role::Distribution || rtmp_port.is_some() {
-                    true => std::iter::repeat_with(Loopback::next).take(100).find(is_new),
-                    false => None,
-                };
+                let mut own =
+                    match common.is_some() && role == Role::Distribution || rtmp_port.is_some() {
+                        true => std::iter::repeat_with(Loopback::next)
+                            .take(100)
+                            .find(is_new),
+                        false => None,
+                    };
+
                 let at = own.as_mut().unwrap_or(&mut loopback);
-                let mut plan = node::Plan::next(NodeId::new(format!("{short}-{number}"))?, role, at)?;
+                let mut plan =
+                    node::Plan::next(NodeId::new(format!("{short}-{number}"))?, role, at)?;
                 plan.at.rtmp = rtmp_port.map(|port| (at.ip(), port).into());
                 if self.web && role == Role::Distribution {
                     let mut web = media_server::Web::next(at)?;
@@ -238,11 +254,15 @@ impl Builder {
                     }
                     plan.at.web = Some(web);
                 }
+
                 planned.push(plan);
             }
         }
-        let (half, other) = (uuid::Uuid::new_v4().into_bytes(), uuid::Uuid::new_v4().into_bytes());
-        let cluster_key: [u8; 32] = std::array::from_fn(|at| if at < 16 { half[at] } else { other[at - 16] });
+
+        let half = uuid::Uuid::new_v4().into_bytes();
+        let other = uuid::Uuid::new_v4().into_bytes();
+        let cluster_key: [u8; 32] =
+            std::array::from_fn(|at| if at < 16 { half[at] } else { other[at - 16] });
         let shared = node::Shared {
             binary: server.clone(),
             agent: programs::of_workspace("mtxfleet")?,
@@ -253,19 +273,24 @@ impl Builder {
             seeds: planned.iter().map(|plan| plan.gossip).collect(),
             settings: self.settings,
         };
+
         let mut nodes = Vec::new();
         for plan in planned {
             nodes.push(Node::start(plan, &shared, directory.path(), &logs).await?);
         }
+
         let (local_cloud, groups) = match self.groups {
             none if none.is_empty() => (None, Vec::new()),
             groups => {
-                let (process, groups) = cloud::start(groups, &shared, &mut loopback, directory.path(), &logs).await?;
+                let (process, groups) =
+                    cloud::start(groups, &shared, &mut loopback, directory.path(), &logs).await?;
                 (Some(process), groups)
             }
         };
         let aws = match self.aws {
-            Some(settings) => Some(aws::Aws::start(settings, &shared, &mut loopback, directory.path(), &logs).await?),
+            Some(settings) => Some(
+                aws::Aws::start(settings, &shared, &mut loopback, directory.path(), &logs).await?,
+            ),
             None => None,
         };
         let own = |role: Role| {
@@ -273,17 +298,39 @@ impl Builder {
             of_role.map(|node| Server::new(node.id.as_str(), node.server.at.rtsp, node.agent_check))
         };
         let servers = |role: Role| -> Vec<Server> {
-            let launched = groups.iter().filter(|cloud| cloud.settings.role == role).flat_map(CloudGroup::servers);
-            let of_aws = aws.iter().filter(|_| role == Role::Distribution).flat_map(aws::Aws::balanced);
+            let launched = groups
+                .iter()
+                .filter(|cloud| cloud.settings.role == role)
+                .flat_map(CloudGroup::servers);
+            let of_aws = aws
+                .iter()
+                .filter(|_| role == Role::Distribution)
+                .flat_map(aws::Aws::balanced);
             own(role).chain(launched).chain(of_aws).collect()
         };
-        let (ingestion, distribution) = (servers(Role::Ingestion), servers(Role::Distribution));
+
+        let ingestion = servers(Role::Ingestion);
+        let distribution = servers(Role::Distribution);
         // Builds a frontend over the nodes that have the given listener.
         let frontend = |bind: SocketAddr, at: fn(Listeners) -> Option<SocketAddr>| {
-            let server = |node: &Node| Some(Server::new(node.id.as_str(), at(node.server.at)?, node.agent_check));
-            Frontend { bind, servers: nodes.iter().filter_map(server).collect() }
+            let server = |node: &Node| {
+                Some(Server::new(
+                    node.id.as_str(),
+                    at(node.server.at)?,
+                    node.agent_check,
+                ))
+            };
+            Frontend {
+                bind,
+                servers: nodes.iter().filter_map(server).collect(),
+            }
         };
-        let rtmp = if self.rtmp { Some(frontend(loopback.port()?, |at| at.rtmp)) } else { None };
+
+        let rtmp = if self.rtmp {
+            Some(frontend(loopback.port()?, |at| at.rtmp))
+        } else {
+            None
+        };
         let web = if self.web && shared.settings.tls != Some("all") {
             let hls = frontend(loopback.port()?, |at| Some(at.web?.hls));
             let whep = frontend(loopback.port()?, |at| Some(at.web?.whep));
@@ -291,8 +338,17 @@ impl Builder {
         } else {
             None
         };
-        let balancer =
-            Balancer::start(&mut loopback, ingestion, distribution, rtmp, web, directory.path(), &logs).await?;
+
+        let balancer = Balancer::start(
+            &mut loopback,
+            ingestion,
+            distribution,
+            rtmp,
+            web,
+            directory.path(),
+            &logs,
+        )
+        .await?;
         let token = shared.token.clone();
         let mut cluster = TestCluster {
             cameras: Vec::new(),
@@ -308,15 +364,24 @@ impl Builder {
             cluster_key,
             directory,
         };
+
         cluster.wait_all_in_service().await?;
         let published = self.cameras.len();
         for (index, kind) in self.pulled.into_iter().enumerate() {
             let name = format!("cam{}", published + index + 1);
-            cluster.pulled.push(PulledCamera::start(&name, kind, cluster.directory.path(), &logs).await?);
+            cluster
+                .pulled
+                .push(PulledCamera::start(&name, kind, cluster.directory.path(), &logs).await?);
         }
+
         for (index, kind) in self.cameras.into_iter().enumerate() {
             let to = cluster.balancer.ingest.to_string();
-            cluster.cameras.push(Camera::start(&format!("cam{}", index + 1), kind, &to, &logs)?);
+            cluster.cameras.push(Camera::start(
+                &format!("cam{}", index + 1),
+                kind,
+                &to,
+                &logs,
+            )?);
         }
         cluster.wait_cameras_flow().await?;
         Ok(cluster)
@@ -363,7 +428,8 @@ impl TestCluster {
         }
     }
 
-    /// Returns the directory for configuration files, state and logs. It is deleted when the test cluster is dropped.
+    /// Returns the directory for configuration files, state and logs. It is deleted when the test
+    /// cluster is dropped.
     #[must_use]
     pub fn directory(&self) -> &Path {
         self.directory.path()
@@ -377,13 +443,19 @@ impl TestCluster {
     /// # Errors
     /// Fails if there is no such node.
     pub fn node(&self, id: &NodeId) -> Result<&Node> {
-        self.nodes.iter().find(|node| node.id == *id).with_context(|| format!("the test cluster has no node {id}"))
+        self.nodes
+            .iter()
+            .find(|node| node.id == *id)
+            .with_context(|| format!("the test cluster has no node {id}"))
     }
 
     /// # Errors
     /// Fails if there is no such node.
     pub fn node_mut(&mut self, id: &NodeId) -> Result<&mut Node> {
-        self.nodes.iter_mut().find(|node| node.id == *id).with_context(|| format!("the test cluster has no node {id}"))
+        self.nodes
+            .iter_mut()
+            .find(|node| node.id == *id)
+            .with_context(|| format!("the test cluster has no node {id}"))
     }
 
     pub fn of_role(&self, role: Role) -> impl Iterator<Item = &Node> {
@@ -396,18 +468,25 @@ impl TestCluster {
     /// Fails if the node or camera does not exist, or MediaMTX rejects the path.
     pub async fn pull(&self, node: &NodeId, camera: &str) -> Result<()> {
         let known = self.pulled.iter().find(|pulled| pulled.name == camera);
-        let url = known.with_context(|| format!("there is no pulled camera {camera}"))?.url();
+        let url = known
+            .with_context(|| format!("there is no pulled camera {camera}"))?
+            .url();
         let api = self.node(node)?.server.at.api;
         let path = serde_json::json!({ "source": url, "rtspTransport": "tcp" });
-        let add = agent::client().post(format!("http://{api}/v3/config/paths/add/{camera}")).json(&path);
-        add.send().await?.error_for_status().with_context(|| format!("{node} rejected the path {camera}"))?;
+        let add = agent::client()
+            .post(format!("http://{api}/v3/config/paths/add/{camera}"))
+            .json(&path);
+        add.send()
+            .await?
+            .error_for_status()
+            .with_context(|| format!("{node} rejected the path {camera}"))?;
         Ok(())
     }
 
     /// Starts a reader that records what a camera sends, as the reference for other readers.
     ///
-    /// A pulled camera is read directly. A publishing camera is read at its ingestion node, where draining a
-    /// distribution node has no effect.
+    /// A pulled camera is read directly. A publishing camera is read at its ingestion node, where
+    /// draining a distribution node has no effect.
     ///
     /// # Errors
     ///
@@ -426,14 +505,18 @@ impl TestCluster {
     pub async fn url_at_owner(&self, stream: &str) -> Result<String> {
         for node in self.of_role(Role::Ingestion) {
             let streams = node.agent.streams().await?;
-            if streams.iter().any(|s| s.node == node.id && s.stream.owned && s.stream.name.as_str() == stream) {
+            if streams
+                .iter()
+                .any(|s| s.node == node.id && s.stream.owned && s.stream.name.as_str() == stream)
+            {
                 return Ok(format!("rtsp://{}/{stream}", node.server.at.rtsp));
             }
         }
         bail!("no ingestion node owns {stream}")
     }
 
-    /// Starts a plain reader that connects through HAProxy and reconnects whenever it is disconnected.
+    /// Starts a plain reader that connects through HAProxy and reconnects whenever it is
+    /// disconnected.
     #[must_use]
     pub fn plain_reader(&self, stream: &str) -> ReconnectingReader {
         ReconnectingReader::start(&format!("rtsp://{}/{stream}", self.balancer.live))
@@ -444,7 +527,11 @@ impl TestCluster {
     /// # Errors
     /// Fails if the stream cannot be opened.
     pub async fn redundant_worker(&self, id: &str, stream: &str) -> Result<Worker> {
-        Worker::open(mtxfleet_ai_client::StreamConfig { redundancy: 2, ..self.worker_config(id, stream) }).await
+        Worker::open(mtxfleet_ai_client::StreamConfig {
+            redundancy: 2,
+            ..self.worker_config(id, stream)
+        })
+        .await
     }
 
     /// Starts an AI worker that connects through HAProxy.
@@ -467,7 +554,12 @@ impl TestCluster {
         recording_timeout: Duration,
     ) -> Result<Worker> {
         let config = self.worker_config(id, stream);
-        Worker::open(mtxfleet_ai_client::StreamConfig { agents: vec![agent], recording_timeout, ..config }).await
+        Worker::open(mtxfleet_ai_client::StreamConfig {
+            agents: vec![agent],
+            recording_timeout,
+            ..config
+        })
+        .await
     }
 
     /// Returns the secret that agents derive from the cluster key for this label.
@@ -496,19 +588,31 @@ impl TestCluster {
         }
     }
 
-    /// Returns a worker's configuration as [`Self::worker_config`] does, but with the worker library's default timeout
-    /// for fetching recordings.
+    /// Returns a worker's configuration as [`Self::worker_config`] does, but with the worker
+    /// library's default timeout for fetching recordings.
     #[must_use]
-    pub fn default_timeout_worker_config(&self, id: &str, stream: &str) -> mtxfleet_ai_client::StreamConfig {
-        let recording_timeout = mtxfleet_ai_client::StreamConfig::new("", "", "", "").recording_timeout;
-        mtxfleet_ai_client::StreamConfig { recording_timeout, ..self.worker_config(id, stream) }
+    pub fn default_timeout_worker_config(
+        &self,
+        id: &str,
+        stream: &str,
+    ) -> mtxfleet_ai_client::StreamConfig {
+        let recording_timeout =
+            mtxfleet_ai_client::StreamConfig::new("", "", "", "").recording_timeout;
+        mtxfleet_ai_client::StreamConfig {
+            recording_timeout,
+            ..self.worker_config(id, stream)
+        }
     }
 
-    /// Returns the URLs of the agents that the test cluster started directly. If there are none, returns every URL at
-    /// which the local cloud may run an agent.
+    /// Returns the URLs of the agents that the test cluster started directly. If there are none,
+    /// returns every URL at which the local cloud may run an agent.
     fn agent_urls(&self) -> Vec<String> {
         match self.nodes.as_slice() {
-            [] => self.groups.iter().flat_map(CloudGroup::agent_urls).collect(),
+            [] => self
+                .groups
+                .iter()
+                .flat_map(CloudGroup::agent_urls)
+                .collect(),
             own => own.iter().map(|node| node.agent.url()).collect(),
         }
     }
@@ -524,6 +628,7 @@ impl Drop for TestCluster {
             node.agent.process.signal(libc::SIGTERM);
             node.server.process.signal(libc::SIGTERM);
         }
+
         if let Some(cloud) = &mut self.local_cloud {
             cloud.signal(libc::SIGTERM);
         }
@@ -535,8 +640,8 @@ impl Drop for TestCluster {
     }
 }
 
-/// The maximum number of test clusters that run at once in a process. A fleet is mostly idle, but with more of them on
-/// two cores the timeouts would become unreliable.
+/// The maximum number of test clusters that run at once in a process. A fleet is mostly idle, but
+/// with more of them on two cores the timeouts would become unreliable.
 const MAX_CONCURRENT_CLUSTERS: u32 = 2;
 
 static TURNS: Semaphore = Semaphore::const_new(MAX_CONCURRENT_CLUSTERS as usize);
@@ -549,12 +654,15 @@ pub async fn turn() -> SemaphorePermit<'static> {
     TURNS.acquire().await.expect("it is never closed")
 }
 
-/// Waits until no other test cluster runs, by taking all the permits that [`turn`] hands out. Use this for tests that
-/// measure timing or run browsers.
+/// Waits until no other test cluster runs, by taking all the permits that [`turn`] hands out. Use
+/// this for tests that measure timing or run browsers.
 ///
 /// # Panics
 ///
 /// Never panics, because the semaphore is never closed.
 pub async fn turn_alone() -> SemaphorePermit<'static> {
-    TURNS.acquire_many(MAX_CONCURRENT_CLUSTERS).await.expect("it is never closed")
+    TURNS
+        .acquire_many(MAX_CONCURRENT_CLUSTERS)
+        .await
+        .expect("it is never closed")
 }

@@ -1,4 +1,5 @@
-//! Configures and starts one node of the test cluster, which consists of a media server and its agent.
+//! Configures and starts one node of the test cluster, which consists of a media server and its
+//! agent.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -22,11 +23,11 @@ use crate::server_binary::ServerBinary;
 pub struct Settings {
     /// TOML lines for the `[drain]` table.
     pub drain: String,
-    /// Whether ordinary RTSP readers count as viewers, which a drain disconnects in its viewer phase. Otherwise they
-    /// count as workers that cannot be notified of the drain.
+    /// Whether ordinary RTSP readers count as viewers, which a drain disconnects in its viewer
+    /// phase. Otherwise they count as workers that cannot be notified of the drain.
     pub plain_readers_are_viewers: bool,
-    /// TOML lines for the `[cameras]` table of ingestion nodes. If empty, the table is omitted. In paths, `..` is the
-    /// test cluster's directory.
+    /// TOML lines for the `[cameras]` table of ingestion nodes. If empty, the table is omitted. In
+    /// paths, `..` is the test cluster's directory.
     pub cameras: String,
     /// The `node.instance` of distribution nodes that the test cluster starts directly.
     pub instance: Option<String>,
@@ -34,13 +35,14 @@ pub struct Settings {
     pub mediamtx: String,
     /// Whether the agents manage MediaMTX's configuration file.
     pub server_files: bool,
-    /// If not empty, only these distribution nodes relay streams, and the others redirect their server to the owner. By
-    /// default all of them relay.
+    /// If not empty, only these distribution nodes relay streams, and the others redirect their
+    /// server to the owner. By default all of them relay.
     pub relaying: Vec<&'static str>,
-    /// The value of `cluster.tls`. Setting it also enables `cluster.strict`. If it is `None`, neither is configured, as
-    /// in an earlier release. Nodes launched by a cloud ignore it.
+    /// The value of `cluster.tls`. Setting it also enables `cluster.strict`. If it is `None`,
+    /// neither is configured, as in an earlier release. Nodes launched by a cloud ignore it.
     pub tls: Option<&'static str>,
-    /// Extra TOML tables. If they include `[access]`, `mtxfleet render` generates MediaMTX's configuration.
+    /// Extra TOML tables. If they include `[access]`, `mtxfleet render` generates MediaMTX's
+    /// configuration.
     pub more: String,
 }
 
@@ -49,13 +51,21 @@ impl Settings {
     #[must_use]
     pub fn demo() -> Self {
         let drain = "viewer_window = \"6s\"\nviewer_cut = \"4s\"\n".to_owned();
-        Self { drain, plain_readers_are_viewers: true, ..Self::default() }
+        Self {
+            drain,
+            plain_readers_are_viewers: true,
+            ..Self::default()
+        }
     }
 
-    /// Puts all distribution nodes into redirect mode, in which a change of owner disconnects their viewers.
+    /// Puts all distribution nodes into redirect mode, in which a change of owner disconnects their
+    /// viewers.
     #[must_use]
     pub fn redirecting(self) -> Self {
-        Self { more: format!("{}\n[distribution]\nsource = \"redirect\"\n", self.more), ..self }
+        Self {
+            more: format!("{}\n[distribution]\nsource = \"redirect\"\n", self.more),
+            ..self
+        }
     }
 }
 
@@ -73,7 +83,14 @@ pub(super) struct Plan {
 impl Plan {
     pub(super) fn next(id: NodeId, role: Role, loopback: &mut Loopback) -> Result<Self> {
         let at = Listeners::next(loopback)?;
-        Ok(Self { id, role, at, gossip: loopback.port()?, http: loopback.port()?, agent_check: loopback.port()? })
+        Ok(Self {
+            id,
+            role,
+            at,
+            gossip: loopback.port()?,
+            http: loopback.port()?,
+            agent_check: loopback.port()?,
+        })
     }
 
     fn fields(&self, shared: &Shared, dir: &Path) -> Fields {
@@ -94,10 +111,16 @@ impl Plan {
             resolver: self.at.resolver.to_string(),
             agent_check: self.agent_check.to_string(),
             balanced_as: self.id.to_string(),
-            instance: shared.settings.instance.clone().filter(|_| self.role == Role::Distribution),
+            instance: shared
+                .settings
+                .instance
+                .clone()
+                .filter(|_| self.role == Role::Distribution),
             web: self.at.web.is_some() && shared.settings.tls != Some("all"),
-            // Like `mtxfleet init`, set the recording directory, so that the agent serves segment files itself.
-            disk: (self.role == Role::Ingestion).then(|| dir.join("recordings").display().to_string()),
+            // Like `mtxfleet init`, set the recording directory, so that the agent serves segment
+            // files itself.
+            disk: (self.role == Role::Ingestion)
+                .then(|| dir.join("recordings").display().to_string()),
         }
     }
 }
@@ -127,16 +150,29 @@ pub struct Node {
 }
 
 impl Node {
-    pub(super) async fn start(plan: Plan, shared: &Shared, directory: &Path, logs: &Path) -> Result<Self> {
+    pub(super) async fn start(
+        plan: Plan,
+        shared: &Shared,
+        directory: &Path,
+        logs: &Path,
+    ) -> Result<Self> {
         let dir = directory.join(plan.id.as_str());
         std::fs::create_dir(&dir)?;
         let config = dir.join("mtxfleet.toml");
         let mut text = agent_config(&plan.fields(shared, &dir), shared);
-        let strict = shared.settings.tls.map(|tls| format!("strict = true\ntls = \"{tls}\"\n"));
+        let strict = shared
+            .settings
+            .tls
+            .map(|tls| format!("strict = true\ntls = \"{tls}\"\n"));
         if strict.is_some() || shared.settings.server_files && !text.contains("rtsps") {
-            let lines = format!("{}[mediamtx]\nrtsps = \"{}\"\n", strict.unwrap_or_default(), plan.at.rtsps);
+            let lines = format!(
+                "{}[mediamtx]\nrtsps = \"{}\"\n",
+                strict.unwrap_or_default(),
+                plan.at.rtsps
+            );
             text = text.replacen("[mediamtx]\n", &lines, 1);
         }
+
         std::fs::write(&config, text).with_context(|| config.display().to_string())?;
         let server = if shared.settings.tls.is_some()
             || shared.settings.server_files
@@ -145,8 +181,17 @@ impl Node {
             let text = media_server::rendered(&shared.agent, &config, plan.at, &dir)?;
             MediaServer::start_with(&shared.binary, &plan.id, plan.at, &text, &dir, logs)?
         } else {
-            MediaServer::start(&shared.binary, &plan.id, plan.role, plan.at, &shared.credential, &dir, logs)?
+            MediaServer::start(
+                &shared.binary,
+                &plan.id,
+                plan.role,
+                plan.at,
+                &shared.credential,
+                &dir,
+                logs,
+            )?
         };
+
         let spec = ProcessSpec::new(plan.id.as_str(), &shared.agent).args([
             "agent",
             "--config",
@@ -155,9 +200,20 @@ impl Node {
         let agent = Agent {
             process: spec.start(logs)?,
             http: plan.http,
-            api: Api { node: plan.id.clone(), url: format!("http://{}", plan.http), token: shared.token.clone() },
+            api: Api {
+                node: plan.id.clone(),
+                url: format!("http://{}", plan.http),
+                token: shared.token.clone(),
+            },
         };
-        let mut node = Self { id: plan.id, role: plan.role, agent, server, agent_check: plan.agent_check };
+
+        let mut node = Self {
+            id: plan.id,
+            role: plan.role,
+            agent,
+            server,
+            agent_check: plan.agent_check,
+        };
         node.wait_agent().await?;
         Ok(node)
     }
@@ -166,9 +222,14 @@ impl Node {
     ///
     /// # Errors
     /// Fails if the file cannot be read or written.
-    pub fn reconfigure(&self, directory: &Path, change: impl FnOnce(String) -> String) -> Result<()> {
+    pub fn reconfigure(
+        &self,
+        directory: &Path,
+        change: impl FnOnce(String) -> String,
+    ) -> Result<()> {
         let config = directory.join(self.id.as_str()).join("mtxfleet.toml");
-        let text = std::fs::read_to_string(&config).with_context(|| config.display().to_string())?;
+        let text =
+            std::fs::read_to_string(&config).with_context(|| config.display().to_string())?;
         std::fs::write(&config, change(text)).with_context(|| config.display().to_string())
     }
 
@@ -181,16 +242,22 @@ impl Node {
         self.wait_agent().await
     }
 
-    /// Returns the PIDs of the node's relay processes, which are not children of the test. `directory` is that of the test
-    /// cluster.
+    /// Returns the PIDs of the node's relay processes, which are not children of the test.
+    /// `directory` is that of the test cluster.
     ///
     /// # Errors
     /// Fails if `/proc` cannot be read.
     pub fn relay_pids(&self, directory: &Path) -> Result<Vec<u32>> {
-        let state = format!("\0--state-dir\0{}\0", directory.join(self.id.as_str()).join("state").display());
-        let is_relay =
-            |pid: &u32| std::fs::read_to_string(format!("/proc/{pid}/cmdline")).is_ok_and(|line| line.contains(&state));
-        let pids = std::fs::read_dir("/proc")?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
+        let state = format!(
+            "\0--state-dir\0{}\0",
+            directory.join(self.id.as_str()).join("state").display()
+        );
+        let is_relay = |pid: &u32| {
+            std::fs::read_to_string(format!("/proc/{pid}/cmdline"))
+                .is_ok_and(|line| line.contains(&state))
+        };
+        let pids = std::fs::read_dir("/proc")?
+            .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
         Ok(pids.filter(is_relay).collect())
     }
 
@@ -203,7 +270,12 @@ impl Node {
             Ok(())
         })
         .await
-        .with_context(|| format!("last lines of the agent's log:\n{}", self.agent.process.log_tail()))
+        .with_context(|| {
+            format!(
+                "last lines of the agent's log:\n{}",
+                self.agent.process.log_tail()
+            )
+        })
     }
 }
 
@@ -230,19 +302,26 @@ pub(super) struct Fields {
     pub(super) instance: Option<String>,
     /// Whether the node also serves browsers.
     pub(super) web: bool,
-    /// The recording directory. The free space threshold is set so low that a few megabytes are enough.
+    /// The recording directory. The free space threshold is set so low that a few megabytes are
+    /// enough.
     pub(super) disk: Option<String>,
 }
 
 /// Renders an agent's configuration file (see `docs/ref/config.md`).
 pub(super) fn agent_config(fields: &Fields, shared: &Shared) -> String {
-    let registry = shared.redis.as_ref().map(|url| format!("[registry]\nurl = \"{url}\"\n")).unwrap_or_default();
+    let registry = shared
+        .redis
+        .as_ref()
+        .map(|url| format!("[registry]\nurl = \"{url}\"\n"))
+        .unwrap_or_default();
     let backends = match fields.role {
         Role::Distribution if fields.web => &[balancer::READERS, balancer::HLS, balancer::WHEP][..],
         role => &[balancer::rtsp_backend(role)],
     };
-    let poller = |backend: &&str| format!("\"{}/{backend}/{}\"", balancer::NAME, fields.balanced_as);
+    let poller =
+        |backend: &&str| format!("\"{}/{backend}/{}\"", balancer::NAME, fields.balanced_as);
     let pollers: Vec<String> = backends.iter().map(poller).collect();
+
     format!(
         r#"
 [node]
@@ -293,8 +372,16 @@ level = "{log}"
         metrics = fields.metrics,
         playback = fields.playback,
         rtsp = fields.rtsp,
-        rtsp_readers = if shared.settings.plain_readers_are_viewers { "viewer" } else { "worker" },
-        instance = fields.instance.as_ref().map(|id| format!("instance = \"{id}\"")).unwrap_or_default(),
+        rtsp_readers = if shared.settings.plain_readers_are_viewers {
+            "viewer"
+        } else {
+            "worker"
+        },
+        instance = fields
+            .instance
+            .as_ref()
+            .map(|id| format!("instance = \"{id}\""))
+            .unwrap_or_default(),
         mediamtx = shared.settings.mediamtx,
         server_file = match shared.settings.server_files {
             true => format!(
@@ -318,12 +405,14 @@ level = "{log}"
         pollers = pollers.join(", "),
         drain = shared.settings.drain,
         cameras = match fields.role {
-            Role::Ingestion if !shared.settings.cameras.is_empty() => format!("[cameras]\n{}", shared.settings.cameras),
+            Role::Ingestion if !shared.settings.cameras.is_empty() =>
+                format!("[cameras]\n{}", shared.settings.cameras),
             _ => String::new(),
         },
         source = match &shared.settings.relaying {
             relaying if relaying.is_empty() => "",
-            relaying if relaying.contains(&fields.id.as_str()) => "[distribution]\nsource = \"relay\"",
+            relaying if relaying.contains(&fields.id.as_str()) =>
+                "[distribution]\nsource = \"relay\"",
             _ => "[distribution]\nsource = \"redirect\"",
         },
         more = shared.settings.more,
@@ -338,13 +427,17 @@ pub(super) fn worker_token(token: &str) -> String {
 /// Returns the credential with which nodes authenticate to every media server (see `[cluster]` in
 /// `docs/ref/config.md`).
 pub(super) fn fleet_credential(cluster_key: &[u8; 32]) -> Credential {
-    Credential::new("fleet", derived(cluster_key, "mtxfleet fleet password v1", 16))
+    Credential::new(
+        "fleet",
+        derived(cluster_key, "mtxfleet fleet password v1", 16),
+    )
 }
 
-/// Derives a secret from the cluster key as the agents do: the first `bytes` of an HMAC-SHA256 of the label, in
-/// hexadecimal.
+/// Derives a secret from the cluster key as the agents do: the first `bytes` of an HMAC-SHA256 of
+/// the label, in hexadecimal.
 pub(super) fn derived(cluster_key: &[u8; 32], label: &str, bytes: usize) -> String {
-    let mut mac = Hmac::<Sha256>::new_from_slice(cluster_key).expect("HMAC takes keys of any length");
+    let mut mac =
+        Hmac::<Sha256>::new_from_slice(cluster_key).expect("HMAC takes keys of any length");
     mac.update(label.as_bytes());
     hex(&mac.finalize().into_bytes()[..bytes])
 }

@@ -1,4 +1,5 @@
-//! Continuously opens connections through the load balancer, to measure when a node stops receiving new ones.
+//! Continuously opens connections through the load balancer, to measure when a node stops receiving
+//! new ones.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -15,7 +16,8 @@ use super::balancer::{Balancer, Statistics};
 /// The pause between connections, which limits the precision of the measurement.
 const PROBE_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The number of different paths requested, so that the balancer's hash spreads the probes over all servers.
+/// The number of different paths requested, so that the balancer's hash spreads the probes over all
+/// servers.
 const PATHS: u32 = 97;
 
 /// Opens connections in a loop and records when one was last routed to a given node.
@@ -40,13 +42,16 @@ impl Prober {
         Self { last_given, task }
     }
 
-    /// Waits until a connection has been routed to the node, which shows that the probes can reach it.
+    /// Waits until a connection has been routed to the node, which shows that the probes can reach
+    /// it.
     ///
     /// # Errors
     /// Fails if that does not happen within `timeout`.
     pub async fn wait_given(&mut self, timeout: Duration) -> Result<()> {
         let given = self.last_given.wait_for(Option::is_some);
-        tokio::time::timeout(timeout, given).await.context("no connection was routed to the node")??;
+        tokio::time::timeout(timeout, given)
+            .await
+            .context("no connection was routed to the node")??;
         Ok(())
     }
 
@@ -73,7 +78,8 @@ async fn probe(
     let mut total = statistics.server(Role::Distribution, &node).await?.total;
     for number in (0..PATHS).cycle() {
         let opened = Instant::now();
-        // The balancer may refuse a connection while a server is leaving. Only the node's connection count matters.
+        // The balancer may refuse a connection while a server is leaving. Only the node's
+        // connection count matters.
         let _ = tokio::time::timeout(Duration::from_secs(2), options(live, number)).await;
         let now = statistics.server(Role::Distribution, &node).await?.total;
         if now > total {
@@ -82,10 +88,12 @@ async fn probe(
         }
         tokio::time::sleep(PROBE_INTERVAL).await;
     }
+
     Ok(())
 }
 
-/// Sends one OPTIONS request (RFC 2326, section 10.1), reads the response and closes the connection.
+/// Sends one OPTIONS request (RFC 2326, section 10.1), reads the response and closes the
+/// connection.
 async fn options(live: SocketAddr, number: u32) -> std::io::Result<()> {
     let mut stream = TcpStream::connect(live).await?;
     let request = format!("OPTIONS rtsp://{live}/probe-{number} RTSP/1.0\r\nCSeq: 1\r\n\r\n");

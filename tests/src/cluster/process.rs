@@ -1,8 +1,9 @@
 //! Starts child processes that cannot outlive the test process.
 //!
-//! Each child uses `PR_SET_PDEATHSIG`, so the kernel kills it even if the test process dies from SIGKILL. The kernel
-//! sends that signal when the forking *thread* exits, and test threads exit with their test. All children are therefore
-//! started by one thread that lives as long as the process.
+//! Each child uses `PR_SET_PDEATHSIG`, so the kernel kills it even if the test process dies from
+//! SIGKILL. The kernel sends that signal when the forking *thread* exits, and test threads exit
+//! with their test. All children are therefore started by one thread that lives as long as the
+//! process.
 
 use std::fs::File;
 use std::io::{Read as _, Seek as _, SeekFrom};
@@ -35,7 +36,13 @@ pub struct ProcessSpec {
 impl ProcessSpec {
     #[must_use]
     pub fn new(name: impl Into<String>, program: impl Into<PathBuf>) -> Self {
-        Self { name: name.into(), program: program.into(), args: Vec::new(), env: Vec::new(), directory: None }
+        Self {
+            name: name.into(),
+            program: program.into(),
+            args: Vec::new(),
+            env: Vec::new(),
+            directory: None,
+        }
     }
 
     #[must_use]
@@ -70,7 +77,12 @@ impl ProcessSpec {
     pub fn start(self, log_dir: &Path) -> Result<Process> {
         let log = self.log_in(log_dir);
         let child = spawn(&self, &log)?;
-        Ok(Process { spec: self, log, child, ended: None })
+        Ok(Process {
+            spec: self,
+            log,
+            child,
+            ended: None,
+        })
     }
 }
 
@@ -83,8 +95,8 @@ pub struct Process {
     ended: Option<ExitStatus>,
 }
 
-/// Returns the user and system CPU time of a process. These are fields 14 and 15 of `stat` in proc(5), in hundredths of
-/// a second (USER_HZ).
+/// Returns the user and system CPU time of a process. These are fields 14 and 15 of `stat` in
+/// proc(5), in hundredths of a second (USER_HZ).
 ///
 /// # Errors
 /// Fails if the process no longer exists.
@@ -124,7 +136,12 @@ impl Process {
         match self.ended() {
             None => Ok(()),
             Some(status) => {
-                bail!("{} exited ({}); last lines of its log:\n{}", self.name(), describe(status), self.log_tail())
+                bail!(
+                    "{} exited ({}); last lines of its log:\n{}",
+                    self.name(),
+                    describe(status),
+                    self.log_tail()
+                )
             }
         }
     }
@@ -132,7 +149,10 @@ impl Process {
     /// Sends a signal, unless the process has exited and its PID may have been reused.
     pub fn signal(&mut self, signal: libc::c_int) {
         if self.ended().is_none() {
-            #[allow(unsafe_code, reason = "kill(2) has no safe wrapper in std; the pid is a child not waited for yet")]
+            #[allow(
+                unsafe_code,
+                reason = "kill(2) has no safe wrapper in std; the pid is a child not waited for yet"
+            )]
             // SAFETY: kill takes two integers and accesses no memory.
             let _ = unsafe { libc::kill(self.child.id().cast_signed(), signal) };
         }
@@ -144,7 +164,8 @@ impl Process {
         self.wait_ended(STOP_TIMEOUT);
     }
 
-    /// Suspends the process to simulate a hung machine. Its connections stay open, but it does not respond.
+    /// Suspends the process to simulate a hung machine. Its connections stay open, but it does not
+    /// respond.
     pub fn freeze(&mut self) {
         self.signal(libc::SIGSTOP);
     }
@@ -167,7 +188,8 @@ impl Process {
     ///
     /// # Errors
     ///
-    /// Fails if the log cannot be opened or the program cannot be started, as [`ProcessSpec::start`] does.
+    /// Fails if the log cannot be opened or the program cannot be started, as
+    /// [`ProcessSpec::start`] does.
     pub fn restart(&mut self) -> Result<()> {
         self.stop();
         self.child = spawn(&self.spec, &self.log)?;
@@ -227,7 +249,11 @@ fn read_tail(path: &Path) -> std::io::Result<String> {
 }
 
 fn spawn(spec: &ProcessSpec, log: &Path) -> Result<Child> {
-    let out = File::options().create(true).append(true).open(log).with_context(|| log.display().to_string())?;
+    let out = File::options()
+        .create(true)
+        .append(true)
+        .open(log)
+        .with_context(|| log.display().to_string())?;
     let mut command = Command::new(&spec.program);
     command
         .args(&spec.args)
@@ -235,27 +261,36 @@ fn spawn(spec: &ProcessSpec, log: &Path) -> Result<Child> {
         .stdin(Stdio::null())
         .stdout(out.try_clone()?)
         .stderr(out)
-        // Put the child in its own process group, so that Ctrl-C does not reach it and the demo can stop its children
-        // in order.
+        // Put the child in its own process group, so that Ctrl-C does not reach it and the demo can
+        // stop its children in order.
         .process_group(0);
+
     command.current_dir(spec.directory.as_deref().unwrap_or(Path::new(".")));
     die_with_parent(&mut command);
-    spawner().spawn(command).with_context(|| format!("cannot run {}", spec.program.display()))
+    spawner()
+        .spawn(command)
+        .with_context(|| format!("cannot run {}", spec.program.display()))
 }
 
 fn die_with_parent(command: &mut Command) {
     let parent = std::process::id();
-    #[allow(unsafe_code, reason = "prctl must be called in the child, between fork and exec")]
-    // SAFETY: only async-signal-safe calls (prctl, getppid, signal, _exit) between fork and exec, and no allocation.
+    #[allow(
+        unsafe_code,
+        reason = "prctl must be called in the child, between fork and exec"
+    )]
+    // SAFETY: only async-signal-safe calls (prctl, getppid, signal, _exit) between fork and exec,
+    // and no allocation.
     unsafe {
         command.pre_exec(move || {
             if libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) != 0 {
                 return Err(std::io::Error::last_os_error());
             }
+
             // The parent may have died before the prctl call.
             if libc::getppid().cast_unsigned() != parent {
                 libc::_exit(1);
             }
+
             // Shells make background jobs ignore SIGINT, and children would inherit that.
             if libc::signal(libc::SIGINT, libc::SIG_DFL) == libc::SIG_ERR {
                 return Err(std::io::Error::last_os_error());
@@ -290,8 +325,12 @@ fn spawner() -> &'static Spawner {
 impl Spawner {
     fn spawn(&self, command: Command) -> Result<Child> {
         let (done, result) = mpsc::channel();
-        let jobs = self.0.lock().map_err(|_| anyhow::anyhow!("a thread panicked while it started a process"))?;
-        jobs.send((command, done)).context("the spawner thread is gone")?;
+        let jobs = self
+            .0
+            .lock()
+            .map_err(|_| anyhow::anyhow!("a thread panicked while it started a process"))?;
+        jobs.send((command, done))
+            .context("the spawner thread is gone")?;
         drop(jobs);
         Ok(result.recv().context("the spawner thread is gone")??)
     }

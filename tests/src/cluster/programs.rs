@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail};
 
-/// Directories that are searched in addition to `PATH`. Debian installs haproxy in a directory that is not on an
-/// ordinary user's `PATH`.
+/// Directories that are searched in addition to `PATH`. Debian installs haproxy in a directory that
+/// is not on an ordinary user's `PATH`.
 const EXTRA_DIRECTORIES: [&str; 3] = ["/usr/sbin", "/usr/local/sbin", "/sbin"];
 
 /// Finds an installed program.
@@ -24,7 +24,8 @@ pub fn find(name: &str) -> Result<PathBuf> {
 /// This environment variable selects the `mtxfleet` binary to test. `make package-test` sets it.
 pub const TESTED: &str = "MTXFLEET_BIN";
 
-/// Finds a binary of this workspace next to the running executable, or one level up because tests run from `deps/`.
+/// Finds a binary of this workspace next to the running executable, or one level up because tests
+/// run from `deps/`.
 ///
 /// # Errors
 /// Fails if the binary has not been built. The error says how to build it.
@@ -32,16 +33,19 @@ pub fn of_workspace(name: &str) -> Result<PathBuf> {
     if let Some(tested) = std::env::var_os(TESTED).filter(|_| name == "mtxfleet") {
         return Ok(tested.into());
     }
-    let here = std::env::current_exe().context("cannot determine the path of the running executable")?;
+    let here =
+        std::env::current_exe().context("cannot determine the path of the running executable")?;
     let directories = here.ancestors().skip(1).take(2);
     for candidate in directories.map(|directory| directory.join(name)) {
         if candidate.is_file() {
             return Ok(candidate);
         }
     }
+
     let release = if is_release(&here) { " --release" } else { "" };
     bail!(
-        "{name} was not found next to {}; run: cargo build{release} -p mtxfleet -p mtxfleet-tests --bins",
+        "{name} was not found next to {}; run: cargo build{release} -p mtxfleet -p \
+         mtxfleet-tests --bins",
         here.display()
     )
 }

@@ -1,5 +1,6 @@
-//! Test cameras that the fleet pulls. Like a real camera, each gives every connection its own sequence numbers,
-//! timestamps and SSRC, so only the content shows that two connections carry the same frames.
+//! Test cameras that the fleet pulls. Like a real camera, each gives every connection its own
+//! sequence numbers, timestamps and SSRC, so only the content shows that two connections carry the
+//! same frames.
 //!
 //! ```text
 //! ffmpeg --> mock server <-- proxy that renumbers each connection <-- ingestion nodes
@@ -51,21 +52,49 @@ impl PulledCamera {
         std::fs::create_dir(&dir).with_context(|| dir.display().to_string())?;
         let id = NodeId::new(format!("camera-{name}"))?;
         let binary = server_binary::find_mock()?;
-        let (listeners, unused_credential) = (Listeners::next(&mut loopback)?, Credential::new("nobody", "nothing"));
-        let mut server = MediaServer::start(&binary, &id, Role::Ingestion, listeners, &unused_credential, &dir, logs)?;
+        let listeners = Listeners::next(&mut loopback)?;
+        let unused_credential = Credential::new("nobody", "nothing");
+        let mut server = MediaServer::start(
+            &binary,
+            &id,
+            Role::Ingestion,
+            listeners,
+            &unused_credential,
+            &dir,
+            logs,
+        )?;
+
         server.wait_ready().await?;
         let mut sender = Camera::start(name, kind, &listeners.rtsp.to_string(), logs)?;
         let at = loopback.port()?;
-        let listener = TcpListener::bind(at).await.with_context(|| format!("{at} for camera {name}"))?;
+        let listener = TcpListener::bind(at)
+            .await
+            .with_context(|| format!("{at} for camera {name}"))?;
         let renumbering = tokio::spawn(serve(listener, listeners.rtsp));
         let streams = format!("http://{}/v3/paths/get/{name}", listeners.api);
-        wait_for(format!("camera {name} to deliver"), TIMEOUT, async || -> Result<()> {
-            sender.process.check_alive()?;
-            super::agent::client().get(&streams).send().await?.error_for_status()?;
-            Ok(())
-        })
+        wait_for(
+            format!("camera {name} to deliver"),
+            TIMEOUT,
+            async || -> Result<()> {
+                sender.process.check_alive()?;
+                super::agent::client()
+                    .get(&streams)
+                    .send()
+                    .await?
+                    .error_for_status()?;
+                Ok(())
+            },
+        )
         .await?;
-        Ok(Self { name: name.to_owned(), kind, at, renumbering, sender, _server: server })
+
+        Ok(Self {
+            name: name.to_owned(),
+            kind,
+            at,
+            renumbering,
+            sender,
+            _server: server,
+        })
     }
 
     #[must_use]
@@ -89,8 +118,8 @@ impl Drop for PulledCamera {
     }
 }
 
-/// Publishes a [`PulledCamera`]'s stream to the fleet. Like a real publishing camera, it reconnects after a disconnect,
-/// and the frames in between are lost.
+/// Publishes a [`PulledCamera`]'s stream to the fleet. Like a real publishing camera, it reconnects
+/// after a disconnect, and the frames in between are lost.
 #[derive(Debug)]
 pub struct Publisher {
     supervision: JoinHandle<()>,
@@ -102,7 +131,17 @@ impl Publisher {
     /// # Errors
     /// Fails if ffmpeg is not installed or cannot be started.
     pub fn start(camera: &PulledCamera, to: SocketAddr, logs: &Path) -> Result<Self> {
-        Self::publish(camera, &["-f", "rtsp", "-rtsp_transport", "tcp", &format!("rtsp://{to}/{}", camera.name)], logs)
+        Self::publish(
+            camera,
+            &[
+                "-f",
+                "rtsp",
+                "-rtsp_transport",
+                "tcp",
+                &format!("rtsp://{to}/{}", camera.name),
+            ],
+            logs,
+        )
     }
 
     /// Publishes to `rtmp://TO/NAME`.
@@ -110,15 +149,34 @@ impl Publisher {
     /// # Errors
     /// Fails if ffmpeg is not installed or cannot be started.
     pub fn by_rtmp(camera: &PulledCamera, to: SocketAddr, logs: &Path) -> Result<Self> {
-        Self::publish(camera, &["-f", "flv", &format!("rtmp://{to}/{}", camera.name)], logs)
+        Self::publish(
+            camera,
+            &["-f", "flv", &format!("rtmp://{to}/{}", camera.name)],
+            logs,
+        )
     }
 
     fn publish(camera: &PulledCamera, to: &[&str], logs: &Path) -> Result<Self> {
         let from = camera.url();
-        let args = ["-hide_banner", "-loglevel", "warning", "-nostdin", "-fflags", "nobuffer", "-analyzeduration", "0"];
-        let args = args.into_iter().chain(["-rtsp_transport", "tcp", "-i", &from, "-c", "copy"]);
+        let args = [
+            "-hide_banner",
+            "-loglevel",
+            "warning",
+            "-nostdin",
+            "-fflags",
+            "nobuffer",
+            "-analyzeduration",
+            "0",
+        ];
+        let args = args
+            .into_iter()
+            .chain(["-rtsp_transport", "tcp", "-i", &from, "-c", "copy"]);
         let args = args.chain(to.iter().copied());
-        let spec = ProcessSpec::new(format!("publisher-{}", camera.name), programs::find("ffmpeg")?).args(args);
+        let spec = ProcessSpec::new(
+            format!("publisher-{}", camera.name),
+            programs::find("ffmpeg")?,
+        )
+        .args(args);
         let mut process = spec.start(logs)?;
         let supervision = tokio::spawn(async move {
             loop {
@@ -128,6 +186,7 @@ impl Publisher {
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         });
+
         Ok(Self { supervision })
     }
 }
@@ -152,10 +211,12 @@ async fn serve(listener: TcpListener, server: SocketAddr) {
 
 /// Proxies one connection, renumbering the server's packets, until either side closes.
 async fn proxy(client: TcpStream, server: SocketAddr) {
-    let Ok(server) = TcpStream::connect(server).await else { return };
+    let Ok(server) = TcpStream::connect(server).await else {
+        return;
+    };
     let _ = (client.set_nodelay(true), server.set_nodelay(true));
-    let ((mut from_client, mut to_client), (mut from_server, mut to_server)) =
-        (client.into_split(), server.into_split());
+    let (mut from_client, mut to_client) = client.into_split();
+    let (mut from_server, mut to_server) = server.into_split();
     let upwards = tokio::io::copy(&mut from_client, &mut to_server);
     let downwards = async {
         let offsets = Offsets::random();
@@ -167,6 +228,7 @@ async fn proxy(client: TcpStream, server: SocketAddr) {
         }
         std::io::Result::Ok(())
     };
+
     tokio::select! {
         _ = upwards => {}
         _ = downwards => {}
@@ -181,15 +243,18 @@ impl Offsets {
         Self(uuid::Uuid::new_v4())
     }
 
-    /// Returns the offsets for the sequence number, timestamp and SSRC of the track on this interleaved channel.
+    /// Returns the offsets for the sequence number, timestamp and SSRC of the track on this
+    /// interleaved channel.
     fn of(&self, channel: u8) -> (u16, u32, u32) {
         let (high, low) = self.0.as_u64_pair();
-        let mixed = (high ^ low.rotate_left(u32::from(channel / 2) * 7 + 1)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        let mixed = (high ^ low.rotate_left(u32::from(channel / 2) * 7 + 1))
+            .wrapping_mul(0x9e37_79b9_7f4a_7c15);
         (mixed as u16, (mixed >> 16) as u32, (mixed >> 32) as u32)
     }
 }
 
-/// Removes the server's next message from the buffer and renumbers it. Returns `None` if the message is incomplete.
+/// Removes the server's next message from the buffer and renumbers it. Returns `None` if the
+/// message is incomplete.
 fn next_message(buffer: &mut BytesMut, offsets: &Offsets) -> Option<Vec<u8>> {
     if buffer.first() == Some(&b'$') {
         let length = 4 + usize::from(u16::from_be_bytes([*buffer.get(2)?, *buffer.get(3)?]));
@@ -203,6 +268,7 @@ fn next_message(buffer: &mut BytesMut, offsets: &Offsets) -> Option<Vec<u8>> {
         }
         return Some(message);
     }
+
     let head = buffer.windows(4).position(|bytes| bytes == b"\r\n\r\n")? + 4;
     let text = String::from_utf8_lossy(&buffer[..head]).into_owned();
     let length_of_body = text
@@ -213,8 +279,12 @@ fn next_message(buffer: &mut BytesMut, offsets: &Offsets) -> Option<Vec<u8>> {
         .unwrap_or(0);
     let body = buffer.get(head..head + length_of_body)?.to_vec();
     buffer.advance(head + length_of_body);
-    // Drop RTP-Info and the SSRC, which would reveal the original numbers. Both are optional for cameras.
-    let kept = text.split_inclusive("\r\n").filter(|line| !line.to_ascii_lowercase().starts_with("rtp-info:"));
+
+    // Drop RTP-Info and the SSRC, which would reveal the original numbers. Both are optional for
+    // cameras.
+    let kept = text
+        .split_inclusive("\r\n")
+        .filter(|line| !line.to_ascii_lowercase().starts_with("rtp-info:"));
     let mut message: Vec<u8> = kept.map(without_ssrc).collect::<String>().into_bytes();
     message.extend(body);
     Some(message)
@@ -223,7 +293,10 @@ fn next_message(buffer: &mut BytesMut, offsets: &Offsets) -> Option<Vec<u8>> {
 /// Removes `;ssrc=01234567` from a `Transport` header line.
 fn without_ssrc(line: &str) -> String {
     match line.split_once(";ssrc=") {
-        Some((before, rest)) => format!("{before}{}", rest.trim_start_matches(|c: char| c.is_ascii_hexdigit())),
+        Some((before, rest)) => format!(
+            "{before}{}",
+            rest.trim_start_matches(|c: char| c.is_ascii_hexdigit())
+        ),
         None => line.to_owned(),
     }
 }
@@ -239,8 +312,8 @@ fn renumber_rtp(packet: &mut [u8], (sequence, timestamp, ssrc): (u16, u32, u32))
     add(&mut packet[8..12], ssrc);
 }
 
-/// Adds the offsets to the SSRC of each packet in an RTCP compound packet, and to a sender report's RTP timestamp (RFC
-/// 3550, section 6).
+/// Adds the offsets to the SSRC of each packet in an RTCP compound packet, and to a sender report's
+/// RTP timestamp (RFC 3550, section 6).
 fn renumber_rtcp(mut packet: &mut [u8], (_, timestamp, ssrc): (u16, u32, u32)) {
     const SENDER_REPORT: u8 = 200;
     while packet.len() >= 8 {
@@ -270,23 +343,41 @@ mod tests {
     #[test]
     fn renumbers_complete_packets_and_drops_rtp_info() {
         let offsets = Offsets(uuid::Uuid::from_u128(7));
-        let rtp = [b"$\0\0\x0e".as_slice(), &[0x80, 96, 255, 255], &[0; 8], b"xy"].concat();
-        let answer = b"RTSP/1.0 200 OK\r\nRTP-Info: url=a;seq=1\r\nContent-Length: 3\r\n\r\nabc".to_vec();
+        let rtp = [
+            b"$\0\0\x0e".as_slice(),
+            &[0x80, 96, 255, 255],
+            &[0; 8],
+            b"xy",
+        ]
+        .concat();
+        let answer =
+            b"RTSP/1.0 200 OK\r\nRTP-Info: url=a;seq=1\r\nContent-Length: 3\r\n\r\nabc".to_vec();
         let mut buffer = BytesMut::from([answer, rtp.clone()].concat().as_slice());
         let whole = buffer.len();
         let mut cut = buffer.split_to(20);
-        assert_eq!(next_message(&mut cut, &offsets), None, "the message is incomplete");
+
+        assert_eq!(
+            next_message(&mut cut, &offsets),
+            None,
+            "the message is incomplete"
+        );
+
         cut.unsplit(buffer);
         let mut buffer = cut;
         assert_eq!(buffer.len(), whole);
+
         let text = next_message(&mut buffer, &offsets).expect("whole");
         assert_eq!(text, b"RTSP/1.0 200 OK\r\nContent-Length: 3\r\n\r\nabc");
         let packet = next_message(&mut buffer, &offsets).expect("whole");
         let (sequence, ..) = offsets.of(0);
-        assert_eq!(packet[6..8], 65_535_u16.wrapping_add(sequence).to_be_bytes());
+        assert_eq!(
+            packet[6..8],
+            65_535_u16.wrapping_add(sequence).to_be_bytes()
+        );
         assert_eq!((packet.len(), &packet[16..]), (rtp.len(), b"xy".as_slice()));
         assert_ne!(packet[8..16], rtp[8..16]);
         assert!(buffer.is_empty());
+
         let other = Offsets(uuid::Uuid::from_u128(8));
         assert_ne!(other.of(0), offsets.of(0), "another connection");
         assert_ne!(offsets.of(2), offsets.of(0), "another track");

@@ -1,5 +1,5 @@
-//! An HTTP proxy in front of an agent's `/v1/recordings` and `/v1/playback` routes. It simulates a skewed clock, a slow
-//! download, or an older agent that serves recordings only by time range.
+//! An HTTP proxy in front of an agent's `/v1/recordings` and `/v1/playback` routes. It simulates a
+//! skewed clock, a slow download, or an older agent that serves recordings only by time range.
 
 use std::net::SocketAddr;
 use std::num::NonZeroU32;
@@ -28,7 +28,8 @@ pub struct RecordingFaults {
     pub clock_ahead_ms: i64,
     /// The download rate limit in bytes per second, or `None` for no limit.
     pub rate_limit: Option<NonZeroU32>,
-    /// Whether to behave like an older agent, which serves recordings only by time range and not as segment files.
+    /// Whether to behave like an older agent, which serves recordings only by time range and not as
+    /// segment files.
     pub by_time: bool,
 }
 
@@ -47,8 +48,8 @@ struct Proxy {
     http: reqwest::Client,
 }
 
-/// The byte offset of the NTP time in MediaMTX's `mtxi` box, counted from the box's name. The version, stream ID,
-/// segment number and DTS come before the NTP time.
+/// The byte offset of the NTP time in MediaMTX's `mtxi` box, counted from the box's name. The
+/// version, stream ID, segment number and DTS come before the NTP time.
 const NTP_OFFSET: usize = 40;
 
 /// How often a rate-limited download sends more bytes.
@@ -61,13 +62,19 @@ impl RecordingProxy {
     ///
     /// Fails if no port can be bound.
     pub async fn start(agent: String, token: String, faults: RecordingFaults) -> Result<Self> {
-        let proxy = Arc::new(Proxy { agent, token, faults, http: reqwest::Client::new() });
+        let proxy = Arc::new(Proxy {
+            agent,
+            token,
+            faults,
+            http: reqwest::Client::new(),
+        });
         let routes = Router::new()
             .route("/v1/recordings/{*stream}", get(list))
             .route("/v1/playback/{*stream}", get(playback))
             .with_state(proxy);
         let listener = TcpListener::bind(("127.0.0.1", 0)).await?;
         let address = listener.local_addr()?;
+
         // The server runs until the task is aborted.
         let task = tokio::spawn(async move { drop(axum::serve(listener, routes).await) });
         Ok(Self { address, task })
@@ -90,15 +97,23 @@ impl Proxy {
         time.0 = time.0.saturating_add_signed(self.faults.clock_ahead_ms);
     }
 
-    /// Shifts the start time in a segment file's header, which is in nanoseconds since the Unix epoch.
+    /// Shifts the start time in a segment file's header, which is in nanoseconds since the Unix
+    /// epoch.
     fn shift_head(&self, file: &mut [u8]) {
-        let Some(name) = file.windows(4).position(|window| window == b"mtxi") else { return };
-        if let Some(ntp) = file.get_mut(name + NTP_OFFSET..).and_then(|rest| rest.first_chunk_mut()) {
-            *ntp = (i64::from_be_bytes(*ntp) + self.faults.clock_ahead_ms * 1_000_000).to_be_bytes();
+        let Some(name) = file.windows(4).position(|window| window == b"mtxi") else {
+            return;
+        };
+        if let Some(ntp) = file
+            .get_mut(name + NTP_OFFSET..)
+            .and_then(|rest| rest.first_chunk_mut())
+        {
+            *ntp =
+                (i64::from_be_bytes(*ntp) + self.faults.clock_ahead_ms * 1_000_000).to_be_bytes();
         }
     }
 
-    /// Forwards a request to the agent, after removing the simulated clock skew from the requested start time.
+    /// Forwards a request to the agent, after removing the simulated clock skew from the requested
+    /// start time.
     async fn forward(
         &self,
         what: &str,
@@ -110,9 +125,21 @@ impl Proxy {
             let start = start.as_millisecond() - self.faults.clock_ahead_ms;
             *value = UnixMillis(start.max(0) as u64).to_rfc3339();
         }
-        let request = self.http.get(format!("{}/v1/{what}/{stream}", self.agent)).bearer_auth(&self.token);
-        let answer = request.query(&query).send().await.map_err(|_| StatusCode::BAD_GATEWAY)?;
-        if answer.status().is_success() { Ok(answer) } else { Err(answer.status()) }
+
+        let request = self
+            .http
+            .get(format!("{}/v1/{what}/{stream}", self.agent))
+            .bearer_auth(&self.token);
+        let answer = request
+            .query(&query)
+            .send()
+            .await
+            .map_err(|_| StatusCode::BAD_GATEWAY)?;
+        if answer.status().is_success() {
+            Ok(answer)
+        } else {
+            Err(answer.status())
+        }
     }
 }
 
@@ -127,15 +154,23 @@ async fn list(
         // Simulate an older agent, which ignores the `ago` parameter.
         query.retain(|(name, _)| name != "ago");
     }
+
     let answer = proxy.forward("recordings", &stream, query).await?;
     let mut view: RecordingsView = answer.json().await.map_err(|_| StatusCode::BAD_GATEWAY)?;
-    view.spans.iter_mut().for_each(|span| proxy.shift(&mut span.start));
-    view.segments.iter_mut().for_each(|segment| proxy.shift(&mut segment.start));
-    view.clocks.iter_mut().for_each(|clock| proxy.shift(&mut clock.now));
+    view.spans
+        .iter_mut()
+        .for_each(|span| proxy.shift(&mut span.start));
+    view.segments
+        .iter_mut()
+        .for_each(|segment| proxy.shift(&mut segment.start));
+    view.clocks
+        .iter_mut()
+        .for_each(|clock| proxy.shift(&mut clock.now));
     if proxy.faults.by_time {
         view.segments.clear();
         view.clocks.clear();
     }
+
     Ok(axum::Json(view).into_response())
 }
 
@@ -145,31 +180,46 @@ async fn playback(
     Query(query): QueryPairs,
 ) -> Result<Response, StatusCode> {
     let asked = |name: &str| query.iter().any(|(asked, _)| asked == name);
-    let (is_file, is_index) = (asked("segment"), query.contains(&("index".to_owned(), "true".to_owned())));
+    let is_file = asked("segment");
+    let is_index = query.contains(&("index".to_owned(), "true".to_owned()));
     let mut answer = proxy.forward("playback", &stream, query).await?;
     if is_index {
         let mut index: Index = answer.json().await.map_err(|_| StatusCode::BAD_GATEWAY)?;
-        index.frames.iter_mut().for_each(|frame| proxy.shift(&mut frame.wall));
+        index
+            .frames
+            .iter_mut()
+            .for_each(|frame| proxy.shift(&mut frame.wall));
         return Ok(axum::Json(index).into_response());
     }
+
     let mut head = BytesMut::new();
     while is_file && head.len() < MAX_HEAD_BYTES {
-        let Some(piece) = answer.chunk().await.map_err(|_| StatusCode::BAD_GATEWAY)? else { break };
+        let Some(piece) = answer.chunk().await.map_err(|_| StatusCode::BAD_GATEWAY)? else {
+            break;
+        };
         head.extend_from_slice(&piece);
     }
+
     proxy.shift_head(&mut head);
     let pieces = futures::stream::iter([Ok(head.freeze())]).chain(answer.bytes_stream());
-    let Some(rate) = proxy.faults.rate_limit else { return Ok(Body::from_stream(pieces).into_response()) };
-    // Pace by elapsed time rather than by fixed sleeps, which last longer than requested on a busy machine.
-    let (began, rate) = (Instant::now(), f64::from(rate.get()));
-    let slow =
-        futures::stream::unfold((Box::pin(pieces), Bytes::new(), 0), move |(mut pieces, mut rest, given)| async move {
+    let Some(rate) = proxy.faults.rate_limit else {
+        return Ok(Body::from_stream(pieces).into_response());
+    };
+
+    // Pace by elapsed time rather than by fixed sleeps, which last longer than requested on a busy
+    // machine.
+    let began = Instant::now();
+    let rate = f64::from(rate.get());
+    let slow = futures::stream::unfold(
+        (Box::pin(pieces), Bytes::new(), 0),
+        move |(mut pieces, mut rest, given)| async move {
             while rest.is_empty() {
                 match pieces.next().await? {
                     Ok(piece) => rest = piece,
                     Err(error) => return Some((Err(error), (pieces, rest, given))),
                 }
             }
+
             loop {
                 let allowed = (began.elapsed().as_secs_f64() * rate) as usize;
                 if allowed > given {
@@ -179,6 +229,8 @@ async fn playback(
                 }
                 tokio::time::sleep(SEND_INTERVAL).await;
             }
-        });
+        },
+    );
+
     Ok(Body::from_stream(slow).into_response())
 }

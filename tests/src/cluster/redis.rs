@@ -32,16 +32,41 @@ impl Redis {
     /// # Errors
     ///
     /// Fails if `redis-server` is not installed or does not respond.
-    pub async fn start(loopback: &mut Loopback, persistence: Persistence, dir: &Path, logs: &Path) -> Result<Self> {
+    pub async fn start(
+        loopback: &mut Loopback,
+        persistence: Persistence,
+        dir: &Path,
+        logs: &Path,
+    ) -> Result<Self> {
         let address = loopback.port()?;
         let data = dir.join("redis");
         std::fs::create_dir_all(&data)?;
-        let append_only = if persistence == Persistence::Everything { "yes" } else { "no" };
+        let append_only = if persistence == Persistence::Everything {
+            "yes"
+        } else {
+            "no"
+        };
         let spec = ProcessSpec::new("redis", programs::find("redis-server")?)
-            .args(["--bind", &address.ip().to_string(), "--port", &address.port().to_string()])
+            .args([
+                "--bind",
+                &address.ip().to_string(),
+                "--port",
+                &address.port().to_string(),
+            ])
             .args(["--daemonize", "no", "--protected-mode", "no", "--save", ""])
-            .args(["--appendonly", append_only, "--appendfsync", "always", "--dir", &data.display().to_string()]);
-        let mut redis = Self { process: spec.start(logs)?, address };
+            .args([
+                "--appendonly",
+                append_only,
+                "--appendfsync",
+                "always",
+                "--dir",
+                &data.display().to_string(),
+            ]);
+
+        let mut redis = Self {
+            process: spec.start(logs)?,
+            address,
+        };
         redis.wait_ready().await?;
         Ok(redis)
     }
@@ -58,7 +83,10 @@ impl Redis {
     /// Fails if Redis does not respond.
     pub async fn connect(&self) -> Result<redis::aio::MultiplexedConnection> {
         let client = redis::Client::open(self.url())?;
-        client.get_multiplexed_async_connection().await.with_context(|| format!("Redis at {}", self.address))
+        client
+            .get_multiplexed_async_connection()
+            .await
+            .with_context(|| format!("Redis at {}", self.address))
     }
 
     /// Restarts Redis after [`Process::kill`].
@@ -75,7 +103,9 @@ impl Redis {
         wait_for("Redis to answer", TIMEOUT, async || -> Result<()> {
             self.process.check_alive()?;
             let mut connection = client.get_multiplexed_async_connection().await?;
-            redis::cmd("PING").query_async::<String>(&mut connection).await?;
+            redis::cmd("PING")
+                .query_async::<String>(&mut connection)
+                .await?;
             Ok(())
         })
         .await

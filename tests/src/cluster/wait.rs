@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 
-/// The default timeout, for things that normally take moments. It is long because the machine may be busy, and only a
-/// failing test waits this long.
+/// The default timeout, for things that normally take moments. It is long because the machine may
+/// be busy, and only a failing test waits this long.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -29,6 +29,7 @@ pub async fn wait_for<T, E: Display>(
             Ok(Err(seen)) => last = Some(seen),
             Err(_) => {}
         }
+
         if Instant::now() >= deadline {
             match last {
                 Some(seen) => bail!("waited {timeout:?} for {what}; last seen: {seen:#}"),

@@ -62,13 +62,23 @@ impl Worker {
     ///
     /// Fails if the stream cannot be opened.
     pub async fn open(config: StreamConfig) -> Result<Self> {
-        let (id, name) = (config.worker.clone(), config.stream.clone());
-        let stream = Stream::open(config).await.with_context(|| format!("{id} cannot open {name}"))?;
+        let id = config.worker.clone();
+        let name = config.stream.clone();
+        let stream = Stream::open(config)
+            .await
+            .with_context(|| format!("{id} cannot open {name}"))?;
         let received = Arc::<Mutex<Received>>::default();
         let (stop, stopped) = watch::channel(false);
         let status = stream.watch();
         let task = tokio::spawn(consume(stream, received.clone(), stopped));
-        Ok(Self { id, stream: name, status, received, stop, task })
+        Ok(Self {
+            id,
+            stream: name,
+            status,
+            received,
+            stop,
+            task,
+        })
     }
 
     /// Returns the number of video frames received so far.
@@ -100,7 +110,8 @@ impl Worker {
         self.stop.send_replace(true);
         // The task exits on the stop signal and returns nothing.
         let _ = self.task.await;
-        let received = std::mem::take(&mut *self.received.lock().unwrap_or_else(PoisonError::into_inner));
+        let received =
+            std::mem::take(&mut *self.received.lock().unwrap_or_else(PoisonError::into_inner));
         WorkerRecording {
             arrivals: received.arrivals,
             times: received.times,
@@ -118,10 +129,15 @@ impl Worker {
     }
 }
 
-async fn consume(mut stream: Stream, received: Arc<Mutex<Received>>, mut stopped: watch::Receiver<bool>) {
-    // If the worker library switched connections without verifying where the new one continues the old one, it may
-    // deliver duplicates until the first new frame arrives.
-    let (mut known, mut may_be_known) = (HashSet::new(), false);
+async fn consume(
+    mut stream: Stream,
+    received: Arc<Mutex<Received>>,
+    mut stopped: watch::Receiver<bool>,
+) {
+    // If the worker library switched connections without verifying where the new one continues the
+    // old one, it may deliver duplicates until the first new frame arrives.
+    let mut known = HashSet::new();
+    let mut may_be_known = false;
     loop {
         let next = tokio::select! {
             next = stream.next() => next,
@@ -140,8 +156,13 @@ async fn consume(mut stream: Stream, received: Arc<Mutex<Received>>, mut stopped
                         continue;
                     }
                 };
-                let hash = frame.data.annex_b().and_then(|bytes| vcl_hash_annex_b(codec, bytes));
-                // An access unit with only parameter sets is not a frame. The plain reader skips those too.
+                let hash = frame
+                    .data
+                    .annex_b()
+                    .and_then(|bytes| vcl_hash_annex_b(codec, bytes));
+
+                // An access unit with only parameter sets is not a frame. The plain reader skips
+                // those too.
                 if let Some(hash) = hash {
                     may_be_known &= !known.insert(hash);
                     received.marked.push(frame.replayed || may_be_known);
@@ -158,6 +179,10 @@ async fn consume(mut stream: Stream, received: Arc<Mutex<Received>>, mut stopped
             None => return,
         }
     }
+
     let counters = stream.close().await;
-    received.lock().unwrap_or_else(PoisonError::into_inner).counters = counters;
+    received
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner)
+        .counters = counters;
 }

@@ -1,4 +1,5 @@
-//! Runs a worker in a separate process, so that a test can kill and restart it at any moment, and parses its log.
+//! Runs a worker in a separate process, so that a test can kill and restart it at any moment, and
+//! parses its log.
 
 use std::fs::File;
 use std::io::{Read as _, Seek as _, SeekFrom};
@@ -20,7 +21,8 @@ pub struct WorkerProcess {
     log_state: Mutex<Progress>,
 }
 
-/// The worker's progress, parsed incrementally because tests poll logs of several megabytes twenty times a second.
+/// The worker's progress, parsed incrementally because tests poll logs of several megabytes twenty
+/// times a second.
 #[derive(Debug, Default)]
 struct Progress {
     bytes: u64,
@@ -38,7 +40,10 @@ pub struct Run {
 impl Progress {
     /// Parses the complete lines in the next part of the log.
     fn add(&mut self, text: &str) {
-        for line in text.split_inclusive('\n').filter(|line| line.ends_with('\n')) {
+        for line in text
+            .split_inclusive('\n')
+            .filter(|line| line.ends_with('\n'))
+        {
             self.bytes += line.len() as u64;
             // Use `contains`, because a kill may have left the previous line unterminated.
             if line.contains("start ") {
@@ -51,8 +56,8 @@ impl Progress {
     }
 }
 
-/// The combined results of all runs of a worker, parsed from its log. A run lasts from one start of the process to the
-/// next.
+/// The combined results of all runs of a worker, parsed from its log. A run lasts from one start of
+/// the process to the next.
 #[derive(Debug, Default)]
 pub struct RunHistory {
     /// How the worker reported that it started, for each start of its process.
@@ -63,8 +68,8 @@ pub struct RunHistory {
     pub repeated: usize,
     /// The number of frames that came from recordings.
     pub recorded: usize,
-    /// The gaps in the stream that the worker reported. A gap that is reported again after a restart, while the worker
-    /// replays a recording, is listed once.
+    /// The gaps in the stream that the worker reported. A gap that is reported again after a
+    /// restart, while the worker replays a recording, is listed once.
     pub gaps: Vec<Gap>,
     pub errors: Vec<String>,
     /// The furthest that the worker was behind the camera while replaying a recording, in seconds.
@@ -82,15 +87,23 @@ pub struct Gap {
 }
 
 impl WorkerProcess {
-    /// Starts a worker. `journal` is its checkpoint directory, and `redis` selects whether it uses Redis.
+    /// Starts a worker. `journal` is its checkpoint directory, and `redis` selects whether it uses
+    /// Redis.
     ///
     /// # Errors
     /// Fails if the process cannot be started.
-    pub fn start(cluster: &TestCluster, id: &str, stream: &str, journal: Option<&Path>, redis: bool) -> Result<Self> {
+    pub fn start(
+        cluster: &TestCluster,
+        id: &str,
+        stream: &str,
+        journal: Option<&Path>,
+        redis: bool,
+    ) -> Result<Self> {
         Self::start_copy(cluster, id, id, stream, journal, redis)
     }
 
-    /// Starts a worker as [`WorkerProcess::start`] does, but with a process and log name that differs from its ID.
+    /// Starts a worker as [`WorkerProcess::start`] does, but with a process and log name that
+    /// differs from its ID.
     ///
     /// # Errors
     ///
@@ -104,16 +117,27 @@ impl WorkerProcess {
         redis: bool,
     ) -> Result<Self> {
         let spec = Self::spec(cluster, id, process, stream, journal, redis)?;
-        Ok(Self { process: spec.start(&cluster.logs())?, log_state: Mutex::default() })
+        Ok(Self {
+            process: spec.start(&cluster.logs())?,
+            log_state: Mutex::default(),
+        })
     }
 
     /// Starts a worker that uses the library's default recording timeout.
     ///
     /// # Errors
     /// Fails if the process cannot be started.
-    pub fn start_with_default_timeout(cluster: &TestCluster, id: &str, stream: &str) -> Result<Self> {
-        let spec = Self::spec(cluster, id, id, stream, None, true)?.env("MTXFLEET_LAB_IMPATIENT", "yes");
-        Ok(Self { process: spec.start(&cluster.logs())?, log_state: Mutex::default() })
+    pub fn start_with_default_timeout(
+        cluster: &TestCluster,
+        id: &str,
+        stream: &str,
+    ) -> Result<Self> {
+        let spec =
+            Self::spec(cluster, id, id, stream, None, true)?.env("MTXFLEET_LAB_IMPATIENT", "yes");
+        Ok(Self {
+            process: spec.start(&cluster.logs())?,
+            log_state: Mutex::default(),
+        })
     }
 
     fn spec(
@@ -124,11 +148,26 @@ impl WorkerProcess {
         journal: Option<&Path>,
         redis: bool,
     ) -> Result<ProcessSpec> {
-        let redis = cluster.redis.as_ref().filter(|_| redis).map(super::redis::Redis::url);
-        let journal = journal.map_or_else(|| "-".to_owned(), |directory| directory.display().to_string());
+        let redis = cluster
+            .redis
+            .as_ref()
+            .filter(|_| redis)
+            .map(super::redis::Redis::url);
+        let journal = journal.map_or_else(
+            || "-".to_owned(),
+            |directory| directory.display().to_string(),
+        );
         let url = format!("rtsp://{}", cluster.balancer.live);
-        let fixed =
-            [&url, super::CLUSTER, stream, id, &cluster.worker_token(), &journal, redis.as_deref().unwrap_or("-")];
+        let fixed = [
+            &url,
+            super::CLUSTER,
+            stream,
+            id,
+            &cluster.worker_token(),
+            &journal,
+            redis.as_deref().unwrap_or("-"),
+        ];
+
         let agents = cluster.nodes.iter().map(|node| node.agent.url());
         let spec = ProcessSpec::new(process, programs::of_workspace("mtxfleet-lab-worker")?);
         Ok(spec.args(fixed.map(str::to_owned)).args(agents))
@@ -143,19 +182,28 @@ impl WorkerProcess {
         Ok(self.progress()?.runs.iter().map(|run| run.frames).sum())
     }
 
-    /// Returns what the worker received between its start with this number and the next start. The first start has the
-    /// number 1.
+    /// Returns what the worker received between its start with this number and the next start. The
+    /// first start has the number 1.
     ///
     /// # Errors
     ///
     /// Fails if the log cannot be read.
     pub fn run(&self, number: usize) -> Result<Run> {
-        Ok(self.progress()?.runs.get(number - 1).copied().unwrap_or_default())
+        Ok(self
+            .progress()?
+            .runs
+            .get(number - 1)
+            .copied()
+            .unwrap_or_default())
     }
 
     fn progress(&self) -> Result<MutexGuard<'_, Progress>> {
-        let mut seen = self.log_state.lock().unwrap_or_else(PoisonError::into_inner);
-        let (mut log, mut more) = (File::open(self.process.log_path())?, String::new());
+        let mut seen = self
+            .log_state
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        let mut log = File::open(self.process.log_path())?;
+        let mut more = String::new();
         log.seek(SeekFrom::Start(seen.bytes))?;
         log.read_to_string(&mut more)?;
         seen.add(&more);
@@ -196,23 +244,43 @@ impl RunHistory {
                 }
                 Some(("G", gap)) => {
                     let (after, before) = gap.split_once(' ').context("a gap without its end")?;
-                    let gap = Gap { after: after.parse().ok(), before: before.parse()? };
-                    if !runs.gaps[..gaps_of_earlier_runs].iter().any(|reported| reported.after == gap.after) {
+                    let gap = Gap {
+                        after: after.parse().ok(),
+                        before: before.parse()?,
+                    };
+                    if !runs.gaps[..gaps_of_earlier_runs]
+                        .iter()
+                        .any(|reported| reported.after == gap.after)
+                    {
                         runs.gaps.push(gap);
                     }
                 }
                 // A kill may truncate a line.
-                Some(("R", backlog)) => runs.max_backlog = runs.max_backlog.max(backlog.parse().unwrap_or(0.0)),
+                Some(("R", backlog)) => {
+                    runs.max_backlog = runs.max_backlog.max(backlog.parse().unwrap_or(0.0))
+                }
                 Some(("C", rate)) => {
-                    runs.best_rate = runs.best_rate.into_iter().chain(rate.parse().ok()).reduce(f64::max);
+                    runs.best_rate = runs
+                        .best_rate
+                        .into_iter()
+                        .chain(rate.parse().ok())
+                        .reduce(f64::max);
                 }
                 Some(("E", error)) => runs.errors.push(error.to_owned()),
                 Some(("F", frame)) => {
                     let (hash, rest) = frame.split_once(' ').context("a frame without its kind")?;
                     let (kind, _time) = rest.split_once(' ').unwrap_or((rest, ""));
-                    // A kill may truncate a line, but only for a frame that was not yet marked as done.
-                    let Ok(hash) = u64::from_str_radix(hash, 16) else { continue };
-                    ensure!(["new", "early", "replayed", "recorded"].contains(&kind), "{line}");
+                    // A kill may truncate a line, but only for a frame that was not yet marked as
+                    // done.
+                    let Ok(hash) = u64::from_str_radix(hash, 16) else {
+                        continue;
+                    };
+
+                    ensure!(
+                        ["new", "early", "replayed", "recorded"].contains(&kind),
+                        "{line}"
+                    );
+
                     runs.recorded += usize::from(["replayed", "recorded"].contains(&kind));
                     if !seen.insert(hash) && ["early", "replayed"].contains(&kind) {
                         runs.repeated += 1;
@@ -223,6 +291,7 @@ impl RunHistory {
                 _ => {}
             }
         }
+
         Ok(runs)
     }
 }
@@ -233,20 +302,43 @@ mod tests {
 
     #[test]
     fn only_complete_lines_count_toward_their_run() {
-        let (log, mut seen) = ("start live\nF 1 new 0\nF 2 nstart resumed 1\nF 2 replayed 1\n", Progress::default());
+        let log = "start live\nF 1 new 0\nF 2 nstart resumed 1\nF 2 replayed 1\n";
+        let mut seen = Progress::default();
         for written in 0..=log.len() {
             seen.add(&log[seen.bytes as usize..written]);
         }
-        assert_eq!(seen.runs, [Run { frames: 1, is_live: true }, Run { frames: 1, is_live: false }]);
+
+        assert_eq!(
+            seen.runs,
+            [
+                Run {
+                    frames: 1,
+                    is_live: true
+                },
+                Run {
+                    frames: 1,
+                    is_live: false
+                }
+            ]
+        );
     }
 
     #[test]
     fn gap_reported_again_after_restart_counts_once() {
-        let log = "start live\nF 1 new\nG 3600 18000\nF 5 new\nstart resumed 1\nG 3600 18001\nF 5 replayed\nF 6 new\n";
+        let log = "start live\nF 1 new\nG 3600 18000\nF 5 new\nstart resumed 1\nG 3600 18001\n\
+             F 5 replayed\nF 6 new\n";
         let runs = RunHistory::of(log).expect("a log");
-        assert_eq!(runs.gaps, [Gap { after: Some(3600), before: 18000 }]);
+        assert_eq!(
+            runs.gaps,
+            [Gap {
+                after: Some(3600),
+                before: 18000
+            }]
+        );
         assert_eq!((runs.frames.len(), runs.repeated), (3, 1));
-        let twice_in_one_life = RunHistory::of("start live\nG 3600 18000\nG 3600 18000\n").expect("a log");
+
+        let twice_in_one_life =
+            RunHistory::of("start live\nG 3600 18000\nG 3600 18000\n").expect("a log");
         assert_eq!(twice_in_one_life.gaps.len(), 2);
     }
 }

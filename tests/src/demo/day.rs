@@ -1,5 +1,5 @@
-//! The second part of the demo, which simulates 24 hours in three minutes. The number of viewers rises tenfold and
-//! falls again, and the distribution cluster scales to match.
+//! The second part of the demo, which simulates 24 hours in three minutes. The number of viewers
+//! rises tenfold and falls again, and the distribution cluster scales to match.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -22,10 +22,16 @@ use crate::server_binary::ServerBinary;
 /// The real time that the simulated 24 hours take.
 const DAY: Duration = Duration::from_secs(180);
 
-/// Each camera has one worker and one plain reader all day. The plain reader is disconnected whenever its node drains.
-const AUDIENCE: PerCamera = PerCamera { workers: 1, controls: 1, viewers: 0 };
+/// Each camera has one worker and one plain reader all day. The plain reader is disconnected
+/// whenever its node drains.
+const AUDIENCE: PerCamera = PerCamera {
+    workers: 1,
+    controls: 1,
+    viewers: 0,
+};
 
-/// Pairs of hour and number of viewers, interpolated linearly. There is a spike at noon and a peak in the evening.
+/// Pairs of hour and number of viewers, interpolated linearly. There is a spike at noon and a peak
+/// in the evening.
 const VIEWERS: [(f64, f64); 11] = [
     (0.0, 4.0),
     (6.0, 4.0),
@@ -46,9 +52,10 @@ const READERS_PER_NODE: u32 = 10;
 const MIN: u32 = 2;
 const MAX: u32 = 6;
 
-/// The simulated hour from which nodes without workers are protected from scale-in. The protection ends once a node
-/// with workers has been chosen for a drain. Without it, the orchestrator would drain the nodes without workers first,
-/// and the demo would not show that workers survive a scale-in.
+/// The simulated hour from which nodes without workers are protected from scale-in. The protection
+/// ends once a node with workers has been chosen for a drain. Without it, the orchestrator would
+/// drain the nodes without workers first, and the demo would not show that workers survive a
+/// scale-in.
 const EVENING: f64 = 21.0;
 
 /// How often the number of viewers is adjusted.
@@ -57,7 +64,8 @@ const STEP: Duration = Duration::from_millis(250);
 /// How often the fleet is sampled.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long after midnight the cluster may take to finish its drains and return to its minimum size.
+/// How long after midnight the cluster may take to finish its drains and return to its minimum
+/// size.
 const SCALE_IN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// One sample of the fleet's size and load.
@@ -90,8 +98,8 @@ pub struct Day {
 }
 
 impl Day {
-    /// Returns whether the cluster scaled out and in, at least one worker moved, and every worker received every frame
-    /// once and in order.
+    /// Returns whether the cluster scaled out and in, at least one worker moved, and every worker
+    /// received every frame once and in order.
     #[must_use]
     pub fn passed(&self) -> bool {
         self.results.imperfect().next().is_none() && self.grew_and_shrank() && self.handovers() > 0
@@ -103,11 +111,17 @@ impl Day {
     }
 
     pub(super) fn handovers(&self) -> u64 {
-        self.results.workers.iter().filter_map(|row| row.counters).map(|counters| counters.handovers).sum()
+        self.results
+            .workers
+            .iter()
+            .filter_map(|row| row.counters)
+            .map(|counters| counters.handovers)
+            .sum()
     }
 }
 
-/// Starts a fleet whose distribution nodes come from the local cloud driver, and runs the simulated day.
+/// Starts a fleet whose distribution nodes come from the local cloud driver, and runs the simulated
+/// day.
 ///
 /// # Errors
 /// Fails if a part of the fleet does not start or stops responding.
@@ -118,17 +132,36 @@ pub(super) async fn run(server: Option<ServerBinary>) -> Result<(TestCluster, Da
         min: MIN,
         max: MAX,
         launch_delay: Duration::from_secs(2),
-        policy: CloudSettings::policy(READERS_PER_NODE, Duration::from_secs(2), Duration::from_secs(8)),
+        policy: CloudSettings::policy(
+            READERS_PER_NODE,
+            Duration::from_secs(2),
+            Duration::from_secs(8),
+        ),
         ..CloudSettings::default()
     };
-    let settings = Settings { drain: "viewer_window = \"3s\"\nviewer_cut = \"2s\"\n".to_owned(), ..Settings::demo() };
-    let mut builder = TestCluster::builder().cameras(CameraKind::DEMO).settings(settings).cloud(cloud);
+
+    let settings = Settings {
+        drain: "viewer_window = \"3s\"\nviewer_cut = \"2s\"\n".to_owned(),
+        ..Settings::demo()
+    };
+    let mut builder = TestCluster::builder()
+        .cameras(CameraKind::DEMO)
+        .settings(settings)
+        .cloud(cloud);
     if let Some(server) = server {
         builder = builder.server(server);
     }
+
     let cluster = builder.start().await?;
     let audience = Audience::start(&cluster, AUDIENCE).await?;
-    progress::day_begins(&cluster, &audience, MIN, MAX, READERS_PER_NODE, began.elapsed());
+    progress::day_begins(
+        &cluster,
+        &audience,
+        MIN,
+        MAX,
+        READERS_PER_NODE,
+        began.elapsed(),
+    );
 
     let steady = (audience.workers.len() + audience.controls.len()) as u32;
     let mut monitor = Monitor::new(&cluster, steady);
@@ -137,6 +170,7 @@ pub(super) async fn run(server: Option<ServerBinary>) -> Result<(TestCluster, Da
     let midnight = tokio::time::Instant::now();
     let mut steps = tokio::time::interval(STEP);
     steps.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+
     while midnight.elapsed() < DAY {
         steps.tick().await;
         let hour = 24.0 * midnight.elapsed().as_secs_f64() / DAY.as_secs_f64();
@@ -145,31 +179,47 @@ pub(super) async fn run(server: Option<ServerBinary>) -> Result<(TestCluster, Da
             // Dropping the viewer closes its connection without a TEARDOWN.
             viewers.pop();
         }
+
         while viewers.len() < wanted {
             viewers.push(cluster.plain_reader(camera_for_viewer(&cluster, viewers.len())));
         }
         monitor.sample(hour.min(24.0), viewers.len()).await?;
+
         match &mut protected {
-            None if hour >= EVENING => protected = Some(ProtectedNodes::begin(&cluster, monitor.drained).await?),
-            Some(protected) if monitor.drained > protected.drained_before => protected.end().await?,
+            None if hour >= EVENING => {
+                protected = Some(ProtectedNodes::begin(&cluster, monitor.drained).await?)
+            }
+            Some(protected) if monitor.drained > protected.drained_before => {
+                protected.end().await?
+            }
             _ => {}
         }
     }
+
     if let Some(protected) = &mut protected {
         protected.end().await?;
     }
+
     // Let the last drains of the evening finish.
     let cloud = cluster.cloud()?;
-    wait_for("the cluster to return to its minimum size", SCALE_IN_TIMEOUT, async || {
-        let paid = cloud.present().await?;
-        anyhow::ensure!(paid as u32 <= MIN, "{paid} instances");
-        Ok(())
-    })
+    wait_for(
+        "the cluster to return to its minimum size",
+        SCALE_IN_TIMEOUT,
+        async || {
+            let paid = cloud.present().await?;
+            anyhow::ensure!(paid as u32 <= MIN, "{paid} instances");
+            Ok(())
+        },
+    )
     .await?;
+
     monitor.final_sample(viewers.len()).await?;
     audience.wait_for_more(25, TIMEOUT).await?;
     drop(viewers);
-    progress::note("Comparing the frames that each reader received with the frames that its camera sent...");
+    progress::note(
+        "Comparing the frames that each reader received with the frames that its camera sent...",
+    );
+
     let results = audience.finish().await?;
     let day = monitor.day(results);
     super::table::print(&cluster, &day.results);
@@ -187,15 +237,29 @@ struct ProtectedNodes {
 
 impl ProtectedNodes {
     async fn begin(cluster: &TestCluster, drained_before: u32) -> Result<Self> {
-        let with_workers: Vec<NodeId> =
-            cluster.legs().await?.into_iter().filter(|(_, legs)| *legs > 0).map(|(node, _)| node).collect();
+        let with_workers: Vec<NodeId> = cluster
+            .legs()
+            .await?
+            .into_iter()
+            .filter(|(_, legs)| *legs > 0)
+            .map(|(node, _)| node)
+            .collect();
         let mut nodes = cluster.cloud_nodes().await?;
         nodes.retain(|node| !with_workers.contains(&node.id));
+
         for node in &nodes {
             node.api.protect(true).await?;
         }
-        progress::protected(&nodes.iter().map(|node| node.id.as_str()).collect::<Vec<_>>());
-        Ok(Self { nodes, drained_before })
+        progress::protected(
+            &nodes
+                .iter()
+                .map(|node| node.id.as_str())
+                .collect::<Vec<_>>(),
+        );
+        Ok(Self {
+            nodes,
+            drained_before,
+        })
     }
 
     async fn end(&mut self) -> Result<()> {
@@ -206,8 +270,8 @@ impl ProtectedNodes {
     }
 }
 
-/// Chooses a camera for the viewer with this number. Earlier cameras are more popular, and half of the viewers watch
-/// the first.
+/// Chooses a camera for the viewer with this number. Earlier cameras are more popular, and half of
+/// the viewers watch the first.
 fn camera_for_viewer(cluster: &TestCluster, number: usize) -> &str {
     let ranks = [0, 1, 0, 2, 0, 1, 0, 3];
     &cluster.cameras[ranks[number % ranks.len()] % cluster.cameras.len()].name
@@ -216,7 +280,8 @@ fn camera_for_viewer(cluster: &TestCluster, number: usize) -> &str {
 fn viewers_at(hour: f64) -> usize {
     let line = VIEWERS.windows(2).find(|line| hour <= line[1].0);
     line.map_or(VIEWERS[VIEWERS.len() - 1].1, |line| {
-        let ((from, low), (to, high)) = (line[0], line[1]);
+        let (from, low) = line[0];
+        let (to, high) = line[1];
         low + (high - low) * (hour - from) / (to - from)
     })
     .round() as usize
@@ -231,8 +296,8 @@ struct Monitor<'a> {
     samples: Vec<Sample>,
     node_seconds: f64,
     seconds: f64,
-    /// The number of the last decision printed for each orchestrator. A new orchestrator does not continue its
-    /// predecessor's numbering.
+    /// The number of the last decision printed for each orchestrator. A new orchestrator does not
+    /// continue its predecessor's numbering.
     last_printed: BTreeMap<NodeId, u64>,
     launched: u32,
     drained: u32,
@@ -254,18 +319,35 @@ impl<'a> Monitor<'a> {
     }
 
     async fn sample(&mut self, hour: f64, viewers: usize) -> Result<()> {
-        if self.last_sampled.is_some_and(|last_sampled| last_sampled.elapsed() < SAMPLE_INTERVAL) {
+        if self
+            .last_sampled
+            .is_some_and(|last_sampled| last_sampled.elapsed() < SAMPLE_INTERVAL)
+        {
             return Ok(());
         }
-        let since =
-            self.last_sampled.replace(Instant::now()).map_or(0.0, |last_sampled| last_sampled.elapsed().as_secs_f64());
+
+        let since = self
+            .last_sampled
+            .replace(Instant::now())
+            .map_or(0.0, |last_sampled| last_sampled.elapsed().as_secs_f64());
         let group = self.cluster.cloud()?.group().await?;
         let paid = group.instances.len() as u32;
-        let serving = group.instances.iter().filter(|i| i.state == InstanceState::InService).count() as u32;
+        let serving = group
+            .instances
+            .iter()
+            .filter(|i| i.state == InstanceState::InService)
+            .count() as u32;
         self.node_seconds += since * f64::from(paid);
         self.seconds += since;
-        let sample = Sample { hour, readers: viewers as u32 + self.steady, paid, serving };
+
+        let sample = Sample {
+            hour,
+            readers: viewers as u32 + self.steady,
+            paid,
+            serving,
+        };
         self.samples.push(sample);
+
         for decision in self.new_decisions().await? {
             match decision.outcome {
                 OutcomeView::Grow { launch, .. } => self.launched += launch,
@@ -278,29 +360,49 @@ impl<'a> Monitor<'a> {
     }
 
     async fn final_sample(&mut self, viewers: usize) -> Result<()> {
-        self.last_sampled = self.last_sampled.and_then(|last_sampled| last_sampled.checked_sub(SAMPLE_INTERVAL));
+        self.last_sampled = self
+            .last_sampled
+            .and_then(|last_sampled| last_sampled.checked_sub(SAMPLE_INTERVAL));
         self.sample(24.0, viewers).await
     }
 
     /// Returns the decisions since the last sample that launch or drain nodes.
     async fn new_decisions(&mut self) -> Result<Vec<DecisionView>> {
-        let seen_by = self.cluster.of_role(Role::Ingestion).next().context("the test cluster has no ingestion node")?;
+        let seen_by = self
+            .cluster
+            .of_role(Role::Ingestion)
+            .next()
+            .context("the test cluster has no ingestion node")?;
         let views = seen_by.agent.orchestrators().await?;
-        let decisions =
-            views.into_iter().filter(|view| view.role == Role::Distribution).flat_map(|view| view.decisions);
+        let decisions = views
+            .into_iter()
+            .filter(|view| view.role == Role::Distribution)
+            .flat_map(|view| view.decisions);
         let is_new = |decision: &DecisionView| {
-            self.last_printed.get(&decision.by).is_none_or(|last_printed| decision.number > *last_printed)
+            self.last_printed
+                .get(&decision.by)
+                .is_none_or(|last_printed| decision.number > *last_printed)
         };
         let new: Vec<DecisionView> = decisions.filter(is_new).collect();
+
         for decision in &new {
             let last_printed = self.last_printed.entry(decision.by.clone()).or_default();
             *last_printed = decision.number.max(*last_printed);
         }
-        Ok(new.into_iter().filter(|decision| decision.outcome != OutcomeView::Nothing).collect())
+
+        Ok(new
+            .into_iter()
+            .filter(|decision| decision.outcome != OutcomeView::Nothing)
+            .collect())
     }
 
     fn day(self, results: Results) -> Day {
-        let peak = self.samples.iter().map(|sample| sample.paid).max().unwrap_or(0);
+        let peak = self
+            .samples
+            .iter()
+            .map(|sample| sample.paid)
+            .max()
+            .unwrap_or(0);
         Day {
             samples: self.samples,
             node_minutes: self.node_seconds / 60.0,
@@ -319,9 +421,16 @@ mod tests {
 
     #[test]
     fn viewers_swing_tenfold_over_the_day() {
-        let day: Vec<usize> = (0..=240).map(|tenth| viewers_at(f64::from(tenth) / 10.0)).collect();
-        let (least, most) = (day.iter().min().expect("some"), day.iter().max().expect("some"));
+        let day: Vec<usize> = (0..=240)
+            .map(|tenth| viewers_at(f64::from(tenth) / 10.0))
+            .collect();
+        let least = day.iter().min().expect("some");
+        let most = day.iter().max().expect("some");
         assert_eq!(*most, 10 * least);
-        assert_eq!(day.first(), day.last(), "the day must end with as many viewers as it started with");
+        assert_eq!(
+            day.first(),
+            day.last(),
+            "the day must end with as many viewers as it started with"
+        );
     }
 }

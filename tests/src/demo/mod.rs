@@ -1,5 +1,6 @@
-//! The demo, which has two parts. The first runs one ingestion node, three distribution nodes and four cameras, and
-//! drains a node while workers and viewers are reading. The second, [`day`], shows the fleet scaling automatically.
+//! The demo, which has two parts. The first runs one ingestion node, three distribution nodes and
+//! four cameras, and drains a node while workers and viewers are reading. The second, [`day`],
+//! shows the fleet scaling automatically.
 
 mod chart;
 mod day;
@@ -25,8 +26,8 @@ use crate::cluster::node::Settings;
 use crate::cluster::wait::TIMEOUT;
 use crate::cluster::{TestCluster, drain};
 
-/// Starts a fleet on this machine, drains a node, and checks every frame that each reader received against what its
-/// camera sent.
+/// Starts a fleet on this machine, drains a node, and checks every frame that each reader received
+/// against what its camera sent.
 #[derive(Debug, Parser)]
 #[command(name = "mtxfleet-demo")]
 pub struct Options {
@@ -36,7 +37,8 @@ pub struct Options {
     /// Keep the fleet running after the demo and print its addresses; stop it with Ctrl-C
     #[arg(long)]
     pub keep: bool,
-    /// Number of drains to run in sequence; each drained node returns to service before the next drain
+    /// Number of drains to run in sequence; each drained node returns to service before the next
+    /// drain
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub drains: u32,
     /// Run only the drain and skip the three-minute autoscaling part
@@ -66,9 +68,14 @@ struct Report<'a> {
 const BALANCER: &str = "lb-2";
 
 /// How many readers of each kind the demo starts for each camera.
-const AUDIENCE: PerCamera = PerCamera { workers: 2, controls: 2, viewers: 0 };
+const AUDIENCE: PerCamera = PerCamera {
+    workers: 2,
+    controls: 2,
+    viewers: 0,
+};
 
-/// Frames that every worker must receive before the first drain and after each drain (3 seconds of video).
+/// Frames that every worker must receive before the first drain and after each drain (3 seconds of
+/// video).
 const SETTLE_FRAMES: usize = 75;
 
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(90);
@@ -76,20 +83,25 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(90);
 /// Runs the demo and prints its progress and results.
 ///
 /// # Errors
-/// Fails if a part of the fleet does not start or a drain does not finish. Lost frames are reported in the outcome, not
-/// as an error.
+/// Fails if a part of the fleet does not start or a drain does not finish. Lost frames are reported
+/// in the outcome, not as an error.
 pub async fn run(options: Options) -> Result<Outcome> {
     let began = Instant::now();
     progress::title("mtxfleet demo: draining a node without losing a frame");
-    let mut builder = TestCluster::builder().cameras(CameraKind::DEMO).settings(Settings::demo());
+    let mut builder = TestCluster::builder()
+        .cameras(CameraKind::DEMO)
+        .settings(Settings::demo());
     if options.stand_in {
         builder = builder.server(crate::server_binary::find_mock()?);
     }
+
     let cluster = builder.start().await?;
     progress::fleet(&cluster, began.elapsed());
     let nodes: Vec<NodeId> = distribution(&cluster).map(|node| node.id.clone()).collect();
-    let (balancer, mut audience) =
-        tokio::try_join!(FleetBalancer::start(BALANCER, &cluster, &nodes), Audience::start(&cluster, AUDIENCE))?;
+    let (balancer, mut audience) = tokio::try_join!(
+        FleetBalancer::start(BALANCER, &cluster, &nodes),
+        Audience::start(&cluster, AUDIENCE)
+    )?;
     audience.watch_through(balancer.live).await?;
     progress::audience(&audience, began.elapsed());
     audience.wait_for_more(SETTLE_FRAMES, TIMEOUT).await?;
@@ -102,6 +114,7 @@ pub async fn run(options: Options) -> Result<Outcome> {
         }
         let node = choose(&cluster).await?;
         progress::drain_begins(&cluster, &node, number, options.drains).await?;
+
         let agent = &cluster.node(&node)?.agent;
         let mut show = progress::Phases::default();
         let record = drain::run(agent, "demo", DRAIN_TIMEOUT, |view| show.update(view)).await?;
@@ -111,9 +124,12 @@ pub async fn run(options: Options) -> Result<Outcome> {
         last = Some(node);
     }
 
-    progress::note("Comparing the frames that each reader received with the frames that its camera sent...");
+    progress::note(
+        "Comparing the frames that each reader received with the frames that its camera sent...",
+    );
     let results = audience.finish().await?;
     table::print(&cluster, &results);
+
     let mut outcome = Outcome::of(&results, records.len(), began.elapsed());
     println!("{outcome}");
     let (cluster, day) = if options.quick {
@@ -128,44 +144,76 @@ pub async fn run(options: Options) -> Result<Outcome> {
     if let Some(path) = &options.json {
         let drain = records.last().context("no drain was run")?;
         let server = cluster.server.kind.to_string();
-        let report = Report { server, drain, drains: &records, results: &results, day: day.as_ref() };
+        let report = Report {
+            server,
+            drain,
+            drains: &records,
+            results: &results,
+            day: day.as_ref(),
+        };
         let text = serde_json::to_string_pretty(&report)?;
-        std::fs::write(path, text + "\n").with_context(|| format!("cannot write {}", path.display()))?;
+        std::fs::write(path, text + "\n")
+            .with_context(|| format!("cannot write {}", path.display()))?;
         progress::note(&format!("Wrote the results to {}", path.display()));
     }
+
     if let Some(day) = day {
         outcome = outcome.with(&day, began.elapsed());
         println!("{outcome}");
     }
     if options.keep {
         progress::addresses(&cluster);
-        tokio::signal::ctrl_c().await.context("cannot wait for Ctrl-C")?;
+        tokio::signal::ctrl_c()
+            .await
+            .context("cannot wait for Ctrl-C")?;
     }
     Ok(outcome)
 }
 
 /// Chooses the node to drain.
 ///
-/// It should serve both an ordinary RTSP reader and the balancer, so that all kinds of reader go through the same
-/// drain. Among such nodes, the one with the most worker connections is chosen.
+/// It should serve both an ordinary RTSP reader and the balancer, so that all kinds of reader go
+/// through the same drain. Among such nodes, the one with the most worker connections is chosen.
 async fn choose(cluster: &TestCluster) -> Result<NodeId> {
     let mut best: Option<([bool; 2], usize, NodeId)> = None;
     for (node, legs) in cluster.legs().await? {
         let streams = cluster.node(&node)?.agent.streams().await?;
-        let readers: u32 = streams.iter().filter(|s| s.node == node).map(|s| s.stream.readers).sum();
-        let mut here = streams.iter().filter(|s| s.node == node).flat_map(|s| &s.stream.legs);
-        let candidate = ([readers > 0, here.any(|leg| leg.worker.as_str().starts_with(BALANCER))], legs, node);
-        if best.as_ref().is_none_or(|best| (best.0, best.1) < (candidate.0, candidate.1)) {
+        let readers: u32 = streams
+            .iter()
+            .filter(|s| s.node == node)
+            .map(|s| s.stream.readers)
+            .sum();
+        let mut here = streams
+            .iter()
+            .filter(|s| s.node == node)
+            .flat_map(|s| &s.stream.legs);
+        let candidate = (
+            [
+                readers > 0,
+                here.any(|leg| leg.worker.as_str().starts_with(BALANCER)),
+            ],
+            legs,
+            node,
+        );
+
+        if best
+            .as_ref()
+            .is_none_or(|best| (best.0, best.1) < (candidate.0, candidate.1))
+        {
             best = Some(candidate);
         }
     }
+
     Ok(best.context("the test cluster has no distribution node")?.2)
 }
 
 /// Undrains a node and waits until it is in service and HAProxy routes to it again.
 async fn undrain(cluster: &TestCluster, node: &NodeId) -> Result<()> {
     let agent = &cluster.node(node)?.agent;
-    agent.undrain().await?.with_context(|| format!("{node} refused to return to service"))?;
+    agent
+        .undrain()
+        .await?
+        .with_context(|| format!("{node} refused to return to service"))?;
     cluster.wait_in_service(node, TIMEOUT).await
 }
 

@@ -6,10 +6,12 @@ use std::time::Duration;
 use super::day::Day;
 use crate::cluster::audience::{ReaderResult, Results};
 
-/// The result of the demo: whether any frames were lost, and whether the drains affected any readers at all.
+/// The result of the demo: whether any frames were lost, and whether the drains affected any
+/// readers at all.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Outcome {
-    /// A description of each worker or balancer viewer that did not receive every frame once and in order.
+    /// A description of each worker or balancer viewer that did not receive every frame once and in
+    /// order.
     imperfect: Vec<String>,
     workers: usize,
     viewers: usize,
@@ -37,7 +39,12 @@ impl Outcome {
             imperfect: results.imperfect().map(describe).collect(),
             workers: results.workers.len(),
             viewers: results.via_balancer.len(),
-            frames: results.workers.iter().chain(&results.via_balancer).map(|row| row.frames.sent).sum(),
+            frames: results
+                .workers
+                .iter()
+                .chain(&results.via_balancer)
+                .map(|row| row.frames.sent)
+                .sum(),
             lost_by_control: results.lost_by_control(),
             drains,
             took,
@@ -56,14 +63,25 @@ impl Outcome {
             frames: rows.iter().map(|row| row.frames.sent).sum(),
             lost: rows.iter().map(|row| row.frames.lost).sum(),
         };
-        let imperfect = self.imperfect.into_iter().chain(day.results.imperfect().map(describe)).collect();
-        Self { imperfect, day: Some(outcome), took, ..self }
+        let imperfect = self
+            .imperfect
+            .into_iter()
+            .chain(day.results.imperfect().map(describe))
+            .collect();
+
+        Self {
+            imperfect,
+            day: Some(outcome),
+            took,
+            ..self
+        }
     }
 
-    /// Returns whether the demo passed. Workers and the viewers behind `mtxfleet balancer` must receive every frame
-    /// once and in order. The viewers behind plain HAProxy are the control group and must lose some frames, which shows
-    /// that the drains would have interrupted an unprotected client. If the demo also ran the simulated day of
-    /// autoscaling (`day`), that part must pass too.
+    /// Returns whether the demo passed. Workers and the viewers behind `mtxfleet balancer` must
+    /// receive every frame once and in order. The viewers behind plain HAProxy are the control
+    /// group and must lose some frames, which shows that the drains would have interrupted an
+    /// unprotected client. If the demo also ran the simulated day of autoscaling (`day`), that part
+    /// must pass too.
     #[must_use]
     pub fn passed(&self) -> bool {
         let day = self.day.as_ref().is_none_or(|day| day.passed);
@@ -85,15 +103,20 @@ impl fmt::Display for Outcome {
                 writeln!(f, "  {line}")?;
             }
         }
+
         if self.lost_by_control == 0 {
             writeln!(
                 f,
-                "INCONCLUSIVE: the HAProxy viewers lost no frames either, so the drain may not have affected \
-             any reader"
+                "INCONCLUSIVE: the HAProxy viewers lost no frames either, so the drain may not \
+                 have affected any reader"
             )?;
         }
         if self.passed() {
-            let drains = if self.drains == 1 { "the drain".to_owned() } else { format!("{} drains", self.drains) };
+            let drains = if self.drains == 1 {
+                "the drain".to_owned()
+            } else {
+                format!("{} drains", self.drains)
+            };
             writeln!(
                 f,
                 "OK: {} AI workers and {} viewers behind mtxfleet balancer received all {} frames during \
@@ -102,12 +125,19 @@ impl fmt::Display for Outcome {
                 self.workers, self.viewers, self.frames, self.lost_by_control
             )?;
         }
+
         if let Some(day) = &self.day {
             if !day.grew_and_shrank {
-                writeln!(f, "FAILED: the cluster did not scale out and back in with its load")?;
+                writeln!(
+                    f,
+                    "FAILED: the cluster did not scale out and back in with its load"
+                )?;
             }
             if day.handovers == 0 {
-                writeln!(f, "INCONCLUSIVE: no drain during the simulated day moved a worker")?;
+                writeln!(
+                    f,
+                    "INCONCLUSIVE: no drain during the simulated day moved a worker"
+                )?;
             }
             if day.passed {
                 writeln!(
@@ -118,6 +148,7 @@ impl fmt::Display for Outcome {
                 )?;
             }
         }
+
         write!(f, "Finished in {:.0} s.", self.took.as_secs_f64())
     }
 }

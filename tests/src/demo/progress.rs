@@ -20,16 +20,26 @@ pub(super) fn note(text: &str) {
 }
 
 pub(super) fn fleet(cluster: &TestCluster, took: Duration) {
-    let cameras: Vec<String> = cluster.cameras.iter().map(|c| format!("{} {}", c.name, c.kind.label())).collect();
+    let cameras: Vec<String> = cluster
+        .cameras
+        .iter()
+        .map(|c| format!("{} {}", c.name, c.kind.label()))
+        .collect();
     let nodes = cluster.nodes.len() - distribution(cluster).count();
     let is_mock = cluster.server.kind == crate::server_binary::ServerKind::Mock;
     println!(
         "  server    {}{}",
         cluster.server.kind,
-        if is_mock { " (a mock server, not the real MediaMTX)" } else { "" }
+        if is_mock {
+            " (a mock server, not the real MediaMTX)"
+        } else {
+            ""
+        }
     );
+
     println!(
-        "  fleet     {nodes} ingestion node, {} distribution nodes, Redis and HAProxy (started in {:.1} s)",
+        "  fleet     {nodes} ingestion node, {} distribution nodes, Redis and HAProxy (started \
+         in {:.1} s)",
         distribution(cluster).count(),
         took.as_secs_f64()
     );
@@ -39,7 +49,10 @@ pub(super) fn fleet(cluster: &TestCluster, took: Duration) {
 
 fn status_page(cluster: &TestCluster) {
     if let Some(node) = cluster.nodes.first() {
-        println!("  status    open {}/ in a browser while the demo runs", node.agent.url());
+        println!(
+            "  status    open {}/ in a browser while the demo runs",
+            node.agent.url()
+        );
     }
 }
 
@@ -51,22 +64,52 @@ pub(super) fn audience(audience: &Audience, after: Duration) {
         audience.via_balancer.len(),
         audience.controls.len()
     );
-    println!("            all are receiving video after {:.1} s", after.as_secs_f64());
+    println!(
+        "            all are receiving video after {:.1} s",
+        after.as_secs_f64()
+    );
 }
 
-pub(super) async fn drain_begins(cluster: &TestCluster, drained: &NodeId, number: u32, of: u32) -> Result<()> {
-    println!("\nReaders on each node, per camera (workers and mtxfleet balancer + HAProxy viewers)");
+pub(super) async fn drain_begins(
+    cluster: &TestCluster,
+    drained: &NodeId,
+    number: u32,
+    of: u32,
+) -> Result<()> {
+    println!(
+        "\nReaders on each node, per camera (workers and mtxfleet balancer + HAProxy viewers)"
+    );
     for node in distribution(cluster) {
         let member = node.agent.member().await?;
         let streams = node.agent.streams().await?;
-        let here = streams.iter().filter(|s| s.node == node.id && s.stream.ready);
-        let carries: Vec<String> =
-            here.map(|s| format!("{}: {} + {}", s.stream.name, s.stream.legs.len(), s.stream.readers)).collect();
+        let here = streams
+            .iter()
+            .filter(|s| s.node == node.id && s.stream.ready);
+        let carries: Vec<String> = here
+            .map(|s| {
+                format!(
+                    "{}: {} + {}",
+                    s.stream.name,
+                    s.stream.legs.len(),
+                    s.stream.readers
+                )
+            })
+            .collect();
+
         let state = member.load.map_or("unknown", |load| load.state.as_str());
         let mark = if node.id == *drained { "->" } else { "  " };
-        println!("{mark} {:<8} {state:<9} {}", node.id.as_str(), carries.join("   "));
+        println!(
+            "{mark} {:<8} {state:<9} {}",
+            node.id.as_str(),
+            carries.join("   ")
+        );
     }
-    let which = if of > 1 { format!(" ({number} of {of})") } else { String::new() };
+
+    let which = if of > 1 {
+        format!(" ({number} of {of})")
+    } else {
+        String::new()
+    };
     println!("\nDraining {drained}, the busiest node{which}");
     Ok(())
 }
@@ -84,15 +127,29 @@ impl Phases {
             self.clear_line();
             phase_line(time.phase, time.seconds, time.timed_out, &time.waiting_for);
         }
+
         self.shown = view.phases.len();
         if let Some(phase) = view.phase
             && std::io::stdout().is_terminal()
         {
             self.clear_line();
-            let waiting = view.waiting_for.first().map(|w| format!("  {w}")).unwrap_or_default();
-            let mut line =
-                format!("  {} {:<18}{:>5.1} s{waiting}", phase.number(), phase.name(), view.seconds_in_phase);
-            line.truncate(line.char_indices().nth(100).map_or(line.len(), |(at, _)| at));
+            let waiting = view
+                .waiting_for
+                .first()
+                .map(|w| format!("  {w}"))
+                .unwrap_or_default();
+            let mut line = format!(
+                "  {} {:<18}{:>5.1} s{waiting}",
+                phase.number(),
+                phase.name(),
+                view.seconds_in_phase
+            );
+
+            line.truncate(
+                line.char_indices()
+                    .nth(100)
+                    .map_or(line.len(), |(at, _)| at),
+            );
             print!("{line}");
             let _ = std::io::stdout().flush();
             self.line_open = true;
@@ -104,12 +161,20 @@ impl Phases {
             self.clear_line();
             phase_line(time.phase, time.seconds, time.timed_out, &time.waiting_for);
         }
+
         self.clear_line();
-        let moved = record.legs.iter().filter(|leg| matches!(leg.how, LegEnd::Moved(_))).count();
+        let moved = record
+            .legs
+            .iter()
+            .filter(|leg| matches!(leg.how, LegEnd::Moved(_)))
+            .count();
         let seconds = record.ended.since(record.started).as_secs_f64();
-        let out = record.out_of_balancer_seconds.map_or_else(|| "unknown".to_owned(), |s| format!("{s:.1} s"));
+        let out = record
+            .out_of_balancer_seconds
+            .map_or_else(|| "unknown".to_owned(), |s| format!("{s:.1} s"));
         println!(
-            "  {:?} after {seconds:.1} s. Time until the load balancer stopped sending new connections: {out}.",
+            "  {:?} after {seconds:.1} s. Time until the load balancer stopped sending new \
+             connections: {out}.",
             record.outcome
         );
         println!(
@@ -131,8 +196,16 @@ impl Phases {
 }
 
 fn phase_line(phase: Phase, seconds: f64, timed_out: bool, waiting_for: &[String]) {
-    let late = if timed_out { format!("  timed out waiting for {}", waiting_for.join("; ")) } else { String::new() };
-    println!("  {} {:<18}{seconds:>5.1} s{late}", phase.number(), phase.name());
+    let late = if timed_out {
+        format!("  timed out waiting for {}", waiting_for.join("; "))
+    } else {
+        String::new()
+    };
+    println!(
+        "  {} {:<18}{seconds:>5.1} s{late}",
+        phase.number(),
+        phase.name()
+    );
 }
 
 pub(super) fn day_begins(
@@ -144,38 +217,54 @@ pub(super) fn day_begins(
     after: Duration,
 ) {
     println!(
-        "  fleet     {} ingestion node and {min} to {max} distribution nodes, launched as local processes",
+        "  fleet     {} ingestion node and {min} to {max} distribution nodes, launched as local \
+         processes",
         cluster.nodes.len()
     );
     status_page(cluster);
     println!(
-        "  policy    {per_node} readers per node; scale out after 2 s of high load, scale in after 8 s of low load"
+        "  policy    {per_node} readers per node; scale out after 2 s of high load, scale in \
+         after 8 s of low load"
     );
     println!(
-        "  readers   {} AI workers and {} RTSP viewers all day, plus 4 to 40 viewers that come and go",
+        "  readers   {} AI workers and {} RTSP viewers all day, plus 4 to 40 viewers that come \
+         and go",
         audience.workers.len(),
         audience.controls.len()
     );
     println!(
-        "            all are receiving video after {:.1} s\n  clock     one simulated hour takes 7.5 s\n",
+        "            all are receiving video after {:.1} s\n  clock     one simulated hour \
+         takes 7.5 s\n",
         after.as_secs_f64()
     );
 }
 
 pub(super) fn decided(sample: &Sample, decision: &DecisionView) {
     let what = match decision.outcome {
-        OutcomeView::Grow { launch: 0, cancel: 1 } => "cancel 1 drain".to_owned(),
+        OutcomeView::Grow {
+            launch: 0,
+            cancel: 1,
+        } => "cancel 1 drain".to_owned(),
         OutcomeView::Grow { launch: 0, cancel } => format!("cancel {cancel} drains"),
         OutcomeView::Grow { launch, .. } => format!("launch {launch}"),
         OutcomeView::Shrink { .. } => {
-            let victims: Vec<&str> = decision.victims.iter().map(|victim| victim.node.as_str()).collect();
+            let victims: Vec<&str> = decision
+                .victims
+                .iter()
+                .map(|victim| victim.node.as_str())
+                .collect();
             format!("drain {}", victims.join(", "))
         }
         OutcomeView::Nothing => return,
     };
-    let (hour, minute) = (sample.hour as u32, (sample.hour.fract() * 60.0) as u32);
+
+    let hour = sample.hour as u32;
+    let minute = (sample.hour.fract() * 60.0) as u32;
     let why = decision.reasons.first().map_or("", String::as_str);
-    println!("  {hour:02}:{minute:02}  {:>3} readers  {} nodes  {what:<16} {why}", sample.readers, sample.serving);
+    println!(
+        "  {hour:02}:{minute:02}  {:>3} readers  {} nodes  {what:<16} {why}",
+        sample.readers, sample.serving
+    );
 }
 
 pub(super) fn protected(nodes: &[&str]) {
@@ -210,9 +299,16 @@ pub(super) fn addresses(cluster: &TestCluster) {
     );
     println!("  publish    rtsp://{}/NAME", cluster.balancer.ingest);
     println!("  read       rtsp://{}/cam1", cluster.balancer.live);
+
     for node in &cluster.nodes {
-        println!("  {:<10} {}/   MediaMTX rtsp://{}", node.id.as_str(), node.agent.url(), node.server.at.rtsp);
+        println!(
+            "  {:<10} {}/   MediaMTX rtsp://{}",
+            node.id.as_str(),
+            node.agent.url(),
+            node.server.at.rtsp
+        );
     }
+
     if let Some(redis) = &cluster.redis {
         println!("  Redis      {}", redis.url());
     }
@@ -220,7 +316,14 @@ pub(super) fn addresses(cluster: &TestCluster) {
     println!("  cluster    {}", crate::cluster::CLUSTER);
     println!("  files      {}", cluster.directory().display());
     if let Some(node) = cluster.nodes.first() {
-        println!("\nTo use target/debug/mtxfleet (status, streams, drain, undrain), run this in another terminal:");
-        println!("  export MTXFLEET_AGENT={} MTXFLEET_TOKEN={}", node.agent.url(), cluster.token);
+        println!(
+            "\nTo use target/debug/mtxfleet (status, streams, drain, undrain), run this in \
+             another terminal:"
+        );
+        println!(
+            "  export MTXFLEET_AGENT={} MTXFLEET_TOKEN={}",
+            node.agent.url(),
+            cluster.token
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! The parts of the MediaMTX control API that the agent uses. Field names follow `api/openapi.yaml` of MediaMTX 1.20.1,
-//! and `tests/data/mediamtx-1.20.1` has responses from the real server.
+//! The parts of the MediaMTX control API that the agent uses. Field names follow `api/openapi.yaml`
+//! of MediaMTX 1.20.1, and `tests/data/mediamtx-1.20.1` has responses from the real server.
 
 use std::{net::SocketAddr, sync::Arc, sync::atomic::Ordering::Relaxed, time::SystemTime};
 
@@ -38,30 +38,47 @@ pub(super) fn router(server: Arc<Server>) -> Router {
         .route("/v3/rtspsessions/list", get(sessions_list))
         .route("/v3/rtspsessions/get/{id}", get(sessions_get))
         .route("/v3/rtspsessions/kick/{id}", post(sessions_kick));
-    // A disabled protocol has no session list. An enabled one has an empty list, because the mock does not serve it.
+
+    // A disabled protocol has no session list. An enabled one has an empty list, because the mock
+    // does not serve it.
     let rtsps = ("rtspssessions", server.config.rtsps.is_some());
-    for (list, on) in [("hlssessions", server.config.hls), ("webrtcsessions", server.config.webrtc), rtsps] {
+    for (list, on) in [
+        ("hlssessions", server.config.hls),
+        ("webrtcsessions", server.config.webrtc),
+        rtsps,
+    ] {
         if on {
-            router = router.route(&format!("/v3/{list}/list"), get(async |query| page(Vec::<Value>::new(), query)));
+            router = router.route(
+                &format!("/v3/{list}/list"),
+                get(async |query| page(Vec::<Value>::new(), query)),
+            );
         }
     }
+
     let mut global = json!({
         "rtsp": true, "rtspEncryption": "no", "rtmp": false, "srt": false, "hls": server.config.hls, "webrtc": server.config.webrtc,
     });
     if let Some((address, files)) = &server.config.rtsps {
         // Report only the TLS settings that the agent needs. The users are omitted.
-        (global["authMethod"], global["rtspEncryption"]) = (json!("unknown"), json!("optional"));
-        (global["rtspsAddress"], global["rtspServerCert"]) = (json!(address), json!(files.certificate));
+        global["authMethod"] = json!("unknown");
+        global["rtspEncryption"] = json!("optional");
+        global["rtspsAddress"] = json!(address);
+        global["rtspServerCert"] = json!(files.certificate);
     }
+
     router
         .route("/v3/config/global/get", get(async || Json(global)))
         .fallback(not_found)
         .method_not_allowed_fallback(not_found)
-        .layer(middleware::from_fn_with_state((server.clone(), Action::Api), authorize))
+        .layer(middleware::from_fn_with_state(
+            (server.clone(), Action::Api),
+            authorize,
+        ))
         .with_state(server)
 }
 
-/// Middleware that rejects a client unless it is allowed to perform `action`, such as using the API or reading metrics.
+/// Middleware that rejects a client unless it is allowed to perform `action`, such as using the API
+/// or reading metrics.
 pub(super) async fn authorize(
     State((server, action)): State<(Arc<Server>, Action)>,
     ConnectInfo(peer): ConnectInfo<SocketAddr>,
@@ -69,7 +86,9 @@ pub(super) async fn authorize(
     request: Request,
     next: Next,
 ) -> Response {
-    let given = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
+    let given = headers
+        .get(header::AUTHORIZATION)
+        .and_then(|value| value.to_str().ok());
     let credentials = given.and_then(Credentials::from_header);
     match server.authorize(action, "", credentials.as_ref(), peer.ip()) {
         Ok(()) => next.run(request).await,
@@ -87,7 +106,12 @@ pub(super) fn unauthorized(why: Unauthorized) -> Response {
 }
 
 pub(super) async fn not_found() -> Response {
-    (StatusCode::NOT_FOUND, [(header::CONTENT_TYPE, "text/plain")], "404 page not found").into_response()
+    (
+        StatusCode::NOT_FOUND,
+        [(header::CONTENT_TYPE, "text/plain")],
+        "404 page not found",
+    )
+        .into_response()
 }
 
 /// An error that is sent as `{"status":"error","error":...}`.
@@ -107,23 +131,48 @@ async fn info(State(server): State<Arc<Server>>) -> Response {
     Json(json!({ "version": VERSION, "started": rfc3339(server.started) })).into_response()
 }
 
-async fn paths_list(State(server): State<Arc<Server>>, query: Query<Paging>) -> Result<Response, ApiError> {
-    page(server.paths().iter().map(|path| PathItem::new(path)).collect(), query)
+async fn paths_list(
+    State(server): State<Arc<Server>>,
+    query: Query<Paging>,
+) -> Result<Response, ApiError> {
+    page(
+        server
+            .paths()
+            .iter()
+            .map(|path| PathItem::new(path))
+            .collect(),
+        query,
+    )
 }
 
-async fn paths_get(State(server): State<Arc<Server>>, Path(name): Path<String>) -> Result<Response, ApiError> {
-    let path = server.path(&name).ok_or_else(|| error(StatusCode::NOT_FOUND, "path not found"))?;
+async fn paths_get(
+    State(server): State<Arc<Server>>,
+    Path(name): Path<String>,
+) -> Result<Response, ApiError> {
+    let path = server
+        .path(&name)
+        .ok_or_else(|| error(StatusCode::NOT_FOUND, "path not found"))?;
     Ok(Json(PathItem::new(&path)).into_response())
 }
 
-async fn conf_list(State(server): State<Arc<Server>>, query: Query<Paging>) -> Result<Response, ApiError> {
+async fn conf_list(
+    State(server): State<Arc<Server>>,
+    query: Query<Paging>,
+) -> Result<Response, ApiError> {
     let mut paths = server.configured();
     paths.sort_by(|a, b| a.name.cmp(&b.name));
     page(paths.iter().map(|path| conf_item(path)).collect(), query)
 }
 
-async fn conf_get(State(server): State<Arc<Server>>, Path(name): Path<String>) -> Result<Response, ApiError> {
-    let path = server.configured().into_iter().find(|path| path.name == name).ok_or_else(no_conf)?;
+async fn conf_get(
+    State(server): State<Arc<Server>>,
+    Path(name): Path<String>,
+) -> Result<Response, ApiError> {
+    let path = server
+        .configured()
+        .into_iter()
+        .find(|path| path.name == name)
+        .ok_or_else(no_conf)?;
     Ok(Json(conf_item(&path)).into_response())
 }
 
@@ -144,11 +193,15 @@ async fn conf_replace(
     body: Bytes,
 ) -> Result<Response, ApiError> {
     let conf = server.config.path_by_api(&name, &body);
-    server.configure(conf.map_err(|invalid| error(StatusCode::BAD_REQUEST, format!("{invalid:#}")))?);
+    server
+        .configure(conf.map_err(|invalid| error(StatusCode::BAD_REQUEST, format!("{invalid:#}")))?);
     Ok(Json(json!({ "status": "ok" })).into_response())
 }
 
-async fn conf_delete(State(server): State<Arc<Server>>, Path(name): Path<String>) -> Result<Response, ApiError> {
+async fn conf_delete(
+    State(server): State<Arc<Server>>,
+    Path(name): Path<String>,
+) -> Result<Response, ApiError> {
     match server.unconfigure(&name) {
         true => Ok(Json(json!({ "status": "ok" })).into_response()),
         false => Err(no_conf()),
@@ -168,15 +221,31 @@ fn conf_item(path: &PathConf) -> Value {
     })
 }
 
-async fn sessions_list(State(server): State<Arc<Server>>, query: Query<Paging>) -> Result<Response, ApiError> {
-    page(server.sessions().iter().map(|session| SessionItem::new(session)).collect(), query)
+async fn sessions_list(
+    State(server): State<Arc<Server>>,
+    query: Query<Paging>,
+) -> Result<Response, ApiError> {
+    page(
+        server
+            .sessions()
+            .iter()
+            .map(|session| SessionItem::new(session))
+            .collect(),
+        query,
+    )
 }
 
-async fn sessions_get(State(server): State<Arc<Server>>, Path(id): Path<String>) -> Result<Response, ApiError> {
+async fn sessions_get(
+    State(server): State<Arc<Server>>,
+    Path(id): Path<String>,
+) -> Result<Response, ApiError> {
     Ok(Json(SessionItem::new(&*find(&server, &id)?)).into_response())
 }
 
-async fn sessions_kick(State(server): State<Arc<Server>>, Path(id): Path<String>) -> Result<Response, ApiError> {
+async fn sessions_kick(
+    State(server): State<Arc<Server>>,
+    Path(id): Path<String>,
+) -> Result<Response, ApiError> {
     let session = find(&server, &id)?;
     session.kick.cancel();
     // Like MediaMTX, remove the session from the list before responding.
@@ -185,8 +254,11 @@ async fn sessions_kick(State(server): State<Arc<Server>>, Path(id): Path<String>
 }
 
 fn find(server: &Server, id: &str) -> Result<Arc<SessionRecord>, ApiError> {
-    let id = Uuid::parse_str(id).map_err(|invalid| error(StatusCode::BAD_REQUEST, invalid.to_string()))?;
-    server.session(id).ok_or_else(|| error(StatusCode::NOT_FOUND, "session not found"))
+    let id = Uuid::parse_str(id)
+        .map_err(|invalid| error(StatusCode::BAD_REQUEST, invalid.to_string()))?;
+    server
+        .session(id)
+        .ok_or_else(|| error(StatusCode::NOT_FOUND, "session not found"))
 }
 
 #[derive(Debug, Deserialize)]
@@ -210,17 +282,34 @@ fn page<T: Serialize>(items: Vec<T>, Query(paging): Query<Paging>) -> Result<Res
     if per_page == 0 {
         return Err(error(StatusCode::BAD_REQUEST, "invalid items per page"));
     }
-    let (item_count, page_count) = (items.len(), items.len().div_ceil(per_page));
-    let items = items.into_iter().skip(page.saturating_mul(per_page)).take(per_page).collect();
-    Ok(Json(Page { item_count, page_count, items }).into_response())
+
+    let item_count = items.len();
+    let page_count = items.len().div_ceil(per_page);
+    let items = items
+        .into_iter()
+        .skip(page.saturating_mul(per_page))
+        .take(per_page)
+        .collect();
+    Ok(Json(Page {
+        item_count,
+        page_count,
+        items,
+    })
+    .into_response())
 }
 
 fn number(text: Option<&str>, default: usize) -> Result<usize, ApiError> {
-    let Some(text) = text.filter(|text| !text.is_empty()) else { return Ok(default) };
+    let Some(text) = text.filter(|text| !text.is_empty()) else {
+        return Ok(default);
+    };
+
     // MediaMTX parses these parameters as 31-bit numbers.
     match text.parse::<u32>() {
         Ok(number) if number < 1 << 31 => Ok(number as usize),
-        _ => Err(error(StatusCode::BAD_REQUEST, format!("strconv.ParseUint: parsing {text:?}: invalid syntax"))),
+        _ => Err(error(
+            StatusCode::BAD_REQUEST,
+            format!("strconv.ParseUint: parsing {text:?}: invalid syntax"),
+        )),
     }
 }
 
@@ -255,13 +344,19 @@ struct Link {
 impl PathItem {
     fn new(path: &paths::Path) -> PathItem {
         let (since, tracks) = match &*path.phase.borrow() {
-            Phase::Ready { stream, since } => {
-                (Some(rfc3339(*since)), stream.tracks.iter().map(|track| track.codec.name().to_owned()).collect())
-            }
+            Phase::Ready { stream, since } => (
+                Some(rfc3339(*since)),
+                stream
+                    .tracks
+                    .iter()
+                    .map(|track| track.codec.name().to_owned())
+                    .collect(),
+            ),
             Phase::Waiting | Phase::Idle => (None, Vec::new()),
         };
-        let (inbound, outbound) =
-            (path.counters.inbound_bytes.load(Relaxed), path.counters.outbound_bytes.load(Relaxed));
+        let inbound = path.counters.inbound_bytes.load(Relaxed);
+        let outbound = path.counters.outbound_bytes.load(Relaxed);
+
         PathItem {
             name: path.name.clone(),
             conf_name: path.conf_name.clone(),
@@ -273,12 +368,28 @@ impl PathItem {
             online: true,
             online_time: Some(since.unwrap_or_else(|| "0001-01-01T00:00:00Z".to_owned())),
             source: match &path.publisher {
-                Some((session, _)) => Link { r#type: "rtspSession", id: session.to_string() },
-                None => Link { r#type: "rtspSource", id: String::new() },
+                Some((session, _)) => Link {
+                    r#type: "rtspSession",
+                    id: session.to_string(),
+                },
+                None => Link {
+                    r#type: "rtspSource",
+                    id: String::new(),
+                },
             },
-            tracks2: tracks.iter().map(|codec: &String| json!({ "codec": codec, "codecProps": null })).collect(),
+            tracks2: tracks
+                .iter()
+                .map(|codec: &String| json!({ "codec": codec, "codecProps": null }))
+                .collect(),
             tracks,
-            readers: path.readers().iter().map(|id| Link { r#type: "rtspSession", id: id.to_string() }).collect(),
+            readers: path
+                .readers()
+                .iter()
+                .map(|id| Link {
+                    r#type: "rtspSession",
+                    id: id.to_string(),
+                })
+                .collect(),
             inbound_bytes: inbound,
             outbound_bytes: outbound,
             inbound_frames_in_error: 0,
@@ -332,7 +443,8 @@ impl SessionItem {
     fn new(session: &SessionRecord) -> SessionItem {
         let shown = session.info();
         let counters = &session.counters;
-        let (inbound, outbound) = (counters.inbound_bytes.load(Relaxed), counters.outbound_bytes.load(Relaxed));
+        let inbound = counters.inbound_bytes.load(Relaxed);
+        let outbound = counters.outbound_bytes.load(Relaxed);
         SessionItem {
             id: session.id.to_string(),
             created: rfc3339(session.created),
@@ -364,5 +476,8 @@ impl SessionItem {
 }
 
 fn rfc3339(time: SystemTime) -> String {
-    jiff::Timestamp::try_from(time).map_or_else(|_| "0001-01-01T00:00:00Z".to_owned(), |time| time.to_string())
+    jiff::Timestamp::try_from(time).map_or_else(
+        |_| "0001-01-01T00:00:00Z".to_owned(),
+        |time| time.to_string(),
+    )
 }

@@ -1,8 +1,8 @@
 //! Parses the subset of `mediamtx.yml` that the mock server supports.
 //!
-//! It reads the same files that `mediamtx-config` renders for the real server, with the defaults of MediaMTX 1.20.1.
-//! Unknown keys are ignored. [`Config::unserved`] lists enabled protocols that the mock lacks, so that it can warn
-//! about them.
+//! It reads the same files that `mediamtx-config` renders for the real server, with the defaults of
+//! MediaMTX 1.20.1. Unknown keys are ignored. [`Config::unserved`] lists enabled protocols that the
+//! mock lacks, so that it can warn about them.
 
 use std::{
     collections::BTreeMap,
@@ -44,7 +44,8 @@ pub struct Config {
     pub hls: bool,
     /// Whether WebRTC is enabled. If so, the API serves an empty session list for it.
     pub webrtc: bool,
-    /// The users who may connect. All clones of the configuration share this list, so that a reload affects them all.
+    /// The users who may connect. All clones of the configuration share this list, so that a reload
+    /// affects them all.
     users: Arc<RwLock<Vec<User>>>,
     pub(super) paths: Vec<Arc<PathConf>>,
     defaults: RawPath,
@@ -68,7 +69,8 @@ pub struct PathConf {
     pub close_after: Duration,
     /// Whether readers get the source's wall-clock time instead of the mock server's.
     pub absolute_timestamp: bool,
-    /// The value of `rpiCameraTextOverlay`. MediaMTX stores this free text but ignores it for RTSP sources.
+    /// The value of `rpiCameraTextOverlay`. MediaMTX stores this free text but ignores it for RTSP
+    /// sources.
     pub text_overlay: String,
     /// The recording settings, if the path is recorded.
     pub(super) recording: Option<recording::Settings>,
@@ -104,13 +106,18 @@ pub struct Credentials {
 }
 
 impl Credentials {
-    /// Parses the value of an `Authorization` header (RFC 7617). Returns `None` if it is malformed or uses another
-    /// scheme.
+    /// Parses the value of an `Authorization` header (RFC 7617). Returns `None` if it is malformed
+    /// or uses another scheme.
     pub fn from_header(value: &str) -> Option<Self> {
         let (scheme, encoded) = value.split_once(' ')?;
-        let decoded = base64::engine::general_purpose::STANDARD.decode(encoded.trim()).ok()?;
+        let decoded = base64::engine::general_purpose::STANDARD
+            .decode(encoded.trim())
+            .ok()?;
         let (user, pass) = std::str::from_utf8(&decoded).ok()?.split_once(':')?;
-        scheme.eq_ignore_ascii_case("basic").then(|| Credentials { user: user.to_owned(), pass: pass.to_owned() })
+        scheme.eq_ignore_ascii_case("basic").then(|| Credentials {
+            user: user.to_owned(),
+            pass: pass.to_owned(),
+        })
     }
 }
 
@@ -214,19 +221,31 @@ impl Config {
     ///
     /// # Errors
     ///
-    /// Fails if the YAML is invalid, a value has the wrong type, or the file needs a feature that the mock server
-    /// cannot safely ignore, such as external authentication.
+    /// Fails if the YAML is invalid, a value has the wrong type, or the file needs a feature that
+    /// the mock server cannot safely ignore, such as external authentication.
     pub fn parse(yaml: &str) -> anyhow::Result<Config> {
         let raw: Raw = serde_saphyr::from_str(yaml).context("cannot parse the configuration")?;
-        ensure!(raw.rtsp, "rtsp is disabled, but the mock server supports only RTSP; use the real MediaMTX");
+        ensure!(
+            raw.rtsp,
+            "rtsp is disabled, but the mock server supports only RTSP; use the real MediaMTX"
+        );
         ensure!(
             raw.auth_method == "internal",
             "authMethod {} is not supported; the mock server supports only `internal`",
             raw.auth_method
         );
-        ensure!((1..=1 << 20).contains(&raw.write_queue_size), "writeQueueSize must be 1 to 1048576");
-        let unserved =
-            [("rtmp", raw.rtmp), ("hls", raw.hls), ("webrtc", raw.webrtc), ("srt", raw.srt), ("moq", raw.moq)];
+        ensure!(
+            (1..=1 << 20).contains(&raw.write_queue_size),
+            "writeQueueSize must be 1 to 1048576"
+        );
+
+        let unserved = [
+            ("rtmp", raw.rtmp),
+            ("hls", raw.hls),
+            ("webrtc", raw.webrtc),
+            ("srt", raw.srt),
+            ("moq", raw.moq),
+        ];
         let users = raw.auth_internal_users.unwrap_or_else(default_users);
         let defaults = raw.path_defaults.unwrap_or_default();
         let mut paths = raw
@@ -235,12 +254,15 @@ impl Config {
             .into_iter()
             .map(|(name, path)| PathConf::new(name, path.unwrap_or_default(), &defaults))
             .collect::<anyhow::Result<Vec<_>>>()?;
+
         paths.sort_by_key(PathConf::rank);
         Ok(Config {
             rtsp_address: listen_address(&raw.rtsp_address),
             rtsps: (raw.rtsp_encryption == "optional").then(|| {
-                let files =
-                    CertificateFiles { certificate: raw.rtsp_server_cert.into(), key: raw.rtsp_server_key.into() };
+                let files = CertificateFiles {
+                    certificate: raw.rtsp_server_cert.into(),
+                    key: raw.rtsp_server_key.into(),
+                };
                 (listen_address(&raw.rtsps_address), files)
             }),
             api_address: raw.api.then(|| listen_address(&raw.api_address)),
@@ -254,17 +276,25 @@ impl Config {
             users: Arc::new(RwLock::new(users)),
             paths: paths.into_iter().map(Arc::new).collect(),
             defaults,
-            unserved: unserved.into_iter().filter_map(|(name, on)| on.then_some(name)).collect(),
+            unserved: unserved
+                .into_iter()
+                .filter_map(|(name, on)| on.then_some(name))
+                .collect(),
         })
     }
 
     /// Replaces the users with those of `other`. As in MediaMTX, existing connections stay open.
     pub fn take_users_of(&self, other: &Config) {
-        let users = other.users.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let users = other
+            .users
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone();
         *self.users.write().unwrap_or_else(PoisonError::into_inner) = users;
     }
 
-    /// Returns the protocols that are enabled, explicitly or by default, but that the mock server does not implement.
+    /// Returns the protocols that are enabled, explicitly or by default, but that the mock server
+    /// does not implement.
     pub fn unserved(&self) -> &[&'static str] {
         &self.unserved
     }
@@ -275,51 +305,84 @@ impl Config {
     ///
     /// Fails if the settings are invalid.
     pub fn path_by_api(&self, name: &str, json: &[u8]) -> anyhow::Result<PathConf> {
-        PathConf::new(name.to_owned(), serde_json::from_slice(json)?, &self.defaults)
+        PathConf::new(
+            name.to_owned(),
+            serde_json::from_slice(json)?,
+            &self.defaults,
+        )
     }
 
-    /// Returns the settings that match the path `name`, and the source URL with `$G1` and `$MTX_QUERY` substituted.
-    /// Returns `None` if no entry matches.
+    /// Returns the settings that match the path `name`, and the source URL with `$G1` and
+    /// `$MTX_QUERY` substituted. Returns `None` if no entry matches.
     pub fn path(&self, name: &str, query: &str) -> Option<(Arc<PathConf>, Option<String>)> {
         find_path(&self.paths, name, query)
     }
 
-    /// Returns whether a client at `ip` with these credentials may perform `action` on `path`. The path is empty for
-    /// the API and metrics.
-    pub fn allows(&self, action: Action, path: &str, credentials: Option<&Credentials>, ip: IpAddr) -> bool {
-        self.users.read().unwrap_or_else(PoisonError::into_inner).iter().any(|user| {
-            user.is(credentials)
-                && (user.ips.is_empty() || user.ips.iter().any(|range| contains(range, ip)))
-                && user.permissions.iter().any(|permission| permission.allows(action, path))
-        })
+    /// Returns whether a client at `ip` with these credentials may perform `action` on `path`. The
+    /// path is empty for the API and metrics.
+    pub fn allows(
+        &self,
+        action: Action,
+        path: &str,
+        credentials: Option<&Credentials>,
+        ip: IpAddr,
+    ) -> bool {
+        self.users
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
+            .iter()
+            .any(|user| {
+                user.is(credentials)
+                    && (user.ips.is_empty() || user.ips.iter().any(|range| contains(range, ip)))
+                    && user
+                        .permissions
+                        .iter()
+                        .any(|permission| permission.allows(action, path))
+            })
     }
 }
 
-/// Finds the settings and source URL for the path `name`, as [`Config::path`] does, but searches `paths`. They must be
-/// sorted by [`PathConf::rank`].
-pub(super) fn find_path(paths: &[Arc<PathConf>], name: &str, query: &str) -> Option<(Arc<PathConf>, Option<String>)> {
+/// Finds the settings and source URL for the path `name`, as [`Config::path`] does, but searches
+/// `paths`. They must be sorted by [`PathConf::rank`].
+pub(super) fn find_path(
+    paths: &[Arc<PathConf>],
+    name: &str,
+    query: &str,
+) -> Option<(Arc<PathConf>, Option<String>)> {
     paths.iter().find_map(|path| {
         let groups: Vec<String> = match &path.regex {
             None if path.name == name => Vec::new(),
             None => return None,
             Some(regex) => {
                 let found = regex.captures(name)?;
-                found.iter().map(|group| group.map_or(String::new(), |g| g.as_str().to_owned())).collect()
+                found
+                    .iter()
+                    .map(|group| group.map_or(String::new(), |g| g.as_str().to_owned()))
+                    .collect()
             }
         };
         let source = path.source.as_ref().map(|source| {
-            let filled = source.replace("$MTX_QUERY", query).replace("$MTX_PATH", name);
-            groups.iter().enumerate().fold(filled, |url, (i, group)| url.replace(&format!("$G{i}"), group))
+            let filled = source
+                .replace("$MTX_QUERY", query)
+                .replace("$MTX_PATH", name);
+            groups.iter().enumerate().fold(filled, |url, (i, group)| {
+                url.replace(&format!("$G{i}"), group)
+            })
         });
+
         Some((path.clone(), source))
     })
 }
 
 impl PathConf {
-    /// Returns the sort key for MediaMTX's matching order: exact names, then regular expressions by name, then
-    /// `all_others`.
+    /// Returns the sort key for MediaMTX's matching order: exact names, then regular expressions by
+    /// name, then `all_others`.
     pub(super) fn rank(&self) -> (bool, bool, String) {
-        (self.regex.is_some(), self.is_all_others(), self.name.clone())
+        (
+            self.regex.is_some(),
+            self.is_all_others(),
+            self.name.clone(),
+        )
     }
 
     /// Returns whether the path has an exact name and a source that is always pulled.
@@ -329,35 +392,52 @@ impl PathConf {
 
     fn new(name: String, own: RawPath, defaults: &RawPath) -> anyhow::Result<PathConf> {
         let regex = match name.strip_prefix('~') {
-            Some(pattern) => {
-                Some(Regex::new(pattern).with_context(|| format!("path {name:?} is not a valid regular expression"))?)
-            }
+            Some(pattern) => Some(
+                Regex::new(pattern)
+                    .with_context(|| format!("path {name:?} is not a valid regular expression"))?,
+            ),
             None if matches!(name.as_str(), "all_others" | "all") => Some(Regex::new(".+")?),
             None => None,
         };
         let recorded = own.record.or(defaults.record).unwrap_or(false);
         let recording = recorded.then(|| own.recording(defaults)).transpose()?;
-        let source = own.source.or_else(|| defaults.source.clone()).filter(|source| source != "publisher");
+        let source = own
+            .source
+            .or_else(|| defaults.source.clone())
+            .filter(|source| source != "publisher");
+
         if let Some(source) = &source {
             ensure!(
                 source.starts_with("rtsp://"),
                 "path {name:?}: the mock server supports only rtsp:// sources, not {source}"
             );
         }
-        let on_demand = own.source_on_demand.or(defaults.source_on_demand).unwrap_or(false);
+
+        let on_demand = own
+            .source_on_demand
+            .or(defaults.source_on_demand)
+            .unwrap_or(false);
         if source.is_some() && regex.is_some() && !on_demand {
             bail!("path {name:?} is a regular expression with a source; set sourceOnDemand to yes");
         }
+
         let ten_seconds = Span(Duration::from_secs(10));
-        let start = own.source_on_demand_start_timeout.or(defaults.source_on_demand_start_timeout);
-        let close = own.source_on_demand_close_after.or(defaults.source_on_demand_close_after);
+        let start = own
+            .source_on_demand_start_timeout
+            .or(defaults.source_on_demand_start_timeout);
+        let close = own
+            .source_on_demand_close_after
+            .or(defaults.source_on_demand_close_after);
         Ok(PathConf {
             recording,
             source_fingerprint: own.source_fingerprint.unwrap_or_default(),
             on_demand,
             start_timeout: start.unwrap_or(ten_seconds).0,
             close_after: close.unwrap_or(ten_seconds).0,
-            absolute_timestamp: own.use_absolute_timestamp.or(defaults.use_absolute_timestamp).unwrap_or(false),
+            absolute_timestamp: own
+                .use_absolute_timestamp
+                .or(defaults.use_absolute_timestamp)
+                .unwrap_or(false),
             text_overlay: own
                 .rpi_camera_text_overlay
                 .or_else(|| defaults.rpi_camera_text_overlay.clone())
@@ -376,19 +456,37 @@ impl PathConf {
 impl RawPath {
     fn recording(&self, defaults: &RawPath) -> anyhow::Result<recording::Settings> {
         let own_or = |own: Option<Span>, default: Option<Span>, otherwise: u64| {
-            own.or(default).map_or(Duration::from_millis(otherwise), |span| span.0)
+            own.or(default)
+                .map_or(Duration::from_millis(otherwise), |span| span.0)
         };
         let pattern = self.record_path.as_ref().or(defaults.record_path.as_ref());
         let pattern = pattern.map_or("./recordings/%path/%Y-%m-%d_%H-%M-%S-%f", String::as_str);
-        let directory =
-            pattern.rsplit_once('/').map(|(directory, _)| directory).filter(|directory| directory.ends_with("/%path"));
+        let directory = pattern
+            .rsplit_once('/')
+            .map(|(directory, _)| directory)
+            .filter(|directory| directory.ends_with("/%path"));
         Ok(recording::Settings {
             directory: directory
-                .context("recordPath: the mock server needs one directory per path, in the form .../%path/NAME")?
+                .context(
+                    "recordPath: the mock server needs one directory per path, in the form \
+                     .../%path/NAME",
+                )?
                 .to_owned(),
-            part: own_or(self.record_part_duration, defaults.record_part_duration, 1_000),
-            segment: own_or(self.record_segment_duration, defaults.record_segment_duration, 3_600_000),
-            delete_after: own_or(self.record_delete_after, defaults.record_delete_after, 86_400_000),
+            part: own_or(
+                self.record_part_duration,
+                defaults.record_part_duration,
+                1_000,
+            ),
+            segment: own_or(
+                self.record_segment_duration,
+                defaults.record_segment_duration,
+                3_600_000,
+            ),
+            delete_after: own_or(
+                self.record_delete_after,
+                defaults.record_delete_after,
+                86_400_000,
+            ),
         })
     }
 }
@@ -399,7 +497,11 @@ impl User {
             return true;
         }
         let Some(given) = given else { return false };
-        matches(&self.user, &given.user) && self.pass.as_deref().is_none_or(|pass| matches(pass, &given.pass))
+        matches(&self.user, &given.user)
+            && self
+                .pass
+                .as_deref()
+                .is_none_or(|pass| matches(pass, &given.pass))
     }
 }
 
@@ -419,8 +521,12 @@ impl Permission {
 /// Compares `given` with an expected value that is plain text, `sha256:BASE64` or `argon2:PHC`.
 fn matches(expected: &str, given: &str) -> bool {
     match expected.split_once(':') {
-        Some(("sha256", hash)) => base64::engine::general_purpose::STANDARD.encode(Sha256::digest(given)) == hash,
-        Some(("argon2", hash)) => Argon2::default().verify_password(given.as_bytes(), hash).is_ok(),
+        Some(("sha256", hash)) => {
+            base64::engine::general_purpose::STANDARD.encode(Sha256::digest(given)) == hash
+        }
+        Some(("argon2", hash)) => Argon2::default()
+            .verify_password(given.as_bytes(), hash)
+            .is_ok(),
         _ => expected == given,
     }
 }
@@ -431,15 +537,23 @@ fn default_users() -> Vec<User> {
         user: "any".to_owned(),
         pass: None,
         ips: ips.iter().map(|ip| (*ip).to_owned()).collect(),
-        permissions: actions.iter().map(|action| Permission { action: *action, path: None }).collect(),
+        permissions: actions
+            .iter()
+            .map(|action| Permission {
+                action: *action,
+                path: None,
+            })
+            .collect(),
     };
+
     vec![
         user(&[], &[Action::Publish, Action::Read, Action::Playback]),
         user(&["127.0.0.1", "::1"], &[Action::Api, Action::Metrics]),
     ]
 }
 
-/// Returns whether `range`, which is an address or a network in the form `address/bits`, contains `ip`.
+/// Returns whether `range`, which is an address or a network in the form `address/bits`, contains
+/// `ip`.
 fn contains(range: &str, ip: IpAddr) -> bool {
     let (address, bits) = match range.split_once('/') {
         Some((address, bits)) => (address, bits.parse::<u32>().ok()),
@@ -460,11 +574,17 @@ fn contains(range: &str, ip: IpAddr) -> bool {
 
 /// Expands an address such as `:8554`, which means all interfaces.
 fn listen_address(address: &str) -> String {
-    if address.starts_with(':') { format!("0.0.0.0{address}") } else { address.to_owned() }
+    if address.starts_with(':') {
+        format!("0.0.0.0{address}")
+    } else {
+        address.to_owned()
+    }
 }
 
 /// Deserializes `null` as the type's default, such as an empty list.
-fn null_as_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(from: D) -> Result<T, D::Error> {
+fn null_as_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
+    from: D,
+) -> Result<T, D::Error> {
     Ok(Option::deserialize(from)?.unwrap_or_default())
 }
 
@@ -475,7 +595,9 @@ struct Span(Duration);
 impl<'de> Deserialize<'de> for Span {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
         let text = String::deserialize(from)?;
-        span(&text).map(Span).ok_or_else(|| serde::de::Error::custom(format!("{text:?} is not a duration such as 10s")))
+        span(&text).map(Span).ok_or_else(|| {
+            serde::de::Error::custom(format!("{text:?} is not a duration such as 10s"))
+        })
     }
 }
 
@@ -486,7 +608,9 @@ fn span(text: &str) -> Option<Duration> {
         let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
         let number: f64 = rest[..digits].parse().ok()?;
         rest = &rest[digits..];
-        let unit = rest.find(|c: char| c.is_ascii_digit()).unwrap_or(rest.len());
+        let unit = rest
+            .find(|c: char| c.is_ascii_digit())
+            .unwrap_or(rest.len());
         let seconds = match &rest[..unit] {
             "ms" => 1e-3,
             "s" => 1.0,
@@ -495,9 +619,11 @@ fn span(text: &str) -> Option<Duration> {
             "d" => 86400.0,
             _ => return None,
         };
+
         rest = &rest[unit..];
         total = total.checked_add(Duration::try_from_secs_f64(number * seconds).ok()?)?;
     }
+
     (!text.is_empty()).then_some(total)
 }
 

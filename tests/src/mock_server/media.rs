@@ -20,9 +20,17 @@ pub(super) struct Track {
 impl Track {
     /// Returns the value of a parameter in `a=fmtp`.
     pub(super) fn format_parameter(&self, name: &str) -> Option<String> {
-        let (_, parameters) = self.media.get_first_attribute_value("fmtp").flatten()?.split_once(' ')?;
-        let mut pairs = parameters.split(';').filter_map(|pair| pair.trim().split_once('='));
-        pairs.find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value.to_owned())
+        let (_, parameters) = self
+            .media
+            .get_first_attribute_value("fmtp")
+            .flatten()?
+            .split_once(' ')?;
+        let mut pairs = parameters
+            .split(';')
+            .filter_map(|pair| pair.trim().split_once('='));
+        pairs
+            .find(|(key, _)| key.eq_ignore_ascii_case(name))
+            .map(|(_, value)| value.to_owned())
     }
 }
 
@@ -56,8 +64,8 @@ impl Codec {
         }
     }
 
-    /// Returns whether decoding can start at this RTP payload. For video that means parameter sets or the start of a
-    /// keyframe (RFC 6184, RFC 7798). For other codecs every packet qualifies.
+    /// Returns whether decoding can start at this RTP payload. For video that means parameter sets
+    /// or the start of a keyframe (RFC 6184, RFC 7798). For other codecs every packet qualifies.
     pub(super) fn starts_decoding(&self, payload: &[u8]) -> bool {
         match self {
             Codec::H264 => starts_h264(payload),
@@ -71,7 +79,9 @@ fn starts_h264(payload: &[u8]) -> bool {
     let idr_or_sps = |kind: u8| matches!(kind, 5 | 7);
     match payload.first().map(|header| header & 0x1f) {
         Some(24) => aggregated(&payload[1..]).any(|nal| idr_or_sps(nal[0] & 0x1f)),
-        Some(28) => payload.get(1).is_some_and(|fu| fu & 0x80 != 0 && fu & 0x1f == 5),
+        Some(28) => payload
+            .get(1)
+            .is_some_and(|fu| fu & 0x80 != 0 && fu & 0x1f == 5),
         Some(kind) => idr_or_sps(kind),
         None => false,
     }
@@ -80,17 +90,19 @@ fn starts_h264(payload: &[u8]) -> bool {
 fn starts_h265(payload: &[u8]) -> bool {
     let irap_or_parameters = |kind: u8| matches!(kind, 16..=21 | 32..=34);
     match payload.first().map(|header| (header >> 1) & 0x3f) {
-        Some(48) => {
-            payload.get(2..).is_some_and(|nals| aggregated(nals).any(|nal| irap_or_parameters((nal[0] >> 1) & 0x3f)))
-        }
-        Some(49) => payload.get(2).is_some_and(|fu| fu & 0x80 != 0 && matches!(fu & 0x3f, 16..=21)),
+        Some(48) => payload.get(2..).is_some_and(|nals| {
+            aggregated(nals).any(|nal| irap_or_parameters((nal[0] >> 1) & 0x3f))
+        }),
+        Some(49) => payload
+            .get(2)
+            .is_some_and(|fu| fu & 0x80 != 0 && matches!(fu & 0x3f, 16..=21)),
         Some(kind) => irap_or_parameters(kind),
         None => false,
     }
 }
 
-/// Iterates over the NAL units of an aggregation packet, each of which has a two-byte length prefix. Never yields an
-/// empty unit.
+/// Iterates over the NAL units of an aggregation packet, each of which has a two-byte length
+/// prefix. Never yields an empty unit.
 pub(super) fn aggregated(mut rest: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         let (length, tail) = rest.split_first_chunk::<2>()?;
@@ -107,22 +119,43 @@ pub(super) fn aggregated(mut rest: &[u8]) -> impl Iterator<Item = &[u8]> {
 /// Fails if the SDP is invalid, has no tracks or too many, or has a track that is not RTP/AVP.
 pub(super) fn tracks(sdp: &[u8]) -> anyhow::Result<Vec<Track>> {
     let session = Session::parse(sdp).context("cannot parse the SDP")?;
-    ensure!((1..=MAX_TRACKS).contains(&session.medias.len()), "the SDP has {} tracks", session.medias.len());
+    ensure!(
+        (1..=MAX_TRACKS).contains(&session.medias.len()),
+        "the SDP has {} tracks",
+        session.medias.len()
+    );
+
     session
         .medias
         .into_iter()
         .map(|media| {
-            ensure!(media.proto.starts_with("RTP/AVP"), "a track uses {} instead of RTP/AVP", media.proto);
+            ensure!(
+                media.proto.starts_with("RTP/AVP"),
+                "a track uses {} instead of RTP/AVP",
+                media.proto
+            );
+
             let attribute = |name| media.get_first_attribute_value(name).flatten();
-            // For example `96 H264/90000` or `97 mpeg4-generic/44100/1`. Static payload types may have no rtpmap.
-            let rtpmap = attribute("rtpmap").and_then(|map| map.split_once(' ')).map_or("", |(_, map)| map);
+            // For example `96 H264/90000` or `97 mpeg4-generic/44100/1`. Static payload types may
+            // have no rtpmap.
+            let rtpmap = attribute("rtpmap")
+                .and_then(|map| map.split_once(' '))
+                .map_or("", |(_, map)| map);
             let mut parts = rtpmap.split('/');
             let encoding = parts.next().unwrap_or_default();
-            let clock_rate = parts.next().and_then(|rate| rate.trim().parse().ok()).filter(|rate| *rate > 0);
+            let clock_rate = parts
+                .next()
+                .and_then(|rate| rate.trim().parse().ok())
+                .filter(|rate| *rate > 0);
+
             Ok(Track {
                 control: attribute("control").unwrap_or_default().to_owned(),
                 codec: Codec::from_encoding(encoding),
-                clock_rate: clock_rate.unwrap_or(if media.media == "video" { 90_000 } else { 8_000 }),
+                clock_rate: clock_rate.unwrap_or(if media.media == "video" {
+                    90_000
+                } else {
+                    8_000
+                }),
                 media,
             })
         })
@@ -131,14 +164,29 @@ pub(super) fn tracks(sdp: &[u8]) -> anyhow::Result<Vec<Track>> {
 
 /// Builds the SDP for readers. Track `n` has the control attribute `trackID=n`.
 pub(super) fn describe(tracks: &[Track]) -> Vec<u8> {
-    let mut sdp = String::from("v=0\r\no=- 0 0 IN IP4 127.0.0.1\r\ns=No Name\r\nc=IN IP4 0.0.0.0\r\nt=0 0\r\n");
+    let mut sdp = String::from(
+        "v=0\r\no=- 0 0 IN IP4 127.0.0.1\r\ns=No Name\r\nc=IN IP4 0.0.0.0\r\nt=0 0\r\n",
+    );
     for (index, track) in tracks.iter().enumerate() {
         let media = &track.media;
-        sdp += &format!("m={} 0 RTP/AVP {}\r\na=control:trackID={index}\r\n", media.media, media.fmt);
-        for attribute in media.attributes.iter().filter(|a| matches!(a.attribute.as_str(), "rtpmap" | "fmtp")) {
-            sdp += &format!("a={}:{}\r\n", attribute.attribute, attribute.value.as_deref().unwrap_or_default());
+        sdp += &format!(
+            "m={} 0 RTP/AVP {}\r\na=control:trackID={index}\r\n",
+            media.media, media.fmt
+        );
+
+        for attribute in media
+            .attributes
+            .iter()
+            .filter(|a| matches!(a.attribute.as_str(), "rtpmap" | "fmtp"))
+        {
+            sdp += &format!(
+                "a={}:{}\r\n",
+                attribute.attribute,
+                attribute.value.as_deref().unwrap_or_default()
+            );
         }
     }
+
     sdp.into_bytes()
 }
 
@@ -179,8 +227,13 @@ mod tests {
             (&[0x7c], false),
             (&[], false),
         ] {
-            assert_eq!(Codec::H264.starts_decoding(payload), starts, "H.264 {payload:x?}");
+            assert_eq!(
+                Codec::H264.starts_decoding(payload),
+                starts,
+                "H.264 {payload:x?}"
+            );
         }
+
         for (payload, starts) in [
             (&[19 << 1, 1, 0][..], true),
             (&[1 << 1, 1, 0], false),
@@ -189,7 +242,11 @@ mod tests {
             (&[49 << 1, 1, 19], false),
             (&[48 << 1], false),
         ] {
-            assert_eq!(Codec::H265.starts_decoding(payload), starts, "H.265 {payload:x?}");
+            assert_eq!(
+                Codec::H265.starts_decoding(payload),
+                starts,
+                "H.265 {payload:x?}"
+            );
         }
     }
 }

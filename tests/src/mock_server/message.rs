@@ -1,5 +1,5 @@
-//! Writes RTSP messages and interleaved packets to a connection. Incoming messages are parsed with the relay's reader,
-//! which this module re-exports.
+//! Writes RTSP messages and interleaved packets to a connection. Incoming messages are parsed with
+//! the relay's reader, which this module re-exports.
 
 use std::{io, time::Duration};
 
@@ -21,7 +21,8 @@ pub(super) enum Outgoing {
     Data { channel: u8, data: Bytes },
 }
 
-/// Writes the messages from `queue` until it is closed, the connection fails, or a write takes longer than `timeout`.
+/// Writes the messages from `queue` until it is closed, the connection fails, or a write takes
+/// longer than `timeout`.
 pub(super) async fn write_all(
     mut to: impl AsyncWrite + Unpin,
     mut queue: mpsc::Receiver<Outgoing>,
@@ -42,6 +43,7 @@ pub(super) async fn write_all(
                 }
             }
         }
+
         match tokio::time::timeout(timeout, async {
             to.write_all(&bytes).await?;
             to.flush().await
@@ -49,8 +51,14 @@ pub(super) async fn write_all(
         .await
         {
             Ok(written) => written?,
-            Err(_) => return Err(io::Error::new(io::ErrorKind::TimedOut, "the client is not accepting data")),
+            Err(_) => {
+                return Err(io::Error::new(
+                    io::ErrorKind::TimedOut,
+                    "the client is not accepting data",
+                ));
+            }
         }
     }
+
     to.shutdown().await
 }

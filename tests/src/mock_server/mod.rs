@@ -1,12 +1,13 @@
 //! A mock MediaMTX server, for machines where the real one is not available.
 //!
-//! It reads the same `mediamtx.yml` and serves RTSP over TCP (publishing, reading, and pulling on demand with
-//! redirects), the parts of the control API and metrics that the agent uses, and a rolling video recording. It imitates
-//! MediaMTX 1.20.1, and `tests/contract` runs the same tests against both servers.
+//! It reads the same `mediamtx.yml` and serves RTSP over TCP (publishing, reading, and pulling on
+//! demand with redirects), the parts of the control API and metrics that the agent uses, and a
+//! rolling video recording. It imitates MediaMTX 1.20.1, and `tests/contract` runs the same tests
+//! against both servers.
 //!
-//! It does not support other protocols, UDP, audio recording, TLS modes other than `rtspEncryption: optional`,
-//! reloading anything but users, API changes to anything but paths, hooks, splitting of large RTP packets, or jitter
-//! and loss metrics.
+//! It does not support other protocols, UDP, audio recording, TLS modes other than
+//! `rtspEncryption: optional`, reloading anything but users, API changes to anything but paths,
+//! hooks, splitting of large RTP packets, or jitter and loss metrics.
 //!
 //! ```text
 //!  publisher --> session --+                         +--> reader's queue --> session --> reader
@@ -15,8 +16,8 @@
 //!                            ^        api, metrics: list the paths and sessions
 //! ```
 //!
-//! Everything runs on one thread. Locks are held briefly and never across an `await`. Connections, messages, tracks and
-//! queues all have fixed limits.
+//! Everything runs on one thread. Locks are held briefly and never across an `await`. Connections,
+//! messages, tracks and queues all have fixed limits.
 
 pub mod config;
 mod media;
@@ -58,17 +59,21 @@ pub const VERSION: &str = "v1.20.1-standin";
 pub async fn run(config: Config) -> anyhow::Result<()> {
     let rtsp = listen("rtspAddress", &config.rtsp_address).await?;
     let rtsps = match config.rtsps.clone() {
-        Some((address, files)) => {
-            Some((listen("rtspsAddress", &address).await?, files.acceptor().map_err(anyhow::Error::msg)?))
-        }
+        Some((address, files)) => Some((
+            listen("rtspsAddress", &address).await?,
+            files.acceptor().map_err(anyhow::Error::msg)?,
+        )),
         None => None,
     };
     let api = listen_if("apiAddress", config.api_address.as_deref()).await?;
     let metrics = listen_if("metricsAddress", config.metrics_address.as_deref()).await?;
     let playback = listen_if("playbackAddress", config.playback_address.as_deref()).await?;
     for protocol in config.unserved() {
-        tracing::warn!("{protocol} is enabled in the configuration, but the mock server does not support it");
+        tracing::warn!(
+            "{protocol} is enabled in the configuration, but the mock server does not support it"
+        );
     }
+
     let server = Server::new(config);
     if let Some(listener) = api {
         let router = api::router(server.clone());
@@ -82,6 +87,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         let router = recording::playback::router(server.clone());
         tokio::spawn(serve_http(listener, router));
     }
+
     server.start_persistent_sources();
     if let Some((listener, acceptor)) = rtsps {
         tokio::spawn(serve_rtsp(server.clone(), listener, Some(acceptor)));
@@ -89,25 +95,38 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     serve_rtsp(server, rtsp, None).await
 }
 
-async fn serve_rtsp(server: Arc<Server>, rtsp: TcpListener, tls: Option<TlsAcceptor>) -> anyhow::Result<()> {
+async fn serve_rtsp(
+    server: Arc<Server>,
+    rtsp: TcpListener,
+    tls: Option<TlsAcceptor>,
+) -> anyhow::Result<()> {
     let free = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     loop {
-        let permit = free.clone().acquire_owned().await.context("the semaphore is never closed")?;
+        let permit = free
+            .clone()
+            .acquire_owned()
+            .await
+            .context("the semaphore is never closed")?;
         let (socket, peer) = match rtsp.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
-                // File descriptors ran out or the peer has already gone. Keep serving the other clients.
+                // File descriptors ran out or the peer has already gone. Keep serving the other
+                // clients.
                 tracing::warn!("accept: {error}");
                 tokio::time::sleep(ACCEPT_PAUSE).await;
                 continue;
             }
         };
+
         // Send small packets immediately instead of batching them.
         let _ = socket.set_nodelay(true);
-        let (server, tls) = (server.clone(), tls.clone());
+        let server = server.clone();
+        let tls = tls.clone();
         tokio::spawn(async move {
             if let Some(tls) = tls {
-                if let Ok(Ok(socket)) = tokio::time::timeout(server.config.read_timeout, tls.accept(socket)).await {
+                if let Ok(Ok(socket)) =
+                    tokio::time::timeout(server.config.read_timeout, tls.accept(socket)).await
+                {
                     session::serve(server, tokio::io::split(socket), peer).await;
                 }
             } else {
@@ -126,7 +145,9 @@ async fn serve_http(listener: TcpListener, router: axum::Router) {
 }
 
 async fn listen(key: &str, address: &str) -> anyhow::Result<TcpListener> {
-    let listener = TcpListener::bind(address).await.with_context(|| format!("{key}: cannot listen on {address}"))?;
+    let listener = TcpListener::bind(address)
+        .await
+        .with_context(|| format!("{key}: cannot listen on {address}"))?;
     tracing::info!("{key}: listening on {}", listener.local_addr()?);
     Ok(listener)
 }

@@ -1,8 +1,8 @@
 //! The mock server's table of paths and sessions, which the API lists and new readers look up.
 //!
-//! As in MediaMTX, a published path exists while it has a publisher. An on-demand path is created by its first reader.
-//! It stays listed as idle after its source ends, fails to start or has no readers, and the next reader starts it
-//! again.
+//! As in MediaMTX, a published path exists while it has a publisher. An on-demand path is created
+//! by its first reader. It stays listed as idle after its source ends, fails to start or has no
+//! readers, and the next reader starts it again.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -57,7 +57,8 @@ pub(super) struct Path {
     close_after: Option<Duration>,
     /// Notifies the pull when the path has had no readers for `close_after`.
     pub(super) unneeded: Notify,
-    /// Counts changes to the set of readers, so that a timer started before the latest change is ignored.
+    /// Counts changes to the set of readers, so that a timer started before the latest change is
+    /// ignored.
     changes: AtomicU64,
 }
 
@@ -69,7 +70,10 @@ pub(super) enum Phase {
     /// The source is starting.
     Waiting,
     /// The source is sending media.
-    Ready { stream: Arc<Stream>, since: SystemTime },
+    Ready {
+        stream: Arc<Stream>,
+        since: SystemTime,
+    },
 }
 
 /// An RTSP session as the API reports it.
@@ -107,7 +111,8 @@ impl Server {
         })
     }
 
-    /// Checks a client's permission. The error says whether to challenge the client for credentials.
+    /// Checks a client's permission. The error says whether to challenge the client for
+    /// credentials.
     pub(super) fn authorize(
         &self,
         action: Action,
@@ -117,7 +122,9 @@ impl Server {
     ) -> Result<(), Unauthorized> {
         match self.config.allows(action, path, credentials, ip) {
             true => Ok(()),
-            false => Err(Unauthorized { challenge: credentials.is_none() }),
+            false => Err(Unauthorized {
+                challenge: credentials.is_none(),
+            }),
         }
     }
 
@@ -133,7 +140,8 @@ impl Server {
         path.set_not_ready(Phase::Waiting);
         lock(&self.paths).insert(path.name.clone(), path.clone());
         let (conf, url) = (conf.clone(), conf.source.clone().unwrap_or_default());
-        let (server, stop) = (self.clone(), CancellationToken::new());
+        let server = self.clone();
+        let stop = CancellationToken::new();
         lock(&self.pulls).insert(conf.name.clone(), stop.clone());
         tokio::spawn(async move {
             tokio::select! {
@@ -143,7 +151,8 @@ impl Server {
         });
     }
 
-    /// Returns the settings of all configured paths, in the order in which a path name is matched against them.
+    /// Returns the settings of all configured paths, in the order in which a path name is matched
+    /// against them.
     pub(super) fn configured(&self) -> Vec<Arc<PathConf>> {
         lock(&self.configured).clone()
     }
@@ -161,6 +170,7 @@ impl Server {
             }
             self.end(&former);
         }
+
         let conf = Arc::new(conf);
         {
             let mut configured = lock(&self.configured);
@@ -172,7 +182,8 @@ impl Server {
         }
     }
 
-    /// Removes a path's settings and stops its stream. Returns `false` if the path was not configured.
+    /// Removes a path's settings and stops its stream. Returns `false` if the path was not
+    /// configured.
     pub(super) fn unconfigure(&self, name: &str) -> bool {
         let mut configured = lock(&self.configured);
         let before = configured.len();
@@ -182,21 +193,26 @@ impl Server {
         if let Some(stop) = lock(&self.pulls).remove(name) {
             stop.cancel();
         }
-        if let Some(path) = self.path(name).filter(|path| was_there && path.conf_name == name) {
+        if let Some(path) = self
+            .path(name)
+            .filter(|path| was_there && path.conf_name == name)
+        {
             if let Some((_, kick)) = &path.publisher {
                 kick.cancel();
             }
             self.end(&path);
         }
+
         was_there
     }
 
-    /// Returns a path's stream for a reader. If the path is pulled on demand, this starts the source and waits for it.
+    /// Returns a path's stream for a reader. If the path is pulled on demand, this starts the
+    /// source and waits for it.
     ///
     /// # Errors
     ///
-    /// Returns the status that MediaMTX would send: 404 if there is no publisher, and 400 if the name is not configured
-    /// or the source did not start in time.
+    /// Returns the status that MediaMTX would send: 404 if there is no publisher, and 400 if the
+    /// name is not configured or the source did not start in time.
     pub(super) async fn stream_for(
         self: &Arc<Self>,
         name: &str,
@@ -206,18 +222,25 @@ impl Server {
         let path = match (self.path(name), &source) {
             (Some(path), _) => path,
             (None, None) => return Err(StatusCode::NotFound),
-            (None, Some(_)) => {
-                self.add_path(Path::new(name.to_owned(), conf.name.clone(), None, Some(conf.close_after)))?
-            }
+            (None, Some(_)) => self.add_path(Path::new(
+                name.to_owned(),
+                conf.name.clone(),
+                None,
+                Some(conf.close_after),
+            ))?,
         };
         if let (Some(url), Some(_), true) = (source, path.close_after, path.leave_idle()) {
             tokio::spawn(pull::run_on_demand(self.clone(), path.clone(), conf, url));
         }
+
         let mut phase = path.phase.subscribe();
         let reached = if path.close_after.is_some() {
-            // This wait needs no timeout of its own, because the task that pulls the source leaves the `Waiting` state
-            // within the start timeout.
-            phase.wait_for(|phase| !matches!(phase, Phase::Waiting)).await.map(|phase| phase.clone())
+            // This wait needs no timeout of its own, because the task that pulls the source leaves
+            // the `Waiting` state within the start timeout.
+            phase
+                .wait_for(|phase| !matches!(phase, Phase::Waiting))
+                .await
+                .map(|phase| phase.clone())
         } else {
             Ok(phase.borrow().clone())
         };
@@ -231,7 +254,8 @@ impl Server {
         }
     }
 
-    /// Attaches a publisher's stream to a path. Any previous publisher is disconnected, as with `overridePublisher`.
+    /// Attaches a publisher's stream to a path. Any previous publisher is disconnected, as with
+    /// `overridePublisher`.
     ///
     /// # Errors
     ///
@@ -252,8 +276,14 @@ impl Server {
             }
             self.end(&former);
         }
+
         let publisher = Some((session.id, session.kick.clone()));
-        let path = self.add_path(Path::new(name.to_owned(), conf.name.clone(), publisher, None))?;
+        let path = self.add_path(Path::new(
+            name.to_owned(),
+            conf.name.clone(),
+            publisher,
+            None,
+        ))?;
         let stream = Arc::new(self.stream(&path, &conf, tracks));
         path.set_ready(stream.clone());
         Ok((path, stream))
@@ -261,8 +291,16 @@ impl Server {
 
     /// Creates a stream for a path, with a recorder if the path is recorded.
     pub(super) fn stream(&self, path: &Path, conf: &PathConf, tracks: Vec<Track>) -> Stream {
-        let recorder = conf.recording.as_ref().and_then(|settings| Recorder::new(settings, &path.name, &tracks));
-        Stream::new(tracks, path.counters.clone(), conf.absolute_timestamp, recorder)
+        let recorder = conf
+            .recording
+            .as_ref()
+            .and_then(|settings| Recorder::new(settings, &path.name, &tracks));
+        Stream::new(
+            tracks,
+            path.counters.clone(),
+            conf.absolute_timestamp,
+            recorder,
+        )
     }
 
     /// Returns the recording settings for a path name, even if the path is not active.
@@ -283,7 +321,10 @@ impl Server {
     /// Removes a path and disconnects its readers. A newer path with the same name is not affected.
     pub(super) fn end(&self, path: &Arc<Path>) {
         let mut paths = lock(&self.paths);
-        if paths.get(&path.name).is_some_and(|listed| Arc::ptr_eq(listed, path)) {
+        if paths
+            .get(&path.name)
+            .is_some_and(|listed| Arc::ptr_eq(listed, path))
+        {
             paths.remove(&path.name);
         }
         drop(paths);
@@ -330,11 +371,14 @@ impl Server {
 
     /// Starts a timer that stops an on-demand pull if it still has no readers after `close_after`.
     fn close_when_idle(&self, path: &Arc<Path>) {
-        let Some(close_after) = path.close_after else { return };
+        let Some(close_after) = path.close_after else {
+            return;
+        };
         let change = path.changes.fetch_add(1, Relaxed) + 1;
         if !lock(&path.readers).is_empty() {
             return;
         }
+
         let path = path.clone();
         tokio::spawn(async move {
             tokio::time::sleep(close_after).await;
@@ -371,7 +415,8 @@ impl Path {
         }
     }
 
-    /// Moves the path from idle to waiting and invalidates any close timer. Returns `false` if the path was not idle.
+    /// Moves the path from idle to waiting and invalidates any close timer. Returns `false` if the
+    /// path was not idle.
     fn leave_idle(&self) -> bool {
         self.changes.fetch_add(1, Relaxed);
         self.phase.send_if_modified(|phase| {
@@ -385,7 +430,10 @@ impl Path {
 
     /// Marks the source as sending media.
     pub(super) fn set_ready(&self, stream: Arc<Stream>) {
-        self.phase.send_replace(Phase::Ready { stream, since: SystemTime::now() });
+        self.phase.send_replace(Phase::Ready {
+            stream,
+            since: SystemTime::now(),
+        });
     }
 
     /// Marks the source as stopped and disconnects the readers.

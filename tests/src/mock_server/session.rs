@@ -7,8 +7,9 @@
 //!   +------------> Prepared ------------> Playing
 //! ```
 //!
-//! In any state, the session ends on TEARDOWN, a closed connection, a kick, a timeout or the end of the path's source.
-//! A request that is invalid in the current state gets a 400 or 501 response and changes nothing.
+//! In any state, the session ends on TEARDOWN, a closed connection, a kick, a timeout or the end of
+//! the path's source. A request that is invalid in the current state gets a 400 or 501 response and
+//! changes nothing.
 
 use std::{
     net::SocketAddr,
@@ -47,12 +48,19 @@ const METHODS: &str = "DESCRIBE, ANNOUNCE, SETUP, PLAY, RECORD, PAUSE, GET_PARAM
 /// Serves one connection until it ends.
 pub(super) async fn serve(
     server: Arc<Server>,
-    (read, write): (impl AsyncRead + Unpin, impl AsyncWrite + Unpin + Send + 'static),
+    (read, write): (
+        impl AsyncRead + Unpin,
+        impl AsyncWrite + Unpin + Send + 'static,
+    ),
     peer: SocketAddr,
 ) {
     let (queue, outgoing) = mpsc::channel(server.config.write_queue_size);
     let kick = CancellationToken::new();
-    let mut writer = tokio::spawn(message::write_all(write, outgoing, server.config.write_timeout));
+    let mut writer = tokio::spawn(message::write_all(
+        write,
+        outgoing,
+        server.config.write_timeout,
+    ));
     let mut client = Client::new(server, peer, queue, kick.clone());
     let why = tokio::select! {
         why = client.run(MessageReader::new(read)) => why,
@@ -62,10 +70,13 @@ pub(super) async fn serve(
             _ => anyhow!("closed"),
         },
     };
+
     tracing::info!("{peer}: {why:#}");
     let kicked = kick.is_cancelled();
     client.end();
-    // Dropping the client closes the queue. The writer then flushes it, within its timeout, and closes the socket.
+
+    // Dropping the client closes the queue. The writer then flushes it, within its timeout, and
+    // closes the socket.
     drop(client);
     if kicked {
         writer.abort();
@@ -86,10 +97,25 @@ struct Client {
 
 enum Role {
     Idle,
-    Announced { path: String, tracks: Vec<Track>, channels: Vec<Option<(u8, u8)>> },
-    Publishing { path: Arc<Path>, stream: Arc<Stream>, channels: Vec<Option<(u8, u8)>> },
-    Prepared { path: Arc<Path>, stream: Arc<Stream>, channels: Vec<Option<(u8, u8)>> },
-    Playing { path: Arc<Path>, stream: Arc<Stream> },
+    Announced {
+        path: String,
+        tracks: Vec<Track>,
+        channels: Vec<Option<(u8, u8)>>,
+    },
+    Publishing {
+        path: Arc<Path>,
+        stream: Arc<Stream>,
+        channels: Vec<Option<(u8, u8)>>,
+    },
+    Prepared {
+        path: Arc<Path>,
+        stream: Arc<Stream>,
+        channels: Vec<Option<(u8, u8)>>,
+    },
+    Playing {
+        path: Arc<Path>,
+        stream: Arc<Stream>,
+    },
 }
 
 /// A response, and whether to close the connection after sending it.
@@ -99,7 +125,12 @@ struct Answer {
 }
 
 impl Client {
-    fn new(server: Arc<Server>, peer: SocketAddr, queue: mpsc::Sender<Outgoing>, kick: CancellationToken) -> Client {
+    fn new(
+        server: Arc<Server>,
+        peer: SocketAddr,
+        queue: mpsc::Sender<Outgoing>,
+        kick: CancellationToken,
+    ) -> Client {
         let record = Arc::new(SessionRecord {
             id: Uuid::new_v4(),
             connection: Uuid::new_v4(),
@@ -107,9 +138,21 @@ impl Client {
             peer,
             counters: Arc::default(),
             kick,
-            info: Mutex::new(SessionInfo { state: "idle", ..SessionInfo::default() }),
+            info: Mutex::new(SessionInfo {
+                state: "idle",
+                ..SessionInfo::default()
+            }),
         });
-        Client { server, peer, queue, record, listed: false, user_agent: String::new(), role: Role::Idle }
+
+        Client {
+            server,
+            peer,
+            queue,
+            record,
+            listed: false,
+            user_agent: String::new(),
+            role: Role::Idle,
+        }
     }
 
     /// Handles messages until the connection ends, and returns the reason.
@@ -133,7 +176,8 @@ impl Client {
     fn read_timeout(&self) -> Duration {
         match self.role {
             Role::Publishing { .. } => self.server.config.read_timeout,
-            // A playing client needs no idle timeout, because a dead one is detected when a write to it fails.
+            // A playing client needs no idle timeout, because a dead one is detected when a write
+            // to it fails.
             Role::Playing { .. } => Duration::MAX,
             _ => IDLE_TIMEOUT,
         }
@@ -151,7 +195,11 @@ impl Client {
         if let Some(agent) = request.text(&headers::USER_AGENT) {
             self.user_agent = agent.chars().take(200).collect();
         }
-        let Answer { mut response, close } = match request.method() {
+
+        let Answer {
+            mut response,
+            close,
+        } = match request.method() {
             Method::Options => self.answer(StatusCode::Ok, &[(headers::PUBLIC, METHODS)]),
             Method::Describe => self.describe(&request).await,
             Method::Announce => self.announce(&request),
@@ -163,6 +211,7 @@ impl Client {
             Method::Pause => self.answer(StatusCode::NotImplemented, &[]),
             other => bail!("unknown method {other:?}"),
         };
+
         if let Some(sequence) = request.header(&headers::CSEQ) {
             response.insert_header(headers::CSEQ, sequence.clone());
         }
@@ -172,24 +221,42 @@ impl Client {
         if *request.method() == Method::Play && response.status() == StatusCode::Ok {
             self.start_playing();
         }
+
         match close {
-            true => bail!("{:?} answered {}", request.method(), u16::from(response.status())),
+            true => bail!(
+                "{:?} answered {}",
+                request.method(),
+                u16::from(response.status())
+            ),
             false => Ok(()),
         }
     }
 
     async fn describe(&mut self, request: &Request<Vec<u8>>) -> Answer {
-        let Some((path, query)) = target(request) else { return self.refuse(StatusCode::BadRequest) };
+        let Some((path, query)) = target(request) else {
+            return self.refuse(StatusCode::BadRequest);
+        };
         if let Err(answer) = self.authorize(Action::Read, &path, request) {
             return answer;
         }
+
         match self.server.stream_for(&path, &query).await {
             Ok((_, stream)) => {
-                let base = format!("{}/", request.request_uri().map_or("", Url::as_str).trim_end_matches('/'));
+                let base = format!(
+                    "{}/",
+                    request
+                        .request_uri()
+                        .map_or("", Url::as_str)
+                        .trim_end_matches('/')
+                );
                 let mut answer = self.answer(
                     StatusCode::Ok,
-                    &[(headers::CONTENT_BASE, &base), (headers::CONTENT_TYPE, "application/sdp")],
+                    &[
+                        (headers::CONTENT_BASE, &base),
+                        (headers::CONTENT_TYPE, "application/sdp"),
+                    ],
                 );
+
                 answer.response = answer.response.replace_body(stream.describe());
                 answer
             }
@@ -198,15 +265,22 @@ impl Client {
     }
 
     fn announce(&mut self, request: &Request<Vec<u8>>) -> Answer {
-        let Some((path, query)) = target(request) else { return self.refuse(StatusCode::BadRequest) };
+        let Some((path, query)) = target(request) else {
+            return self.refuse(StatusCode::BadRequest);
+        };
         if let Err(answer) = self.authorize(Action::Publish, &path, request) {
             return answer;
         }
+
         match (&self.role, media::tracks(request.body())) {
             (Role::Idle, Ok(tracks)) => {
                 let channels = vec![None; tracks.len()];
                 self.list(&path, &query, "idle");
-                self.role = Role::Announced { path, tracks, channels };
+                self.role = Role::Announced {
+                    path,
+                    tracks,
+                    channels,
+                };
                 self.answer(StatusCode::Ok, &[])
             }
             (_, Err(error)) => {
@@ -226,24 +300,38 @@ impl Client {
         {
             return answer;
         }
+
         let url = request.request_uri().map_or("", Url::as_str).to_owned();
         let (track, taken) = match &mut self.role {
-            Role::Announced { tracks, channels, .. } => {
-                let track = tracks
-                    .iter()
-                    .position(|track| track.control == url || url.ends_with(&format!("/{}", track.control)));
+            Role::Announced {
+                tracks, channels, ..
+            } => {
+                let track = tracks.iter().position(|track| {
+                    track.control == url || url.ends_with(&format!("/{}", track.control))
+                });
                 (track, channels)
             }
-            Role::Prepared { channels, .. } => (track_id(&url).filter(|track| *track < channels.len()), channels),
+            Role::Prepared { channels, .. } => (
+                track_id(&url).filter(|track| *track < channels.len()),
+                channels,
+            ),
             _ => return self.refuse(StatusCode::BadRequest),
         };
-        let Some(track) = track else { return self.refuse(StatusCode::NotFound) };
+
+        let Some(track) = track else {
+            return self.refuse(StatusCode::NotFound);
+        };
+
         // There are at most 16 tracks, so the channel numbers fit in a byte.
         let (rtp, rtcp) = channels.unwrap_or((2 * track as u8, 2 * track as u8 + 1));
-        let in_use = taken.iter().flatten().any(|(a, b)| [rtp, rtcp].contains(a) || [rtp, rtcp].contains(b));
+        let in_use = taken
+            .iter()
+            .flatten()
+            .any(|(a, b)| [rtp, rtcp].contains(a) || [rtp, rtcp].contains(b));
         if in_use || rtp == rtcp {
             return self.refuse(StatusCode::BadRequest);
         }
+
         taken[track] = Some((rtp, rtcp));
         let mut transport = format!("RTP/AVP/TCP;unicast;interleaved={rtp}-{rtcp}");
         if let Role::Prepared { stream, .. } = &self.role {
@@ -261,7 +349,11 @@ impl Client {
                 self.server.add_reader(&path, self.record.id);
                 self.list(&path.name, &query, "read");
                 let channels = vec![None; stream.tracks.len()];
-                self.role = Role::Prepared { path, stream, channels };
+                self.role = Role::Prepared {
+                    path,
+                    stream,
+                    channels,
+                };
                 Ok(())
             }
             Err(status) => Err(self.refuse(status)),
@@ -270,9 +362,11 @@ impl Client {
 
     fn record(&mut self) -> Answer {
         let (path, tracks, channels) = match std::mem::replace(&mut self.role, Role::Idle) {
-            Role::Announced { path, tracks, channels } if channels.iter().all(Option::is_some) => {
-                (path, tracks, channels)
-            }
+            Role::Announced {
+                path,
+                tracks,
+                channels,
+            } if channels.iter().all(Option::is_some) => (path, tracks, channels),
             other => {
                 self.role = other;
                 return self.refuse(StatusCode::BadRequest);
@@ -281,7 +375,11 @@ impl Client {
         match self.server.publish(&self.record, &path, tracks) {
             Ok((path, stream)) => {
                 self.record.update_info(|info| info.state = "publish");
-                self.role = Role::Publishing { path, stream, channels };
+                self.role = Role::Publishing {
+                    path,
+                    stream,
+                    channels,
+                };
                 self.answer(StatusCode::Ok, &[])
             }
             Err(status) => self.refuse(status),
@@ -289,14 +387,28 @@ impl Client {
     }
 
     fn play(&mut self, request: &Request<Vec<u8>>) -> Answer {
-        let Role::Prepared { stream, channels, .. } = &self.role else {
+        let Role::Prepared {
+            stream, channels, ..
+        } = &self.role
+        else {
             return self.answer(StatusCode::NotImplemented, &[]);
         };
-        let url = request.request_uri().map_or("", Url::as_str).trim_end_matches('/');
-        let info = channels.iter().enumerate().filter(|(_, channels)| channels.is_some()).map(|(track, _)| {
-            let start = stream.next_packet(track).map(|(seq, time)| format!(";seq={seq};rtptime={time}"));
-            format!("url={url}/trackID={track}{}", start.unwrap_or_default())
-        });
+
+        let url = request
+            .request_uri()
+            .map_or("", Url::as_str)
+            .trim_end_matches('/');
+        let info = channels
+            .iter()
+            .enumerate()
+            .filter(|(_, channels)| channels.is_some())
+            .map(|(track, _)| {
+                let start = stream
+                    .next_packet(track)
+                    .map(|(seq, time)| format!(";seq={seq};rtptime={time}"));
+                format!("url={url}/trackID={track}{}", start.unwrap_or_default())
+            });
+
         let info = info.collect::<Vec<_>>().join(",");
         self.record.update_info(|shown| {
             if let (true, Some((_, query))) = (shown.query.is_empty(), target(request)) {
@@ -306,10 +418,15 @@ impl Client {
         self.answer(StatusCode::Ok, &[(headers::RTP_INFO, &info)])
     }
 
-    /// Subscribes to the stream. Call this after the PLAY response is queued, so that no packet precedes the response.
+    /// Subscribes to the stream. Call this after the PLAY response is queued, so that no packet
+    /// precedes the response.
     fn start_playing(&mut self) {
         self.role = match std::mem::replace(&mut self.role, Role::Idle) {
-            Role::Prepared { path, stream, channels } => {
+            Role::Prepared {
+                path,
+                stream,
+                channels,
+            } => {
                 stream.add_reader(Reader {
                     session: self.record.id,
                     channels,
@@ -324,10 +441,14 @@ impl Client {
 
     /// Handles interleaved data, which is either a publisher's packets or a reader's RTCP reports.
     fn take(&mut self, channel: u8, data: bytes::BytesMut) {
-        let Role::Publishing { stream, channels, .. } = &self.role else {
+        let Role::Publishing {
+            stream, channels, ..
+        } = &self.role
+        else {
             self.record.counters.received(data.len(), true);
             return;
         };
+
         for (track, channels) in channels.iter().enumerate() {
             match channels {
                 Some((rtp, _)) if *rtp == channel => {
@@ -343,15 +464,29 @@ impl Client {
         }
     }
 
-    fn authorize(&self, action: Action, path: &str, request: &Request<Vec<u8>>) -> Result<(), Answer> {
-        let credentials = request.text(&headers::AUTHORIZATION).and_then(Credentials::from_header);
+    fn authorize(
+        &self,
+        action: Action,
+        path: &str,
+        request: &Request<Vec<u8>>,
+    ) -> Result<(), Answer> {
+        let credentials = request
+            .text(&headers::AUTHORIZATION)
+            .and_then(Credentials::from_header);
         let ip = self.peer.ip();
-        self.server.authorize(action, path, credentials.as_ref(), ip).map_err(|unauthorized| {
-            let ask = (headers::WWW_AUTHENTICATE, "Basic realm=\"ipcam\"");
-            let answer = self.answer(StatusCode::Unauthorized, &[ask]);
-            // Wrong credentials close the connection, which slows down guessing.
-            if unauthorized.challenge { answer } else { answer.closing() }
-        })?;
+        self.server
+            .authorize(action, path, credentials.as_ref(), ip)
+            .map_err(|unauthorized| {
+                let ask = (headers::WWW_AUTHENTICATE, "Basic realm=\"ipcam\"");
+                let answer = self.answer(StatusCode::Unauthorized, &[ask]);
+                // Wrong credentials close the connection, which slows down guessing.
+                if unauthorized.challenge {
+                    answer
+                } else {
+                    answer.closing()
+                }
+            })?;
+
         if let Some(credentials) = credentials {
             self.record.update_info(|info| info.user = credentials.user);
         }
@@ -372,16 +507,21 @@ impl Client {
     }
 
     fn answer(&self, status: StatusCode, more: &[(HeaderName, &str)]) -> Answer {
-        let mut response =
-            Response::builder(Version::V1_0, status).header(headers::SERVER, "mtxfleet-standin").build(Vec::new());
+        let mut response = Response::builder(Version::V1_0, status)
+            .header(headers::SERVER, "mtxfleet-standin")
+            .build(Vec::new());
         if self.listed {
             let session = format!("{};timeout={SESSION_TIMEOUT}", self.record.id.simple());
             response.insert_header(headers::SESSION, session);
         }
+
         for (name, value) in more {
             response.insert_header(name.clone(), *value);
         }
-        Answer { response, close: false }
+        Answer {
+            response,
+            close: false,
+        }
     }
 
     /// Returns an error response that also closes the connection, as MediaMTX does.
@@ -412,17 +552,22 @@ impl Answer {
 
 async fn source_ended(role: &Role) {
     match role {
-        Role::Prepared { stream, .. } | Role::Playing { stream, .. } => stream.closed.cancelled().await,
+        Role::Prepared { stream, .. } | Role::Playing { stream, .. } => {
+            stream.closed.cancelled().await
+        }
         _ => std::future::pending().await,
     }
 }
 
-/// Returns the path and query of the request's URL, without the track suffix that may follow either. Returns `None` if
-/// the path is empty, too long, or has characters that MediaMTX does not allow.
+/// Returns the path and query of the request's URL, without the track suffix that may follow
+/// either. Returns `None` if the path is empty, too long, or has characters that MediaMTX does not
+/// allow.
 fn target(request: &Request<Vec<u8>>) -> Option<(String, String)> {
     let url = request.request_uri()?;
     let without_track = |part: &str| match (request.method(), part.rsplit_once('/')) {
-        (Method::Setup, Some((front, control))) if control.starts_with("trackID=") => front.to_owned(),
+        (Method::Setup, Some((front, control))) if control.starts_with("trackID=") => {
+            front.to_owned()
+        }
         _ => part.trim_end_matches('/').to_owned(),
     };
     let path = without_track(url.path().strip_prefix('/')?);

@@ -1,8 +1,9 @@
 //! Fans out the packets of one source to the queue of every reader.
 //!
-//! The behaviour follows MediaMTX 1.20.1 (`internal/protocols/rtsp/to_stream.go`). RTP packets are unchanged except for
-//! the SSRC. A reader starts with the next packet, even in the middle of an access unit. A video track starts at its
-//! first keyframe. With `useAbsoluteTimestamp`, each track starts only after the source's wall-clock time is known.
+//! The behaviour follows MediaMTX 1.20.1 (`internal/protocols/rtsp/to_stream.go`). RTP packets are
+//! unchanged except for the SSRC. A reader starts with the next packet, even in the middle of an
+//! access unit. A video track starts at its first keyframe. With `useAbsoluteTimestamp`, each track
+//! starts only after the source's wall-clock time is known.
 
 use std::{
     sync::{
@@ -23,7 +24,8 @@ use super::{
     recording::Recorder,
 };
 
-/// The interval between sender reports to one reader, as in MediaMTX. The first report follows the first packet.
+/// The interval between sender reports to one reader, as in MediaMTX. The first report follows the
+/// first packet.
 const SENDER_REPORT_PERIOD: Duration = Duration::from_secs(10);
 
 /// The seconds between the NTP epoch (1900) and the Unix epoch.
@@ -47,12 +49,22 @@ pub(super) struct Counters {
 impl Counters {
     pub(super) fn received(&self, bytes: usize, rtcp: bool) {
         self.inbound_bytes.fetch_add(bytes as u64, Relaxed);
-        if rtcp { &self.inbound_rtcp } else { &self.inbound_rtp }.fetch_add(1, Relaxed);
+        if rtcp {
+            &self.inbound_rtcp
+        } else {
+            &self.inbound_rtp
+        }
+        .fetch_add(1, Relaxed);
     }
 
     fn sent(&self, bytes: usize, rtcp: bool) {
         self.outbound_bytes.fetch_add(bytes as u64, Relaxed);
-        if rtcp { &self.outbound_rtcp } else { &self.outbound_rtp }.fetch_add(1, Relaxed);
+        if rtcp {
+            &self.outbound_rtcp
+        } else {
+            &self.outbound_rtp
+        }
+        .fetch_add(1, Relaxed);
     }
 }
 
@@ -81,19 +93,22 @@ pub(super) struct Stream {
 struct Inner {
     tracks: Vec<TrackState>,
     readers: Vec<JoinedReader>,
-    /// The stream's recorder. It is dropped when the stream closes, even if other tasks still hold the stream.
+    /// The stream's recorder. It is dropped when the stream closes, even if other tasks still hold
+    /// the stream.
     recorder: Option<Recorder>,
 }
 
 #[derive(Debug)]
 struct TrackState {
     ssrc: u32,
-    /// Whether the track has had a packet at which decoding can start, such as the start of a keyframe.
+    /// Whether the track has had a packet at which decoding can start, such as the start of a
+    /// keyframe.
     started: bool,
     last: Option<LastPacket>,
     packets: u32,
     octets: u32,
-    /// Whether an RTP packet has arrived. Until then, MediaMTX does not know the SSRC and ignores sender reports.
+    /// Whether an RTP packet has arrived. Until then, MediaMTX does not know the SSRC and ignores
+    /// sender reports.
     knows_source: bool,
     /// The NTP time (32.32 fixed point) and RTP timestamp from the source's latest sender report.
     source_clock: Option<(u64, u32)>,
@@ -113,8 +128,8 @@ struct JoinedReader {
 }
 
 impl Stream {
-    /// Creates a stream. If `absolute_timestamp` is set, sender reports carry the source's wall-clock time instead of
-    /// this server's.
+    /// Creates a stream. If `absolute_timestamp` is set, sender reports carry the source's
+    /// wall-clock time instead of this server's.
     pub(super) fn new(
         tracks: Vec<Track>,
         path: Arc<Counters>,
@@ -131,9 +146,20 @@ impl Stream {
             knows_source: false,
             source_clock: None,
         };
-        let inner = Inner { tracks: tracks.iter().map(state).collect(), readers: Vec::new(), recorder };
+        let inner = Inner {
+            tracks: tracks.iter().map(state).collect(),
+            readers: Vec::new(),
+            recorder,
+        };
         let closed = CancellationToken::new();
-        Stream { closed, tracks, path, absolute_timestamp, inner: Mutex::new(inner) }
+
+        Stream {
+            closed,
+            tracks,
+            path,
+            absolute_timestamp,
+            inner: Mutex::new(inner),
+        }
     }
 
     /// Returns the SDP for readers.
@@ -146,7 +172,8 @@ impl Stream {
         self.lock().tracks[track].ssrc
     }
 
-    /// Returns the next sequence number and the last timestamp for `RTP-Info`, or `None` before the first packet.
+    /// Returns the next sequence number and the last timestamp for `RTP-Info`, or `None` before the
+    /// first packet.
     pub(super) fn next_packet(&self, track: usize) -> Option<(u16, u32)> {
         let last = self.lock().tracks[track].last?;
         Some((last.sequence.wrapping_add(1), last.timestamp))
@@ -155,45 +182,67 @@ impl Stream {
     /// Adds a reader, which receives each track from its next packet.
     pub(super) fn add_reader(&self, reader: Reader) {
         let reports_due = vec![Instant::now(); self.tracks.len()];
-        self.lock().readers.push(JoinedReader { to: reader, reports_due });
+        self.lock().readers.push(JoinedReader {
+            to: reader,
+            reports_due,
+        });
     }
 
     /// Removes a reader, if it is present.
     pub(super) fn remove_reader(&self, session: Uuid) {
-        self.lock().readers.retain(|reader| reader.to.session != session);
+        self.lock()
+            .readers
+            .retain(|reader| reader.to.session != session);
     }
 
     /// Forwards an RTP packet from the source. Invalid packets are dropped.
     pub(super) fn write_rtp(&self, track: usize, mut packet: BytesMut) {
         self.path.received(packet.len(), false);
-        let Some(header) = rtp_header(&packet) else { return };
+        let Some(header) = rtp_header(&packet) else {
+            return;
+        };
+
         let inner = &mut *self.lock();
         let state = &mut inner.tracks[track];
         state.knows_source = true;
         if !state.started && !self.tracks[track].codec.starts_decoding(payload(&packet)) {
             return;
         }
+
         state.started = true;
         if self.absolute_timestamp && state.source_clock.is_none() {
             return;
         }
+
         state.last = Some(header);
         state.packets = state.packets.wrapping_add(1);
-        state.octets = state.octets.wrapping_add((packet.len() - RTP_HEADER) as u32);
+        state.octets = state
+            .octets
+            .wrapping_add((packet.len() - RTP_HEADER) as u32);
         packet[8..RTP_HEADER].copy_from_slice(&state.ssrc.to_be_bytes());
+
         let packet = packet.freeze();
-        if let Some(recorder) = inner.recorder.as_mut().filter(|recorder| recorder.track == track) {
+        if let Some(recorder) = inner
+            .recorder
+            .as_mut()
+            .filter(|recorder| recorder.track == track)
+        {
             recorder.write(header.timestamp, packet[1] & 0x80 != 0, payload(&packet));
         }
+
         let now = Instant::now();
         let mut report = None;
         for reader in &mut inner.readers {
-            let Some((rtp, rtcp)) = reader.to.channels[track] else { continue };
+            let Some((rtp, rtcp)) = reader.to.channels[track] else {
+                continue;
+            };
             let report_due = &mut reader.reports_due[track];
             reader.to.send(rtp, packet.clone(), false, &self.path);
             if now >= *report_due {
                 let clock_rate = self.tracks[track].clock_rate;
-                let report = report.get_or_insert_with(|| state.sender_report(self.absolute_timestamp, clock_rate));
+                let report = report.get_or_insert_with(|| {
+                    state.sender_report(self.absolute_timestamp, clock_rate)
+                });
                 if let Some(report) = report {
                     reader.to.send(rtcp, report.clone(), true, &self.path);
                     *report_due = now + SENDER_REPORT_PERIOD;
@@ -238,16 +287,16 @@ impl Reader {
             Err(mpsc::error::TrySendError::Full(_)) if !rtcp => {
                 self.counters.outbound_discarded.fetch_add(1, Relaxed);
             }
-            // Ignore the failure. Either a sender report did not fit into the queue and will be repeated, or the
-            // connection is closing.
+            // Ignore the failure. Either a sender report did not fit into the queue and will be
+            // repeated, or the connection is closing.
             Err(_) => {}
         }
     }
 }
 
 impl TrackState {
-    /// Builds a sender report (RFC 3550, section 6.4.1) for the latest packet, or returns `None` if the source's time
-    /// is not yet known.
+    /// Builds a sender report (RFC 3550, section 6.4.1) for the latest packet, or returns `None` if
+    /// the source's time is not yet known.
     fn sender_report(&self, absolute: bool, clock_rate: u32) -> Option<Bytes> {
         let last = self.last?;
         let ntp = match absolute {
@@ -263,6 +312,7 @@ impl TrackState {
         report.extend_from_slice(&[0x80, RTCP_SENDER_REPORT, 0, 6]);
         report.extend_from_slice(&self.ssrc.to_be_bytes());
         report.extend_from_slice(&ntp.to_be_bytes());
+
         for word in [last.timestamp, self.packets, self.octets] {
             report.extend_from_slice(&word.to_be_bytes());
         }
@@ -282,15 +332,20 @@ fn rtp_header(packet: &[u8]) -> Option<LastPacket> {
 fn payload(packet: &[u8]) -> &[u8] {
     let mut start = RTP_HEADER + 4 * usize::from(packet[0] & 0x0f);
     if packet[0] & 0x10 != 0 {
-        let words = packet.get(start + 2..start + 4).map_or(0, |words| u16::from_be_bytes([words[0], words[1]]));
+        let words = packet
+            .get(start + 2..start + 4)
+            .map_or(0, |words| u16::from_be_bytes([words[0], words[1]]));
         start += 4 + 4 * usize::from(words);
     }
     packet.get(start..).unwrap_or_default()
 }
 
 fn ntp_now() -> u64 {
-    let since_1970 = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    ((since_1970.as_secs() + NTP_UNIX_OFFSET) << 32) | ((u64::from(since_1970.subsec_nanos()) << 32) / 1_000_000_000)
+    let since_1970 = SystemTime::now()
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .unwrap_or_default();
+    ((since_1970.as_secs() + NTP_UNIX_OFFSET) << 32)
+        | ((u64::from(since_1970.subsec_nanos()) << 32) / 1_000_000_000)
 }
 
 #[cfg(test)]

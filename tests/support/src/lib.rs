@@ -1,5 +1,5 @@
-//! Test helpers that run the services an agent depends on. Each service listens on its own address and stops when the
-//! test ends.
+//! Test helpers that run the services an agent depends on. Each service listens on its own address
+//! and stops when the test ends.
 
 pub mod memory;
 pub mod notes;

@@ -1,4 +1,5 @@
-//! Runs the real MediaMTX and ffmpeg cameras for tests. Each uses its own addresses and stops when the test ends.
+//! Runs the real MediaMTX and ffmpeg cameras for tests. Each uses its own addresses and stops when
+//! the test ends.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::path::PathBuf;
@@ -8,18 +9,21 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The timeout for waits in tests. It is longer than any process takes to start or stop on a busy machine.
+/// The timeout for waits in tests. It is longer than any process takes to start or stop on a busy
+/// machine.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Finds a program at a variable such as `$MEDIAMTX_BIN` or `$HAPROXY_BIN`, or on `PATH`. If it is missing, reports
-/// the test `what` as skipped.
+/// Finds a program at a variable such as `$MEDIAMTX_BIN` or `$HAPROXY_BIN`, or on `PATH`. If it is
+/// missing, reports the test `what` as skipped.
 pub fn find(program: &str, what: &str) -> Option<PathBuf> {
     if let Some(chosen) = std::env::var_os(format!("{}_BIN", program.to_uppercase())) {
         return Some(chosen.into());
     }
     let path = std::env::var_os("PATH").unwrap_or_default();
     let dirs = std::env::split_paths(&path).chain(["/usr/sbin".into()]);
-    let found = dirs.map(|dir| dir.join(program)).find(|candidate| candidate.is_file());
+    let found = dirs
+        .map(|dir| dir.join(program))
+        .find(|candidate| candidate.is_file());
     if found.is_none() {
         crate::notes::skipped(what, &format!("{program} is not installed"));
     }
@@ -34,8 +38,8 @@ pub fn free_address() -> SocketAddr {
     loop {
         let port = 20_000 + NEXT.fetch_add(1, Ordering::Relaxed) % 12_000;
         let address = SocketAddr::from((ip, port as u16));
-        // Check that the port is free by connecting instead of binding. A child that another test forks at this moment
-        // would inherit a bound socket and keep the port in use.
+        // Check that the port is free by connecting instead of binding. A child that another test
+        // forks at this moment would inherit a bound socket and keep the port in use.
         if TcpStream::connect_timeout(&address, Duration::from_millis(100)).is_err() {
             return address;
         }
@@ -46,7 +50,10 @@ pub fn free_address() -> SocketAddr {
 pub async fn wait_for(what: &str, mut condition: impl AsyncFnMut() -> bool) {
     let deadline = Instant::now() + WAIT_TIMEOUT;
     while !condition().await {
-        assert!(Instant::now() < deadline, "timed out after {WAIT_TIMEOUT:?}: {what}");
+        assert!(
+            Instant::now() < deadline,
+            "timed out after {WAIT_TIMEOUT:?}: {what}"
+        );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -62,10 +69,19 @@ impl Process {
 
     fn spawn(program: &str, args: &[&str]) -> std::io::Result<Self> {
         let quiet = |command: &mut Command| {
-            command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().map(Self)
+            command
+                .stdin(Stdio::null())
+                .stdout(Stdio::null())
+                .stderr(Stdio::null())
+                .spawn()
+                .map(Self)
         };
-        quiet(Command::new("setpriv").args(["--pdeathsig", "KILL", program]).args(args))
-            .or_else(|_| quiet(Command::new(program).args(args)))
+        quiet(
+            Command::new("setpriv")
+                .args(["--pdeathsig", "KILL", program])
+                .args(args),
+        )
+        .or_else(|_| quiet(Command::new(program).args(args)))
     }
 
     pub fn has_ended(&mut self) -> bool {
@@ -80,14 +96,18 @@ impl Drop for Process {
     }
 }
 
-/// Generates a key and a self-signed certificate. Keep the returned directory until the server has read them.
+/// Generates a key and a self-signed certificate. Keep the returned directory until the server has
+/// read them.
 fn certificate(what: &str) -> Option<(tempfile::TempDir, String, String)> {
     find("openssl", what)?;
     let directory = tempfile::tempdir().unwrap();
-    let [key, certificate] = ["tls.key", "tls.crt"].map(|name| directory.path().join(name).display().to_string());
+    let [key, certificate] =
+        ["tls.key", "tls.crt"].map(|name| directory.path().join(name).display().to_string());
     let make = "req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256 -subj /CN=a -keyout";
-    let made =
-        Command::new("openssl").args(make.split(' ')).args([key.as_str(), "-out", certificate.as_str()]).output();
+    let made = Command::new("openssl")
+        .args(make.split(' '))
+        .args([key.as_str(), "-out", certificate.as_str()])
+        .output();
     let made = made.unwrap();
     assert!(made.status.success(), "{made:?}");
     Some((directory, key, certificate))
@@ -104,8 +124,8 @@ pub struct RealServer {
 }
 
 impl RealServer {
-    /// Starts MediaMTX with `more` as extra top-level YAML, including `paths`. Returns `None` if MediaMTX is not
-    /// installed.
+    /// Starts MediaMTX with `more` as extra top-level YAML, including `paths`. Returns `None` if
+    /// MediaMTX is not installed.
     pub async fn start(what: &str, more: &str) -> Option<Self> {
         Self::start_at(free_address(), what, more).await
     }
@@ -113,7 +133,13 @@ impl RealServer {
     async fn start_at(rtsp: SocketAddr, what: &str, more: &str) -> Option<Self> {
         let program = find("mediamtx", what)?;
         let config = tempfile::tempdir().unwrap();
-        let mut server = Self { api: free_address(), rtsp, program, process: None, config };
+        let mut server = Self {
+            api: free_address(),
+            rtsp,
+            program,
+            process: None,
+            config,
+        };
         server.start_again(more).await;
         Some(server)
     }
@@ -127,12 +153,25 @@ impl RealServer {
             "logLevel: error\napi: yes\napiAddress: {api}\nrtsp: yes\nrtspAddress: {rtsp}\nrtspTransports: [tcp]\n\
              {more}"
         );
-        let off = ["hls", "webrtc", "rtmp", "srt", "moq"]
-            .map(|p| if more.contains(&format!("{p}: yes")) { String::new() } else { format!("{p}: no\n") });
+        let off = ["hls", "webrtc", "rtmp", "srt", "moq"].map(|p| {
+            if more.contains(&format!("{p}: yes")) {
+                String::new()
+            } else {
+                format!("{p}: no\n")
+            }
+        });
+
         std::fs::write(&file, yaml + "\n" + &off.concat()).unwrap();
-        self.process = Some(Process::start(self.program.to_str().unwrap(), &[file.to_str().unwrap()]));
+        self.process = Some(Process::start(
+            self.program.to_str().unwrap(),
+            &[file.to_str().unwrap()],
+        ));
+
         for address in [self.api, self.rtsp] {
-            wait_for("MediaMTX listens", async || tokio::net::TcpStream::connect(address).await.is_ok()).await;
+            wait_for("MediaMTX listens", async || {
+                tokio::net::TcpStream::connect(address).await.is_ok()
+            })
+            .await;
         }
     }
 
@@ -145,7 +184,10 @@ impl RealServer {
              all_others:\n"
         );
         let server = Self::start(what, &settings).await?;
-        wait_for("the RTSPS port to listen", async || tokio::net::TcpStream::connect(address).await.is_ok()).await;
+        wait_for("the RTSPS port to listen", async || {
+            tokio::net::TcpStream::connect(address).await.is_ok()
+        })
+        .await;
         Some((server, address))
     }
 
@@ -154,26 +196,43 @@ impl RealServer {
         let (_folder, key, certificate) = certificate(what)?;
         let rtsp = free_address();
         let settings = format!(
-            "rtspEncryption: strict\nrtspsAddress: {rtsp}\nrtspServerKey: {key}\nrtspServerCert: {certificate}\n{more}"
+            "rtspEncryption: strict\nrtspsAddress: {rtsp}\nrtspServerKey: {key}\n\
+             rtspServerCert: {certificate}\n{more}"
         );
         Self::start_at(rtsp, what, &settings).await
     }
 
-    /// Starts a server that also serves MoQ. Also returns a path entry with which another MediaMTX can read its `cam1`
-    /// over MoQ.
+    /// Starts a server that also serves MoQ. Also returns a path entry with which another MediaMTX
+    /// can read its `cam1` over MoQ.
     pub async fn with_moq(what: &str) -> Option<(Self, String)> {
         let (_folder, key, certificate) = certificate(what)?;
-        let (page, quic) = (free_address(), free_address());
+        let page = free_address();
+        let quic = free_address();
         let settings = format!(
             "moq: yes\nmoqHTTP2Address: {page}\nmoqHTTP3Address: {page}\nmoqQUICAddress: {quic}\nmoqServerKey: {key}\n\
              moqServerCert: {certificate}\npaths:\n  all_others:\n"
         );
         let server = Self::start(what, &settings).await?;
-        let print = ["x509", "-noout", "-fingerprint", "-sha256", "-in", &certificate];
+        let print = [
+            "x509",
+            "-noout",
+            "-fingerprint",
+            "-sha256",
+            "-in",
+            &certificate,
+        ];
+
         let printed = Command::new("openssl").args(print).output().unwrap();
-        let printed = String::from_utf8_lossy(&printed.stdout).trim().replace(':', "");
+        let printed = String::from_utf8_lossy(&printed.stdout)
+            .trim()
+            .replace(':', "");
         let (_, fingerprint) = printed.split_once('=').expect("name=fingerprint");
-        Some((server, format!("  cam1:\n    source: moqt://{quic}/cam1\n    sourceFingerprint: {fingerprint}\n")))
+        Some((
+            server,
+            format!(
+                "  cam1:\n    source: moqt://{quic}/cam1\n    sourceFingerprint: {fingerprint}\n"
+            ),
+        ))
     }
 
     pub fn url(&self, path: &str) -> String {
@@ -192,8 +251,32 @@ impl RealServer {
     pub fn publisher(url: &str, keyframes_every: Duration) -> Process {
         let pattern = "testsrc=size=160x120:rate=10";
         let gop = (10 * keyframes_every.as_secs()).to_string();
-        let encoder = ["-c:v", "libx264", "-preset", "ultrafast", "-tune", "zerolatency", "-threads", "1", "-g", &gop];
-        let mut args = vec!["-nostdin", "-loglevel", "error", "-re", "-f", "lavfi", "-i", pattern, "-pkt_size", "1200"];
+        let encoder = [
+            "-c:v",
+            "libx264",
+            "-preset",
+            "ultrafast",
+            "-tune",
+            "zerolatency",
+            "-threads",
+            "1",
+            "-g",
+            &gop,
+        ];
+
+        let mut args = vec![
+            "-nostdin",
+            "-loglevel",
+            "error",
+            "-re",
+            "-f",
+            "lavfi",
+            "-i",
+            pattern,
+            "-pkt_size",
+            "1200",
+        ];
+
         args.extend(encoder);
         args.extend(["-f", "rtsp", "-rtsp_transport", "tcp", url]);
         Process::start("ffmpeg", &args)
@@ -204,7 +287,20 @@ impl RealServer {
         let url = self.url(path_and_query);
         Process::start(
             "ffmpeg",
-            &["-nostdin", "-loglevel", "error", "-rtsp_transport", "tcp", "-i", &url, "-c", "copy", "-f", "null", "-"],
+            &[
+                "-nostdin",
+                "-loglevel",
+                "error",
+                "-rtsp_transport",
+                "tcp",
+                "-i",
+                &url,
+                "-c",
+                "copy",
+                "-f",
+                "null",
+                "-",
+            ],
         )
     }
 }

@@ -1,4 +1,5 @@
-//! Tests rotating the cluster key as `docs/operate/users.md` describes, while a camera publishes and a worker reads.
+//! Tests rotating the cluster key as `docs/operate/users.md` describes, while a camera publishes
+//! and a worker reads.
 
 use std::path::Path;
 
@@ -12,7 +13,9 @@ use crate::fleet::merge::set_up::{Fleet, ensure_no_loss, wait_for_frames};
 
 /// Extracts the password with which a distribution node's MediaMTX pulls from other nodes.
 fn password(server_file: &str) -> Result<String> {
-    let (_, source) = server_file.split_once("rtsp://fleet:").context("the configuration has no pull source")?;
+    let (_, source) = server_file
+        .split_once("rtsp://fleet:")
+        .context("the configuration has no pull source")?;
     Ok(source.split('@').next().unwrap_or_default().to_owned())
 }
 
@@ -20,8 +23,11 @@ fn password(server_file: &str) -> Result<String> {
 fn set_next_key(directory: &Path, line: &str) -> Result<()> {
     let file = directory.join("agent.toml");
     let text = std::fs::read_to_string(&file)?;
-    let without: String =
-        text.lines().filter(|line| !line.starts_with("next_key_file")).map(|line| format!("{line}\n")).collect();
+    let without: String = text
+        .lines()
+        .filter(|line| !line.starts_with("next_key_file"))
+        .map(|line| format!("{line}\n"))
+        .collect();
     let changed = without.replacen("[cluster]\n", &format!("[cluster]\n{line}"), 1);
     ensure!(changed != text, "{text}");
     Ok(std::fs::write(file, changed)?)
@@ -29,7 +35,12 @@ fn set_next_key(directory: &Path, line: &str) -> Result<()> {
 
 async fn rotate_key(server: &ServerBinary) -> Result<()> {
     let directory = tempfile::tempdir()?;
-    let mut fleet = Fleet::set_up(&programs::of_workspace("mtxfleet")?, server, directory.path()).await?;
+    let mut fleet = Fleet::set_up(
+        &programs::of_workspace("mtxfleet")?,
+        server,
+        directory.path(),
+    )
+    .await?;
     let (_camera, worker) = fleet.start_camera_and_worker().await?;
     let before = fleet.server_files()?;
     let old = password(&before[1])?;
@@ -40,39 +51,64 @@ async fn rotate_key(server: &ServerBinary) -> Result<()> {
             set_next_key(node, "next_key_file = \"next.key\"\n")
         })
         .await?;
-    wait_for("every server to accept both passwords", TIMEOUT, async || -> Result<()> {
-        let now = fleet.server_files()?;
-        ensure!(now.iter().zip(&before).all(|(now, before)| now != before), "not yet");
-        Ok(())
-    })
+    wait_for(
+        "every server to accept both passwords",
+        TIMEOUT,
+        async || -> Result<()> {
+            let now = fleet.server_files()?;
+            ensure!(
+                now.iter().zip(&before).all(|(now, before)| now != before),
+                "not yet"
+            );
+            Ok(())
+        },
+    )
     .await?;
+
     wait_for_frames(&worker).await?;
 
     fleet
         .change(|node| {
             let [key, next] = ["cluster.key", "next.key"].map(|name| node.join(name));
-            let (old, new) = (std::fs::read(&key)?, std::fs::read(&next)?);
+            let old = std::fs::read(&key)?;
+            let new = std::fs::read(&next)?;
             std::fs::write(key, new)?;
             Ok(std::fs::write(next, old)?)
         })
         .await?;
     wait_for_frames(&worker).await?;
-    wait_for("the distribution nodes to use the new password", 3 * TIMEOUT, async || -> Result<()> {
-        tokio::task::block_in_place(|| fleet.run(&["apply"]))?;
-        for file in &fleet.server_files()?[1..] {
-            ensure!(password(file)? != old, "not yet");
-        }
-        Ok(())
-    })
+    wait_for(
+        "the distribution nodes to use the new password",
+        3 * TIMEOUT,
+        async || -> Result<()> {
+            tokio::task::block_in_place(|| fleet.run(&["apply"]))?;
+            for file in &fleet.server_files()?[1..] {
+                ensure!(password(file)? != old, "not yet");
+            }
+            Ok(())
+        },
+    )
     .await?;
+
     wait_for_frames(&worker).await?;
 
     fleet.change(|node| set_next_key(node, "")).await?;
-    wait_for("every server to drop the old password", TIMEOUT, async || -> Result<()> {
-        ensure!(fleet.server_files()?.iter().all(|file| !file.contains(&old)), "not yet");
-        Ok(())
-    })
+    wait_for(
+        "every server to drop the old password",
+        TIMEOUT,
+        async || -> Result<()> {
+            ensure!(
+                fleet
+                    .server_files()?
+                    .iter()
+                    .all(|file| !file.contains(&old)),
+                "not yet"
+            );
+            Ok(())
+        },
+    )
     .await?;
+
     wait_for_frames(&worker).await?;
     ensure_no_loss(worker).await
 }

@@ -1,8 +1,9 @@
 //! Contract tests, which check that the mock server and the real MediaMTX behave identically.
 //!
-//! Every case runs on the mock server, and on the real server if it is available. Some pull cases also run with one
-//! kind pulling from the other. The output ends with the servers that were tested. A command-line argument selects the
-//! cases whose names contain it. `--skip` is accepted and ignored.
+//! Every case runs on the mock server, and on the real server if it is available. Some pull cases
+//! also run with one kind pulling from the other. The output ends with the servers that were
+//! tested. A command-line argument selects the cases whose names contain it. `--skip` is accepted
+//! and ignored.
 
 mod api;
 mod recording;
@@ -27,7 +28,8 @@ const CASE_TIMEOUT: Duration = Duration::from_secs(180);
 /// One contract test.
 struct Case {
     name: &'static str,
-    /// Whether the test also runs with the mock server pulling from the real MediaMTX, or the reverse.
+    /// Whether the test also runs with the mock server pulling from the real MediaMTX, or the
+    /// reverse.
     mixed: bool,
     run: fn(Arc<Pair>) -> LocalBoxFuture<'static, anyhow::Result<()>>,
 }
@@ -35,10 +37,18 @@ struct Case {
 /// Declares a case as `case!(module::function)` or `case!(mixed module::function)`.
 macro_rules! case {
     (mixed $module:ident::$name:ident) => {
-        Case { name: stringify!($name), mixed: true, run: |pair| Box::pin($module::$name(pair)) }
+        Case {
+            name: stringify!($name),
+            mixed: true,
+            run: |pair| Box::pin($module::$name(pair)),
+        }
     };
     ($module:ident::$name:ident) => {
-        Case { name: stringify!($name), mixed: false, run: |pair| Box::pin($module::$name(pair)) }
+        Case {
+            name: stringify!($name),
+            mixed: false,
+            run: |pair| Box::pin($module::$name(pair)),
+        }
     };
 }
 
@@ -82,10 +92,14 @@ async fn main() -> ExitCode {
             _ => filter = Some(argument),
         }
     }
+
     if std::env::args().any(|argument| argument == "--list") {
-        CASES.iter().for_each(|case| println!("{}: test", case.name));
+        CASES
+            .iter()
+            .for_each(|case| println!("{}: test", case.name));
         return ExitCode::SUCCESS;
     }
+
     // An error only means that a provider is already installed.
     let _ = rustls::crypto::ring::default_provider().install_default();
     match run_all(filter.as_deref()).await {
@@ -98,20 +112,32 @@ async fn main() -> ExitCode {
 }
 
 async fn run_all(filter: Option<&str>) -> anyhow::Result<()> {
-    let cases: Vec<&Case> =
-        CASES.iter().filter(|case| filter.is_none_or(|pattern| case.name.contains(pattern))).collect();
+    let cases: Vec<&Case> = CASES
+        .iter()
+        .filter(|case| filter.is_none_or(|pattern| case.name.contains(pattern)))
+        .collect();
     if cases.is_empty() {
-        // This is not an error, because `cargo test NAME` passes the filter to every test binary in the workspace.
-        println!("contract: no case has {:?} in its name", filter.unwrap_or_default());
+        // This is not an error, because `cargo test NAME` passes the filter to every test binary in
+        // the workspace.
+        println!(
+            "contract: no case has {:?} in its name",
+            filter.unwrap_or_default()
+        );
         return Ok(());
     }
+
     let mock = server_binary::find_mock()?;
     let real = server_binary::find_real()?;
     let samples = Arc::new(Samples::encode().await.context("encode the samples")?);
     let mut runs = Vec::new();
     for case in cases {
         let mut add = |ingestion: &ServerBinary, distribution: &ServerBinary| {
-            runs.push(run(case, ingestion.clone(), distribution.clone(), samples.clone()));
+            runs.push(run(
+                case,
+                ingestion.clone(),
+                distribution.clone(),
+                samples.clone(),
+            ));
         };
         add(&mock, &mock);
         if let Ok(real) = &real {
@@ -122,6 +148,7 @@ async fn run_all(filter: Option<&str>) -> anyhow::Result<()> {
             }
         }
     }
+
     let total = runs.len();
     let failed = futures::stream::iter(runs)
         .buffer_unordered(CONCURRENCY)
@@ -130,10 +157,12 @@ async fn run_all(filter: Option<&str>) -> anyhow::Result<()> {
         .await;
     println!("contract: {} passed, {failed} failed", total - failed);
     notes::ran("contract suite, on the mock server");
+
     match real {
         Ok(real) => notes::ran(&format!("contract suite, on {}", real.kind)),
         Err(reasons) => notes::skipped("contract suite on the real MediaMTX", &reasons.join("; ")),
     }
+
     if failed > 0 {
         bail!("{failed} cases failed");
     }
@@ -141,7 +170,12 @@ async fn run_all(filter: Option<&str>) -> anyhow::Result<()> {
 }
 
 /// Runs one case on its own pair of servers, and returns whether it passed.
-async fn run(case: &Case, ingestion: ServerBinary, distribution: ServerBinary, samples: Arc<Samples>) -> bool {
+async fn run(
+    case: &Case,
+    ingestion: ServerBinary,
+    distribution: ServerBinary,
+    samples: Arc<Samples>,
+) -> bool {
     let on = match (&ingestion.kind, &distribution.kind) {
         (ServerKind::Mock, ServerKind::Mock) => "mock",
         (ServerKind::Real { .. }, ServerKind::Real { .. }) => "mediamtx",
@@ -150,9 +184,13 @@ async fn run(case: &Case, ingestion: ServerBinary, distribution: ServerBinary, s
     };
     let started = std::time::Instant::now();
     let body = case.run;
-    // Use a separate thread, so that a panic fails only this case and stopping its processes does not block the others.
+
+    // Use a separate thread, so that a panic fails only this case and stopping its processes does
+    // not block the others.
     let task = tokio::task::spawn_blocking(move || {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?;
         runtime.block_on(async {
             let pair = Arc::new(Pair::start(ingestion, distribution, samples).await?);
             let outcome = match tokio::time::timeout(CASE_TIMEOUT, body(pair.clone())).await {
@@ -162,11 +200,15 @@ async fn run(case: &Case, ingestion: ServerBinary, distribution: ServerBinary, s
             outcome.map_err(|error| anyhow::anyhow!("{error:#}\n{}", pair.logs()))
         })
     });
+
     let outcome = task.await.unwrap_or_else(|panic| Err(panic.into()));
     let took = started.elapsed().as_secs_f32();
     match outcome {
         Ok(()) => println!("test {} [{on}] ... ok ({took:.1} s)", case.name),
-        Err(ref error) => println!("test {} [{on}] ... FAILED ({took:.1} s)\n{error:#}", case.name),
+        Err(ref error) => println!(
+            "test {} [{on}] ... FAILED ({took:.1} s)\n{error:#}",
+            case.name
+        ),
     }
     outcome.is_ok()
 }

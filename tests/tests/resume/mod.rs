@@ -1,5 +1,5 @@
-//! Tests node crashes and worker restarts on a whole fleet. Frames that were recorded must not be lost, and frames that
-//! no node recorded must be reported as a gap.
+//! Tests node crashes and worker restarts on a whole fleet. Frames that were recorded must not be
+//! lost, and frames that no node recorded must be reported as a gap.
 
 pub mod crashes;
 mod faulty_recordings;
@@ -18,7 +18,9 @@ pub const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the real MediaMTX, or reports a skip if it is unavailable.
 pub async fn real(what: &str) -> Option<ServerBinary> {
-    let found = tokio::task::spawn_blocking(server_binary::find_real).await.expect("no panic");
+    let found = tokio::task::spawn_blocking(server_binary::find_real)
+        .await
+        .expect("no panic");
     match found.expect("MEDIAMTX_BIN works, when it is set") {
         Ok(server) => Some(server),
         Err(reasons) => {
@@ -34,16 +36,27 @@ pub fn mock_binary() -> ServerBinary {
 
 /// Returns the real MediaMTX if it is available, and otherwise the mock server.
 pub async fn either() -> ServerBinary {
-    tokio::task::spawn_blocking(server_binary::find).await.expect("no panic").expect("it is available")
+    tokio::task::spawn_blocking(server_binary::find)
+        .await
+        .expect("no panic")
+        .expect("it is available")
 }
 
 /// Waits until the worker has received `count` more frames.
 pub async fn more(worker: &WorkerProcess, count: usize) -> Result<()> {
     let wanted = worker.frames()? + count;
-    wait_for(format!("{count} more frames"), TEST_TIMEOUT, async || -> Result<()> {
-        let have = worker.frames()?;
-        ensure!(have >= wanted, "{have} of {wanted}; last lines of its log:\n{}", worker.process.log_tail());
-        Ok(())
-    })
+    wait_for(
+        format!("{count} more frames"),
+        TEST_TIMEOUT,
+        async || -> Result<()> {
+            let have = worker.frames()?;
+            ensure!(
+                have >= wanted,
+                "{have} of {wanted}; last lines of its log:\n{}",
+                worker.process.log_tail()
+            );
+            Ok(())
+        },
+    )
     .await
 }

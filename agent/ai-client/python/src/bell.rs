@@ -1,7 +1,8 @@
 //! Lets asyncio wait for Rust futures, using a socket that becomes readable when a future is woken.
 //!
-//! The event loop watches the socket and polls the future itself, so no extra task or thread is involved. The stream
-//! threads never take the GIL, so a busy Python program cannot delay network reads.
+//! The event loop watches the socket and polls the future itself, so no extra task or thread is
+//! involved. The stream threads never take the GIL, so a busy Python program cannot delay network
+//! reads.
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::os::fd::{AsRawFd as _, RawFd};
@@ -19,8 +20,8 @@ use crate::runtime::runtime;
 
 type Wait = Pin<Box<dyn Future<Output = Result<(), Error>> + Send>>;
 
-/// Signals asyncio when a Rust future may be ready. A `Bell` tracks one future at a time and can be reused. Dropping it
-/// cancels that future.
+/// Signals asyncio when a Rust future may be ready. A `Bell` tracks one future at a time and can be
+/// reused. Dropping it cancels that future.
 #[pyclass(frozen, module = "mtxfleet")]
 pub(crate) struct Bell {
     read_end: UnixStream,
@@ -28,8 +29,8 @@ pub(crate) struct Bell {
     waiting: Mutex<Option<Wait>>,
 }
 
-/// Wakes the asyncio event loop by writing one byte to a socket that the loop watches. No further byte is written until
-/// the loop has read that one.
+/// Wakes the asyncio event loop by writing one byte to a socket that the loop watches. No further
+/// byte is written until the loop has read that one.
 struct SocketWaker {
     write_end: UnixStream,
     has_rung: AtomicBool,
@@ -55,8 +56,15 @@ impl Bell {
         let (read_end, write_end) = UnixStream::pair()?;
         read_end.set_nonblocking(true)?;
         write_end.set_nonblocking(true)?;
-        let waker = Arc::new(SocketWaker { write_end, has_rung: AtomicBool::new(false) });
-        Ok(Self { read_end, waker, waiting: Mutex::default() })
+        let waker = Arc::new(SocketWaker {
+            write_end,
+            has_rung: AtomicBool::new(false),
+        });
+        Ok(Self {
+            read_end,
+            waker,
+            waiting: Mutex::default(),
+        })
     }
 
     /// Returns the file descriptor that the event loop watches for readability.
@@ -64,8 +72,8 @@ impl Bell {
         self.read_end.as_raw_fd()
     }
 
-    /// Returns whether the awaited future has finished, and raises its error if it failed. Call this when the wake-up
-    /// socket is readable.
+    /// Returns whether the awaited future has finished, and raises its error if it failed. Call
+    /// this when the wake-up socket is readable.
     fn answer(&self) -> PyResult<bool> {
         match (&self.read_end).read(&mut [0]) {
             Err(error) if error.kind() == ErrorKind::WouldBlock => {}
@@ -79,17 +87,27 @@ impl Bell {
 
 impl Bell {
     /// Starts waiting for `wait`, and returns whether it has already finished.
-    pub(crate) fn after(&self, wait: impl Future<Output = Result<(), Error>> + Send + 'static) -> PyResult<bool> {
+    pub(crate) fn after(
+        &self,
+        wait: impl Future<Output = Result<(), Error>> + Send + 'static,
+    ) -> PyResult<bool> {
         *self.waiting.lock().unwrap_or_else(PoisonError::into_inner) = Some(Box::pin(wait));
         self.poll_wait()
     }
 
     fn poll_wait(&self) -> PyResult<bool> {
         let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
-        let Some(wait) = waiting.as_mut() else { return Ok(true) };
+        let Some(wait) = waiting.as_mut() else {
+            return Ok(true);
+        };
+
         // The future may start Tokio tasks and timers.
         let _entered = runtime()?.enter();
-        match wait.as_mut().poll(&mut Context::from_waker(&Waker::from(Arc::clone(&self.waker)))) {
+        match wait
+            .as_mut()
+            .poll(&mut Context::from_waker(&Waker::from(Arc::clone(
+                &self.waker,
+            )))) {
             Poll::Pending => Ok(false),
             Poll::Ready(result) => {
                 *waiting = None;

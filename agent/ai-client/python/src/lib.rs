@@ -1,7 +1,8 @@
-//! The native extension of the Python module `mtxfleet`. It runs the worker library with the GIL released.
+//! The native extension of the Python module `mtxfleet`. It runs the worker library with the GIL
+//! released.
 //!
-//! The public Python API is in `python/mtxfleet/`. There, `mtxfleet.Stream` wraps [`stream`] and adds iteration,
-//! defaults from the environment, logging and decoding.
+//! The public Python API is in `python/mtxfleet/`. There, `mtxfleet.Stream` wraps [`stream`] and
+//! adds iteration, defaults from the environment, logging and decoding.
 
 mod bell;
 mod errors;
@@ -17,7 +18,9 @@ mod _native {
     #[pymodule_export]
     use crate::{
         bell::Bell,
-        errors::{CheckpointError, Closed, Gone, NotOpened, StreamError, Superseded, TracksChanged},
+        errors::{
+            CheckpointError, Closed, Gone, NotOpened, StreamError, Superseded, TracksChanged,
+        },
         frame::{Discontinuity, Frame, Start, Track},
         metrics::{metrics_text, serve_metrics},
         stream::{Source, close_all, published, wait_any},

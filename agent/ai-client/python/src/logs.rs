@@ -1,5 +1,5 @@
-//! Forwards the library's log events to Python's `logging`. A dedicated thread does this, so that streams never wait
-//! for the GIL.
+//! Forwards the library's log events to Python's `logging`. A dedicated thread does this, so that
+//! streams never wait for the GIL.
 
 use std::fmt::{Debug, Write as _};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
@@ -39,20 +39,33 @@ static LOG_THREAD: Mutex<Option<(Lines, JoinHandle<()>)>> = Mutex::new(None);
 /// Starts forwarding log events. Only the first call in a process has an effect.
 pub(crate) fn start(python: Python<'_>) -> PyResult<()> {
     let (lines, passed) = sync_channel(QUEUE);
-    if tracing::subscriber::set_global_default(Registry::default().with(Forward(lines.clone()))).is_err() {
+    if tracing::subscriber::set_global_default(Registry::default().with(Forward(lines.clone())))
+        .is_err()
+    {
         return Ok(());
     }
-    let thread = std::thread::Builder::new().name("mtxfleet-log".to_owned()).spawn(move || forward_records(&passed))?;
+
+    let thread = std::thread::Builder::new()
+        .name("mtxfleet-log".to_owned())
+        .spawn(move || forward_records(&passed))?;
     *LOG_THREAD.lock().unwrap_or_else(PoisonError::into_inner) = Some((lines, thread));
-    // Stop the thread at exit. Python kills threads that request the GIL during interpreter shutdown.
+
+    // Stop the thread at exit. Python kills threads that request the GIL during interpreter
+    // shutdown.
     let stop = pyo3::wrap_pyfunction!(stop, python)?;
-    python.import("atexit")?.call_method1("register", (stop,)).map(drop)
+    python
+        .import("atexit")?
+        .call_method1("register", (stop,))
+        .map(drop)
 }
 
 /// Flushes the queued records and stops the logging thread.
 #[pyfunction]
 fn stop(python: Python<'_>) {
-    let passing = LOG_THREAD.lock().unwrap_or_else(PoisonError::into_inner).take();
+    let passing = LOG_THREAD
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner)
+        .take();
     python.detach(|| {
         if let Some((lines, thread)) = passing {
             let _ = lines.send(None);
@@ -99,11 +112,22 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Forward {
         };
         let mut fields = LogFields::default();
         event.record(&mut fields);
+
         let mut spans = context.event_scope(event).into_iter().flatten();
-        let of_span = || spans.find_map(|span| span.extensions().get::<Stream>().map(|Stream(stream)| stream.clone()));
+        let of_span = || {
+            spans.find_map(|span| {
+                span.extensions()
+                    .get::<Stream>()
+                    .map(|Stream(stream)| stream.clone())
+            })
+        };
         fields.stream = fields.stream.or_else(of_span);
+
         // If the queue is full, Python has stalled. Drop the record instead of blocking the stream.
-        let _ = self.0.try_send(Some(LogRecord { level, text: fields.line() }));
+        let _ = self.0.try_send(Some(LogRecord {
+            level,
+            text: fields.line(),
+        }));
     }
 }
 
@@ -118,7 +142,11 @@ struct LogFields {
 impl LogFields {
     fn line(self) -> String {
         let stream = self.stream.map(|stream| stream + ": ").unwrap_or_default();
-        let more = if self.more.is_empty() { String::new() } else { format!(" ({})", self.more) };
+        let more = if self.more.is_empty() {
+            String::new()
+        } else {
+            format!(" ({})", self.more)
+        };
         stream + &self.message + &more
     }
 

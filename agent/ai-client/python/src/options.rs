@@ -10,7 +10,8 @@ use pyo3::prelude::*;
 
 use crate::errors::to_python;
 
-/// The options `dict` from Python. Every key is present, because `mtxfleet.Stream` fills in the defaults.
+/// The options `dict` from Python. Every key is present, because `mtxfleet.Stream` fills in the
+/// defaults.
 #[derive(FromPyObject)]
 #[pyo3(from_item_all)]
 pub(crate) struct Options {
@@ -43,7 +44,8 @@ pub(crate) struct Options {
     on_discontinuity: Argument<Option<Callback>>,
 }
 
-/// An argument or its conversion error. Deferring the error allows all invalid arguments to be reported together.
+/// An argument or its conversion error. Deferring the error allows all invalid arguments to be
+/// reported together.
 struct Argument<T>(PyResult<T>);
 
 impl<'a, 'py, T: FromPyObject<'a, 'py>> FromPyObject<'a, 'py> for Argument<T> {
@@ -54,15 +56,19 @@ impl<'a, 'py, T: FromPyObject<'a, 'py>> FromPyObject<'a, 'py> for Argument<T> {
     }
 }
 
-/// An argument that must be callable. The Rust code only checks that, because the Python wrapper is what calls the
-/// callback.
+/// An argument that must be callable. The Rust code only checks that, because the Python wrapper is
+/// what calls the callback.
 struct Callback;
 
 impl<'a, 'py> FromPyObject<'a, 'py> for Callback {
     type Error = PyErr;
 
     fn extract(given: Borrowed<'a, 'py, PyAny>) -> PyResult<Self> {
-        if given.is_callable() { Ok(Self) } else { Err(PyTypeError::new_err("must be callable")) }
+        if given.is_callable() {
+            Ok(Self)
+        } else {
+            Err(PyTypeError::new_err("must be callable"))
+        }
     }
 }
 
@@ -74,8 +80,8 @@ struct Rules {
     journal: Option<PathBuf>,
 }
 
-/// Collects one error message for each invalid argument. Each invalid value is replaced by a valid placeholder, so that
-/// the remaining arguments can still be validated.
+/// Collects one error message for each invalid argument. Each invalid value is replaced by a valid
+/// placeholder, so that the remaining arguments can still be validated.
 #[derive(Default)]
 struct Faults(Vec<String>);
 
@@ -92,11 +98,15 @@ impl Faults {
     }
 
     fn needed(&mut self, name: &str, given: Argument<Option<String>>, example: &str) -> String {
-        self.value_or(name, given, Some(example.to_owned())).filter(|given| !given.is_empty()).unwrap_or_else(|| {
-            let variable = format!("MTXFLEET_{}", name.to_uppercase());
-            self.0.push(format!("{name}: required; pass it or set {variable}, for example \"{example}\""));
-            example.to_owned()
-        })
+        self.value_or(name, given, Some(example.to_owned()))
+            .filter(|given| !given.is_empty())
+            .unwrap_or_else(|| {
+                let variable = format!("MTXFLEET_{}", name.to_uppercase());
+                self.0.push(format!(
+                    "{name}: required; pass it or set {variable}, for example \"{example}\""
+                ));
+                example.to_owned()
+            })
     }
 
     fn time(&mut self, name: &str, given: Argument<f64>) -> Duration {
@@ -126,31 +136,48 @@ impl TryFrom<Options> for StreamConfig {
             "direct" => Via::Direct,
             "stable-url" => Via::StableUrl,
             other => {
-                faults.0.push(format!("via: {other:?} is invalid; use \"direct\" or \"stable-url\""));
+                faults.0.push(format!(
+                    "via: {other:?} is invalid; use \"direct\" or \"stable-url\""
+                ));
                 Via::Direct
             }
         };
-        let (user, password) = (faults.value("user", given.user), faults.value("password", given.password));
+
+        let user = faults.value("user", given.user);
+        let password = faults.value("password", given.password);
         let has_credentials = user.is_some() || password.is_some();
-        let credentials = Credentials { user: user.unwrap_or_default(), password: password.unwrap_or_default() };
-        let trust = match (faults.value("authority", given.authority), faults.value("fingerprint", given.fingerprint)) {
+        let credentials = Credentials {
+            user: user.unwrap_or_default(),
+            password: password.unwrap_or_default(),
+        };
+        let trust = match (
+            faults.value("authority", given.authority),
+            faults.value("fingerprint", given.fingerprint),
+        ) {
             (None, None) => Trust::Machine,
             (Some(file), None) => Trust::Authorities(file),
             (None, Some(fingerprint)) => Trust::Certificate(fingerprint),
             (Some(_), Some(_)) => {
-                faults.0.push("fingerprint: cannot be combined with authority; set only one of them".to_owned());
+                faults.0.push(
+                    "fingerprint: cannot be combined with authority; set only one of them"
+                        .to_owned(),
+                );
                 Trust::Machine
             }
         };
-        // The Python wrapper reads frames before the application asks for them, so reading a frame must not mark it as
-        // processed. The wrapper marks frames explicitly instead.
-        let checkpoints = faults.value("checkpoints", given.checkpoints).map(|rules| Checkpoints {
-            every_frames: u64::try_from(rules.every_frames).unwrap_or_default(),
-            every: faults.seconds("every", rules.every),
-            journal: rules.journal,
-            ..Checkpoints::explicit()
-        });
+
+        // The Python wrapper reads frames before the application asks for them, so reading a frame
+        // must not mark it as processed. The wrapper marks frames explicitly instead.
+        let checkpoints = faults
+            .value("checkpoints", given.checkpoints)
+            .map(|rules| Checkpoints {
+                every_frames: u64::try_from(rules.every_frames).unwrap_or_default(),
+                every: faults.seconds("every", rules.every),
+                journal: rules.journal,
+                ..Checkpoints::explicit()
+            });
         faults.value("on_discontinuity", given.on_discontinuity);
+
         let config = Self {
             redis: faults.value("redis", given.redis),
             redis_authority: faults.value("redis_authority", given.redis_authority),
@@ -163,9 +190,12 @@ impl TryFrom<Options> for StreamConfig {
             trust,
             checkpoints,
             // An out-of-range value becomes 0, which validation rejects.
-            redundancy: u8::try_from(faults.value_or("redundancy", given.redundancy, 1)).unwrap_or_default(),
+            redundancy: u8::try_from(faults.value_or("redundancy", given.redundancy, 1))
+                .unwrap_or_default(),
             recordings: faults.value("recordings", given.recordings),
-            latest: faults.value("latest", given.latest).map(|latest| faults.seconds("latest", latest)),
+            latest: faults
+                .value("latest", given.latest)
+                .map(|latest| faults.seconds("latest", latest)),
             buffer: usize::try_from(faults.value_or("buffer", given.buffer, 1)).unwrap_or_default(),
             open_timeout: faults.time("open_timeout", given.open_timeout),
             leg_timeout: faults.time("leg_timeout", given.leg_timeout),
@@ -177,12 +207,18 @@ impl TryFrom<Options> for StreamConfig {
                 .map(|limit| faults.seconds("give_up_after", limit)),
             ..Self::new(stream, worker, url, cluster)
         };
+
         match config.check() {
             Err(Error::Config(more)) => faults.0.push(more),
             Err(error) => return Err(to_python(&error)),
             Ok(()) => {}
         }
-        if faults.0.is_empty() { Ok(config) } else { Err(to_python(&Error::Config(faults.0.join("\n")))) }
+
+        if faults.0.is_empty() {
+            Ok(config)
+        } else {
+            Err(to_python(&Error::Config(faults.0.join("\n"))))
+        }
     }
 }
 
@@ -191,7 +227,8 @@ impl TryFrom<Options> for StreamConfig {
 /// # Errors
 /// `ValueError` if `seconds` is negative, too large or not a number.
 pub(crate) fn duration(name: &str, seconds: f64) -> PyResult<Duration> {
-    Duration::try_from_secs_f64(seconds).map_err(|_| PyValueError::new_err(no_seconds(name, seconds)))
+    Duration::try_from_secs_f64(seconds)
+        .map_err(|_| PyValueError::new_err(no_seconds(name, seconds)))
 }
 
 fn no_seconds(name: &str, seconds: f64) -> String {

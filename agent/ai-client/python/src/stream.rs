@@ -1,8 +1,9 @@
 //! The native side of a stream, for both blocking callers and asyncio.
 //!
-//! Waiting for items and returning them to Python are separate steps. [`SourceState::fill`] waits with the GIL released
-//! and moves items into [`Buffered`]. Python then removes them from there one at a time. Cancelling a wait (by Ctrl-C
-//! or asyncio) therefore loses no item, and reading metrics never blocks.
+//! Waiting for items and returning them to Python are separate steps. [`SourceState::fill`] waits
+//! with the GIL released and moves items into [`Buffered`]. Python then removes them from there one
+//! at a time. Cancelling a wait (by Ctrl-C or asyncio) therefore loses no item, and reading metrics
+//! never blocks.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -30,34 +31,36 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(8);
 /// How often a blocking wait lets Python run its signal handlers (Ctrl-C).
 const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The maximum number of frames and discontinuities that are fetched from the worker library in one batch. If the
-/// `latest` option is set, they are fetched one at a time.
+/// The maximum number of frames and discontinuities that are fetched from the worker library in one
+/// batch. If the `latest` option is set, they are fetched one at a time.
 const BATCH: usize = 32;
 
-/// The native stream object, which runs without the GIL. Programs use the `mtxfleet.Stream` wrapper.
+/// The native stream object, which runs without the GIL. Programs use the `mtxfleet.Stream`
+/// wrapper.
 #[pyclass(frozen, module = "mtxfleet")]
 #[derive(Debug)]
 pub(crate) struct Source(Arc<SourceState>);
 
 #[derive(Debug)]
 struct SourceState {
-    /// The stream's lifecycle state. A caller holds this lock for as long as it waits for the stream to open or to
-    /// deliver a frame.
+    /// The stream's lifecycle state. A caller holds this lock for as long as it waits for the
+    /// stream to open or to deliver a frame.
     phase: tokio::sync::Mutex<Phase>,
-    /// The frames and discontinuities that Python has not read yet. The lock is held only briefly, never across an
-    /// await.
+    /// The frames and discontinuities that Python has not read yet. The lock is held only briefly,
+    /// never across an await.
     buffered: Mutex<Buffered>,
     opened: OnceLock<Opened>,
     closed: watch::Sender<bool>,
-    /// The maximum number of frames and discontinuities that are fetched from the worker library in one batch. They are
-    /// queued in addition to the library's own `buffer`.
+    /// The maximum number of frames and discontinuities that are fetched from the worker library in
+    /// one batch. They are queued in addition to the library's own `buffer`.
     batch: usize,
 }
 
 #[derive(Debug, Default)]
 struct Buffered {
     items: VecDeque<Result<Item, client::Error>>,
-    /// Discontinuities that were already returned and still need to be attached to the next frame of their track.
+    /// Discontinuities that were already returned and still need to be attached to the next frame
+    /// of their track.
     gaps: Vec<Discontinuity>,
 }
 
@@ -81,7 +84,10 @@ enum Phase {
 
 /// A frame or discontinuity that is returned to Python.
 #[derive(IntoPyObject)]
-#[expect(clippy::large_enum_variant, reason = "nearly every item is a frame, so boxing would only add an allocation")]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "nearly every item is a frame, so boxing would only add an allocation"
+)]
 pub(crate) enum Taken {
     Frame(Frame),
     Gap(Discontinuity),
@@ -107,26 +113,40 @@ impl Source {
         self.wait(python, None, Wait::Open)
     }
 
-    /// Starts opening the stream for asyncio. Returns true if it is already open. Otherwise `bell` signals the outcome.
+    /// Starts opening the stream for asyncio. Returns true if it is already open. Otherwise `bell`
+    /// signals the outcome.
     fn open_async(&self, bell: &Bell) -> PyResult<bool> {
         let state = Arc::clone(&self.0);
         bell.after(async move { state.reach(Wait::Open).await })
     }
 
-    /// Waits for the next frame or discontinuity with the GIL released. Returns `None` once the stream is closed.
+    /// Waits for the next frame or discontinuity with the GIL released. Returns `None` once the
+    /// stream is closed.
     ///
     /// Set `decodes` if the caller decodes every frame but uses only the newest one.
     #[pyo3(signature = (timeout=None, decodes=false))]
-    fn next(&self, python: Python<'_>, timeout: Option<f64>, decodes: bool) -> PyResult<Option<Taken>> {
+    fn next(
+        &self,
+        python: Python<'_>,
+        timeout: Option<f64>,
+        decodes: bool,
+    ) -> PyResult<Option<Taken>> {
         // Return an error in a forked child process, even if items are already buffered.
         runtime()?;
         if let Some(taken) = self.take()? {
             return Ok(Some(taken));
         }
-        let limit = timeout.map(|limit| duration("timeout", limit)).transpose()?;
+
+        let limit = timeout
+            .map(|limit| duration("timeout", limit))
+            .transpose()?;
         let began = Instant::now();
         loop {
-            self.wait(python, limit.map(|limit| limit.saturating_sub(began.elapsed())), Wait::Item { decodes })?;
+            self.wait(
+                python,
+                limit.map(|limit| limit.saturating_sub(began.elapsed())),
+                Wait::Item { decodes },
+            )?;
             match self.take()? {
                 // Another thread took the item.
                 None if !self.is_over() => {}
@@ -135,8 +155,8 @@ impl Source {
         }
     }
 
-    /// Waits, for asyncio, until [`Source::take`] has an item or the stream has ended. Returns true if that is already
-    /// the case. Otherwise `bell` signals it.
+    /// Waits, for asyncio, until [`Source::take`] has an item or the stream has ended. Returns true
+    /// if that is already the case. Otherwise `bell` signals it.
     #[pyo3(signature = (bell, decodes=false))]
     fn ready_async(&self, bell: &Bell, decodes: bool) -> PyResult<bool> {
         let state = Arc::clone(&self.0);
@@ -152,14 +172,22 @@ impl Source {
             Some(Ok(Item::Discontinuity(gap))) => {
                 let gap = Discontinuity::new(
                     gap,
-                    self.0.opened.get().map(|opened| opened.tracks.as_slice()).unwrap_or_default(),
+                    self.0
+                        .opened
+                        .get()
+                        .map(|opened| opened.tracks.as_slice())
+                        .unwrap_or_default(),
                 );
                 buffered.gaps.push(gap.clone());
                 Ok(Some(Taken::Gap(gap)))
             }
-            Some(Ok(Item::Frame(frame))) if buffered.gaps.is_empty() => Ok(Some(Taken::Frame(Frame::new(frame, None)))),
+            Some(Ok(Item::Frame(frame))) if buffered.gaps.is_empty() => {
+                Ok(Some(Taken::Frame(Frame::new(frame, None))))
+            }
             Some(Ok(Item::Frame(frame))) => {
-                let before = buffered.gaps.extract_if(.., |gap| gap.track() == frame.track);
+                let before = buffered
+                    .gaps
+                    .extract_if(.., |gap| gap.track() == frame.track);
                 let gap = before.reduce(|whole, next| whole.and(&next));
                 Ok(Some(Taken::Frame(Frame::new(frame, gap))))
             }
@@ -173,33 +201,49 @@ impl Source {
         }
         let _entered = runtime()?.enter();
         match self.0.reach(Wait::Item { decodes }).now_or_never() {
-            Some(reached) => reached.map_err(|error| to_python(&error)).and_then(|()| self.take()),
+            Some(reached) => reached
+                .map_err(|error| to_python(&error))
+                .and_then(|()| self.take()),
             None => Ok(None),
         }
     }
 
-    /// Returns whether another item is available without waiting. A caller that uses only the newest frame keeps
-    /// decoding while this is true.
+    /// Returns whether another item is available without waiting. A caller that uses only the
+    /// newest frame keeps decoding while this is true.
     fn has_more(&self) -> PyResult<bool> {
         let _entered = runtime()?.enter();
-        Ok(self.0.reach(Wait::Item { decodes: true }).now_or_never().is_some() && !self.0.buffered().items.is_empty())
+        Ok(self
+            .0
+            .reach(Wait::Item { decodes: true })
+            .now_or_never()
+            .is_some()
+            && !self.0.buffered().items.is_empty())
     }
 
     /// True if the stream has been neither opened nor closed.
     #[getter]
     fn is_fresh(&self) -> bool {
-        self.0.phase.try_lock().is_ok_and(|phase| matches!(*phase, Phase::Configured(_))) && !*self.0.closed.borrow()
+        self.0
+            .phase
+            .try_lock()
+            .is_ok_and(|phase| matches!(*phase, Phase::Configured(_)))
+            && !*self.0.closed.borrow()
     }
 
     /// True if the stream was closed, or has ended and has no items left.
     #[getter]
     fn is_over(&self) -> bool {
-        let over = || self.0.phase.try_lock().is_ok_and(|phase| matches!(*phase, Phase::Over));
+        let over = || {
+            self.0
+                .phase
+                .try_lock()
+                .is_ok_and(|phase| matches!(*phase, Phase::Over))
+        };
         *self.0.closed.borrow() || (over() && self.0.buffered().items.is_empty())
     }
 
-    /// Closes the connections, sends the final reports and ends all pending waits. This takes at most a few seconds.
-    /// After Ctrl-C, closing continues in the background.
+    /// Closes the connections, sends the final reports and ends all pending waits. This takes at
+    /// most a few seconds. After Ctrl-C, closing continues in the background.
     fn close(&self, python: Python<'_>) -> PyResult<()> {
         close(python, vec![Arc::clone(&self.0)])
     }
@@ -222,7 +266,8 @@ impl Source {
         Ok(Start::from(&self.0.opened()?.start))
     }
 
-    /// Returns the stream's counters as a `dict`. The values are totals since the stream was opened.
+    /// Returns the stream's counters as a `dict`. The values are totals since the stream was
+    /// opened.
     #[getter]
     fn counters<'py>(&self, python: Python<'py>) -> PyResult<Bound<'py, PyDict>> {
         let counters = self.0.opened()?.status.borrow().counters;
@@ -266,11 +311,19 @@ impl Source {
     /// The ID of the connection that currently delivers frames, or `None` if there is none.
     #[getter]
     fn leg(&self) -> PyResult<Option<String>> {
-        Ok(self.0.opened()?.status.borrow().leg.as_ref().map(ToString::to_string))
+        Ok(self
+            .0
+            .opened()?
+            .status
+            .borrow()
+            .leg
+            .as_ref()
+            .map(ToString::to_string))
     }
 }
 
-/// Waits until any of `sources` has an item for [`Source::now`] or has ended. Returns false on timeout.
+/// Waits until any of `sources` has an item for [`Source::now`] or has ended. Returns false on
+/// timeout.
 #[pyfunction]
 pub(crate) fn wait_any(
     python: Python<'_>,
@@ -278,14 +331,19 @@ pub(crate) fn wait_any(
     timeout: f64,
     decodes: bool,
 ) -> PyResult<bool> {
-    let (runtime, limit) = (runtime()?, duration("timeout", timeout)?);
-    let sources: Vec<Arc<SourceState>> = sources.iter().map(|source| Arc::clone(&source.0)).collect();
+    let runtime = runtime()?;
+    let limit = duration("timeout", timeout)?;
+    let sources: Vec<Arc<SourceState>> =
+        sources.iter().map(|source| Arc::clone(&source.0)).collect();
     if sources.is_empty() {
         return Ok(false);
     }
+
     Ok(python.detach(|| {
         runtime.block_on(async {
-            let waits = sources.iter().map(|source| Box::pin(source.reach(Wait::Item { decodes })));
+            let waits = sources
+                .iter()
+                .map(|source| Box::pin(source.reach(Wait::Item { decodes })));
             tokio::time::timeout(limit, select_all(waits)).await.is_ok()
         })
     }))
@@ -294,27 +352,42 @@ pub(crate) fn wait_any(
 /// Closes several sources concurrently. See [`Source::close`].
 #[pyfunction]
 pub(crate) fn close_all(python: Python<'_>, sources: Vec<PyRef<'_, Source>>) -> PyResult<()> {
-    close(python, sources.iter().map(|source| Arc::clone(&source.0)).collect())
+    close(
+        python,
+        sources.iter().map(|source| Arc::clone(&source.0)).collect(),
+    )
 }
 
 fn close(python: Python<'_>, sources: Vec<Arc<SourceState>>) -> PyResult<()> {
     let runtime = runtime()?;
-    let mut closing = runtime.spawn(join_all(sources.into_iter().map(|state| async move { state.close().await })));
-    // Limit the wait, because an asyncio event loop on this thread may hold a stream's lock. In that case, closing
-    // finishes when that event loop runs again.
+    let mut closing = runtime.spawn(join_all(
+        sources
+            .into_iter()
+            .map(|state| async move { state.close().await }),
+    ));
+
+    // Limit the wait, because an asyncio event loop on this thread may hold a stream's lock. In
+    // that case, closing finishes when that event loop runs again.
     let end = Instant::now() + CLOSE_TIMEOUT;
     while Instant::now() < end
-        && python.detach(|| runtime.block_on(async { timeout(SIGNAL_CHECK_INTERVAL, &mut closing).await })).is_err()
+        && python
+            .detach(|| {
+                runtime.block_on(async { timeout(SIGNAL_CHECK_INTERVAL, &mut closing).await })
+            })
+            .is_err()
     {
         python.check_signals()?;
     }
+
     Ok(())
 }
 
-/// Returns the names of the fleet's current streams. Of `options`, only the settings for reaching agents are used.
+/// Returns the names of the fleet's current streams. Of `options`, only the settings for reaching
+/// agents are used.
 #[pyfunction]
 pub(crate) fn published(python: Python<'_>, options: Options) -> PyResult<Vec<String>> {
-    let (config, runtime) = (StreamConfig::try_from(options)?, runtime()?);
+    let config = StreamConfig::try_from(options)?;
+    let runtime = runtime()?;
     python
         .detach(|| runtime.block_on(client::published(config)))
         .map_err(|error| StreamError::new_err(error.to_string()))
@@ -324,8 +397,8 @@ pub(crate) fn published(python: Python<'_>, options: Options) -> PyResult<Vec<St
 #[derive(Debug, Clone, Copy)]
 enum Wait {
     Open,
-    /// Wait until an item is available. `decodes` is true if the caller decodes every frame but uses only the newest.
-    /// See [`client::Stream::next_to_decode`].
+    /// Wait until an item is available. `decodes` is true if the caller decodes every frame but
+    /// uses only the newest. See [`client::Stream::next_to_decode`].
     Item {
         decodes: bool,
     },
@@ -337,11 +410,15 @@ impl Source {
         let deadline = limit.map(|limit| Instant::now() + limit);
         loop {
             let left = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
-            let step = left.map_or(SIGNAL_CHECK_INTERVAL, |left| left.min(SIGNAL_CHECK_INTERVAL));
-            let came = python.detach(|| runtime.block_on(async { timeout(step, self.0.reach(what)).await }));
+            let step = left.map_or(SIGNAL_CHECK_INTERVAL, |left| {
+                left.min(SIGNAL_CHECK_INTERVAL)
+            });
+            let came = python
+                .detach(|| runtime.block_on(async { timeout(step, self.0.reach(what)).await }));
             if let Ok(reached) = came {
                 return reached.map_err(|error| to_python(&error));
             }
+
             python.check_signals()?;
             if left.is_some_and(|left| left <= step) {
                 return Err(PyTimeoutError::new_err(
@@ -386,33 +463,48 @@ impl SourceState {
                     *phase = Phase::Over;
                     let stream = opened?;
                     metrics::ALL.add(&stream);
-                    let (tracks, start) = (stream.tracks().to_vec(), stream.start().clone());
-                    // A source is opened only once, so `set` always succeeds and its result can be ignored.
-                    let _ = self.opened.set(Opened { tracks, start, status: stream.watch(), lag: stream.watch_lag() });
+
+                    let tracks = stream.tracks().to_vec();
+                    let start = stream.start().clone();
+                    // A source is opened only once, so `set` always succeeds and its result can be
+                    // ignored.
+                    let _ = self.opened.set(Opened {
+                        tracks,
+                        start,
+                        status: stream.watch(),
+                        lag: stream.watch_lag(),
+                    });
                     *phase = Phase::Open(Box::new(stream));
                 }
             }
         }
     }
 
-    /// Waits for the next item or the end of the stream, then buffers up to `batch` items that are ready. Cancel-safe,
-    /// because no item is held across an await.
+    /// Waits for the next item or the end of the stream, then buffers up to `batch` items that are
+    /// ready. Cancel-safe, because no item is held across an await.
     async fn fill(&self, phase: &mut Phase, decodes: bool) {
         if !self.buffered().items.is_empty() {
             return;
         }
         let Phase::Open(stream) = phase else { return };
-        let mut next = if decodes { stream.next_to_decode().await } else { stream.next().await };
+
+        let mut next = if decodes {
+            stream.next_to_decode().await
+        } else {
+            stream.next().await
+        };
         loop {
             let Some(item) = next else {
                 *phase = Phase::Over;
                 return;
             };
+
             let mut buffered = self.buffered();
             buffered.items.push_back(item);
             if buffered.items.len() >= self.batch {
                 return;
             }
+
             drop(buffered);
             match stream.next().now_or_never() {
                 Some(more) => next = more,
@@ -439,7 +531,9 @@ impl SourceState {
     fn opened(&self) -> PyResult<&Opened> {
         let opened = self.opened.get();
         opened.ok_or_else(|| {
-            PyRuntimeError::new_err("the stream is not open yet; iterate over it, or use it with `with`")
+            PyRuntimeError::new_err(
+                "the stream is not open yet; iterate over it, or use it with `with`",
+            )
         })
     }
 }

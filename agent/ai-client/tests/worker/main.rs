@@ -1,5 +1,5 @@
-//! Tests the worker library against real media servers. Planned moves must lose nothing, and failures must be recovered
-//! from and reported.
+//! Tests the worker library against real media servers. Planned moves must lose nothing, and
+//! failures must be recovered from and reported.
 
 mod moves;
 mod tracks;

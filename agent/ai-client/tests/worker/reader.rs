@@ -1,4 +1,5 @@
-//! A test worker that consumes its stream and compares the frames, by content, with what the camera sent.
+//! A test worker that consumes its stream and compares the frames, by content, with what the camera
+//! sent.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -28,7 +29,8 @@ pub struct Got {
     pub error: Option<String>,
 }
 
-/// A test worker that reads one camera. Reference readers at the ingestion node record what the camera really sent.
+/// A test worker that reads one camera. Reference readers at the ingestion node record what the
+/// camera really sent.
 pub struct Worker {
     pub status: watch::Receiver<Status>,
     pub got: Arc<Mutex<Got>>,
@@ -42,7 +44,8 @@ pub struct Worker {
 pub struct Outcome {
     pub comparison: Comparison,
     pub counters: StitchCounters,
-    /// The number of audio frames that differ from the reference between the worker's first and last frame.
+    /// The number of audio frames that differ from the reference between the worker's first and
+    /// last frame.
     pub audio_differences: usize,
     pub got: Got,
 }
@@ -54,11 +57,21 @@ impl Worker {
             // A plain reader does not retry, so create a new one for each attempt.
             let reader = PlainReader::start(truth_url);
             let there = reader.wait_for(5, Duration::from_secs(5)).await;
-            if there { Ok(reader) } else { Err(reader.ended().unwrap_or_default()) }
+            if there {
+                Ok(reader)
+            } else {
+                Err(reader.ended().unwrap_or_default())
+            }
         })
         .await?;
         let truth_packets = PacketReader::start_packets(truth_url);
-        ensure!(truth_packets.wait_for(1, TIMEOUT).await, "no packets: {:?}", truth_packets.ended());
+
+        ensure!(
+            truth_packets.wait_for(1, TIMEOUT).await,
+            "no packets: {:?}",
+            truth_packets.ended()
+        );
+
         let mut stream = Stream::open(config).await?;
         let status = stream.watch();
         let got = Arc::new(Mutex::new(Got::default()));
@@ -76,7 +89,15 @@ impl Worker {
             }
             stream.close().await
         });
-        Ok(Self { status, got, stop, task, truth, truth_packets })
+
+        Ok(Self {
+            status,
+            got,
+            stop,
+            task,
+            truth,
+            truth_packets,
+        })
     }
 
     pub async fn wait_for_frames(&self, count: usize) -> Result<()> {
@@ -106,7 +127,11 @@ impl Worker {
     pub async fn leg_after(&mut self, old: &LegId) -> Result<LegId> {
         let other = |status: &Status| status.leg.as_ref().is_some_and(|leg| leg != old);
         let waited = tokio::time::timeout(TIMEOUT, self.status.wait_for(other)).await;
-        waited.context("no other leg")??.leg.clone().context("a leg")
+        waited
+            .context("no other leg")??
+            .leg
+            .clone()
+            .context("a leg")
     }
 
     pub async fn finish(self) -> Result<Outcome> {
@@ -115,22 +140,53 @@ impl Worker {
         let counters = self.task.await?;
         let last = {
             let got = self.got.lock().expect("unpoisoned");
-            (got.video.last().map(|arrival| arrival.hash), got.audio.last().map(|time| *time as u32))
+            (
+                got.video.last().map(|arrival| arrival.hash),
+                got.audio.last().map(|time| *time as u32),
+            )
         };
         let level = wait_for("the camera's own readers", CATCH_UP_TIMEOUT, async || {
-            let video = last.0.is_none_or(|hash| self.truth.frames().iter().rev().any(|frame| frame.hash == hash));
-            let is_last = |packet: &SeenPacket| packet.track == 1 && Some(packet.rtp_timestamp) == last.1;
+            let video = last.0.is_none_or(|hash| {
+                self.truth
+                    .frames()
+                    .iter()
+                    .rev()
+                    .any(|frame| frame.hash == hash)
+            });
+            let is_last =
+                |packet: &SeenPacket| packet.track == 1 && Some(packet.rtp_timestamp) == last.1;
             let audio = last.1.is_none() || self.truth_packets.packets().iter().rev().any(is_last);
-            if video && audio { Ok(()) } else { Err("the reference readers have not caught up") }
+            if video && audio {
+                Ok(())
+            } else {
+                Err("the reference readers have not caught up")
+            }
         });
+
         // Ignore a timeout here. The comparison below detects frames that the camera never sent.
         drop(level.await);
-        let truth: Vec<Arrival> = self.truth.stop().await.into_iter().map(Arrival::from).collect();
+        let truth: Vec<Arrival> = self
+            .truth
+            .stop()
+            .await
+            .into_iter()
+            .map(Arrival::from)
+            .collect();
         let packets = self.truth_packets.stop().await;
         let got = std::mem::take(&mut *self.got.lock().expect("unpoisoned"));
-        let sent: Vec<u32> = packets.iter().filter(|p| p.track == 1).map(|p| p.rtp_timestamp).collect();
+        let sent: Vec<u32> = packets
+            .iter()
+            .filter(|p| p.track == 1)
+            .map(|p| p.rtp_timestamp)
+            .collect();
         let audio_differences = differences(&sent, &got.audio);
-        Ok(Outcome { comparison: compare(&truth, &got.video, ended)?, counters, audio_differences, got })
+
+        Ok(Outcome {
+            comparison: compare(&truth, &got.video, ended)?,
+            counters,
+            audio_differences,
+            got,
+        })
     }
 }
 
@@ -142,6 +198,7 @@ impl Got {
             Err(error) => return self.error = Some(error.to_string()),
         };
         self.with_wall_time += usize::from(frame.wall.is_some());
+
         let codec = match frame.codec {
             Codec::H264 => VideoCodec::H264,
             Codec::H265 => VideoCodec::H265,
@@ -149,23 +206,35 @@ impl Got {
         };
         let bytes = frame.data.annex_b().expect("video is Annex B");
         if let Some(hash) = vcl_hash_annex_b(codec, bytes) {
-            self.video.push(Arrival { hash, at: frame.received });
+            self.video.push(Arrival {
+                hash,
+                at: frame.received,
+            });
         }
+
         let sps = match codec {
             VideoCodec::H264 => [0, 0, 1, 0x67],
             VideoCodec::H265 => [0, 0, 1, 0x42],
         };
-        self.keyframe_with_parameters |= frame.keyframe && bytes.windows(4).any(|window| window == sps);
+        self.keyframe_with_parameters |=
+            frame.keyframe && bytes.windows(4).any(|window| window == sps);
     }
 }
 
-/// Counts the differences between sent and received audio timestamps, from the first received frame to the last.
+/// Counts the differences between sent and received audio timestamps, from the first received frame
+/// to the last.
 fn differences(sent: &[u32], got: &[i64]) -> usize {
     let got: Vec<u32> = got.iter().map(|time| *time as u32).collect();
-    let (Some(first), Some(last)) = (got.first(), got.last()) else { return 0 };
+    let (Some(first), Some(last)) = (got.first(), got.last()) else {
+        return 0;
+    };
+
     let from = sent.iter().position(|time| time == first);
     let to = sent.iter().rposition(|time| time == last);
-    let (Some(from), Some(to)) = (from, to) else { return usize::MAX };
+    let (Some(from), Some(to)) = (from, to) else {
+        return usize::MAX;
+    };
+
     // A frame of several packets repeats its timestamp.
     let mut expected = sent[from..=to].to_vec();
     expected.dedup();

@@ -1,5 +1,5 @@
-//! Tests applications that are slower than their camera. They receive either every frame late, or recent frames with
-//! the skipped ones counted.
+//! Tests applications that are slower than their camera. They receive either every frame late, or
+//! recent frames with the skipped ones counted.
 
 use std::time::Duration;
 
@@ -17,21 +17,45 @@ const WORK: Duration = Duration::from_millis(60);
 async fn latest_resumes_at_keyframes_and_counts_skipped_frames() -> Result<()> {
     let camera = ScriptedCamera::start(|number, _| steady(number), 1).await?;
     let latest = Some(Duration::from_millis(300));
-    let mut stream = Stream::open(StreamConfig { latest, ..camera.config() }).await?;
-    let (mut before, mut skipped) = (None, 0);
+    let mut stream = Stream::open(StreamConfig {
+        latest,
+        ..camera.config()
+    })
+    .await?;
+    let mut before = None;
+    let mut skipped = 0;
     while skipped < 100 {
-        let item = tokio::time::timeout(BOUND, stream.next()).await?.context("the stream is over")??;
-        let Item::Frame(frame) = item else { panic!("{item:?}, though nothing is missing") };
-        let number = frame_counter(frame.data.annex_b().context("H.264")?).context("a damaged frame")?;
+        let item = tokio::time::timeout(BOUND, stream.next())
+            .await?
+            .context("the stream is over")??;
+        let Item::Frame(frame) = item else {
+            panic!("{item:?}, though nothing is missing")
+        };
+
+        let number =
+            frame_counter(frame.data.annex_b().context("H.264")?).context("a damaged frame")?;
         if let Some(before) = before {
             assert_eq!(number, before + 1 + frame.skipped, "after {before}");
         }
-        assert!(frame.skipped == 0 || frame.keyframe, "a decoder cannot resume at {number}");
-        (before, skipped) = (Some(number), skipped + frame.skipped);
+        assert!(
+            frame.skipped == 0 || frame.keyframe,
+            "a decoder cannot resume at {number}"
+        );
+
+        before = Some(number);
+        skipped = skipped + frame.skipped;
         tokio::time::sleep(WORK).await;
     }
-    let Lag { behind, skipped: counted, .. } = stream.lag();
-    assert!(counted >= skipped && behind.is_zero(), "{counted} of {skipped}, {behind:?}");
+
+    let Lag {
+        behind,
+        skipped: counted,
+        ..
+    } = stream.lag();
+    assert!(
+        counted >= skipped && behind.is_zero(),
+        "{counted} of {skipped}, {behind:?}"
+    );
     Ok(())
 }
 
@@ -40,7 +64,10 @@ async fn default_delivers_every_frame_and_reports_lag() -> Result<()> {
     let camera = ScriptedCamera::start(|number, _| steady(number), 1).await?;
     let mut stream = Stream::open(camera.config()).await?;
     let mut lag = stream.watch_lag();
-    let mut behind = std::pin::pin!(tokio::time::timeout(BOUND, lag.wait_for(|lag| !lag.behind.is_zero())));
+    let mut behind = std::pin::pin!(tokio::time::timeout(
+        BOUND,
+        lag.wait_for(|lag| !lag.behind.is_zero())
+    ));
     let mut before: Option<u64> = None;
     loop {
         tokio::select! {
@@ -50,10 +77,20 @@ async fn default_delivers_every_frame_and_reports_lag() -> Result<()> {
             }
             () = tokio::time::sleep(WORK) => {}
         }
-        let item = tokio::time::timeout(BOUND, stream.next()).await?.context("the stream is over")??;
-        let Item::Frame(frame) = item else { panic!("{item:?}, though nothing is missing") };
-        let number = frame_counter(frame.data.annex_b().context("H.264")?).context("a damaged frame")?;
-        assert!(before.is_none_or(|before| number == before + 1), "{number} after {before:?}");
+
+        let item = tokio::time::timeout(BOUND, stream.next())
+            .await?
+            .context("the stream is over")??;
+        let Item::Frame(frame) = item else {
+            panic!("{item:?}, though nothing is missing")
+        };
+
+        let number =
+            frame_counter(frame.data.annex_b().context("H.264")?).context("a damaged frame")?;
+        assert!(
+            before.is_none_or(|before| number == before + 1),
+            "{number} after {before:?}"
+        );
         before = Some(number);
     }
 }

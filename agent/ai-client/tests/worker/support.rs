@@ -1,5 +1,5 @@
-//! A small test fleet for the worker library. It has one ingestion server, two distribution servers that pull from it
-//! on demand, a load balancer that the test controls, and a scripted agent.
+//! A small test fleet for the worker library. It has one ingestion server, two distribution servers
+//! that pull from it on demand, a load balancer that the test controls, and a scripted agent.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -12,7 +12,9 @@ use mtxfleet_tests::cluster::wait::{TIMEOUT, wait_for};
 use mtxfleet_tests::plain_reader::VideoCodec;
 use mtxfleet_tests::server_binary;
 use mtxfleet_tests::stamped::{Kind, RtpStart, StampedCamera};
-use mtxfleet_wire::{Candidate, LegId, LegNotice, MoveCommand, MoveReason, NodeId, StreamName, WorkerId};
+use mtxfleet_wire::{
+    Candidate, LegId, LegNotice, MoveCommand, MoveReason, NodeId, StreamName, WorkerId,
+};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{broadcast, watch};
 use tokio::task::JoinHandle;
@@ -38,8 +40,8 @@ pub struct Server {
 }
 
 impl Server {
-    /// Starts a server with only RTSP and the API enabled, and the same write queue size as rendered configurations.
-    /// `more` is appended to its configuration.
+    /// Starts a server with only RTSP and the API enabled, and the same write queue size as
+    /// rendered configurations. `more` is appended to its configuration.
     pub fn start(
         binary: &server_binary::ServerBinary,
         name: &str,
@@ -47,33 +49,60 @@ impl Server {
         addresses: &mut Loopback,
         logs: &Path,
     ) -> Result<Self> {
-        let (rtsp, api) = (addresses.port()?, addresses.port()?);
+        let rtsp = addresses.port()?;
+        let api = addresses.port()?;
         let text = format!(
             "logLevel: info\nwriteQueueSize: 2048\napi: yes\napiAddress: {api}\nrtsp: yes\nrtspTransports: [tcp]\nrtspAddress: {rtsp}\n\
              rtmp: no\nhls: no\nwebrtc: no\nsrt: no\nmoq: no\n{more}"
         );
         let file = logs.join(format!("{name}.yml"));
         std::fs::write(&file, text)?;
+
         let recipe = ProcessSpec::new(name, &binary.path).args([file.to_string_lossy()]);
-        Ok(Self { rtsp, api, process: recipe.start(logs)? })
+        Ok(Self {
+            rtsp,
+            api,
+            process: recipe.start(logs)?,
+        })
     }
 
     /// Returns the URL query (`worker=ID&leg=UUID`) of each reading session.
     pub async fn readers(&self) -> Result<Vec<String>> {
         let url = format!("http://{}/v3/rtspsessions/list", self.api);
-        let list: serde_json::Value =
-            mtxfleet_tests::cluster::agent::client().get(url).send().await?.error_for_status()?.json().await?;
+        let list: serde_json::Value = mtxfleet_tests::cluster::agent::client()
+            .get(url)
+            .send()
+            .await?
+            .error_for_status()?
+            .json()
+            .await?;
         let items = list["items"].as_array().context("no items")?.iter();
         let reading = items.filter(|item| item["state"] == "read");
-        Ok(reading.map(|item| item["query"].as_str().unwrap_or_default().to_owned()).collect())
+        Ok(reading
+            .map(|item| item["query"].as_str().unwrap_or_default().to_owned())
+            .collect())
     }
 }
 
-/// Starts a camera with a keyframe every second. That is twice as often as the ffmpeg test cameras, because most tests
-/// wait for keyframes.
+/// Starts a camera with a keyframe every second. That is twice as often as the ffmpeg test cameras,
+/// because most tests wait for keyframes.
 pub async fn camera(server: SocketAddr, path: &str) -> Result<StampedCamera> {
-    let kind = Kind { codec: VideoCodec::H264, b_frames: false, audio: false, metadata: false };
-    StampedCamera::start(server, path, kind, RtpStart { sequence: 65_000, timestamp: u32::MAX - 90_000 }).await
+    let kind = Kind {
+        codec: VideoCodec::H264,
+        b_frames: false,
+        audio: false,
+        metadata: false,
+    };
+    StampedCamera::start(
+        server,
+        path,
+        kind,
+        RtpStart {
+            sequence: 65_000,
+            timestamp: u32::MAX - 90_000,
+        },
+    )
+    .await
 }
 
 /// One ingestion server and the two distribution servers `a` and `b`.
@@ -90,21 +119,41 @@ impl Fleet {
         let _ = rustls::crypto::ring::default_provider().install_default();
         let mut addresses = Loopback::next();
         let logs = tempfile::tempdir()?;
-        let mut start = |name: &str, paths: &str| Server::start(binary, name, paths, &mut addresses, logs.path());
+        let mut start = |name: &str, paths: &str| {
+            Server::start(binary, name, paths, &mut addresses, logs.path())
+        };
         let ingestion = start("ingestion", "paths:\n  all_others:\n")?;
         let pull = format!(
             "paths:\n  \"~^(.+)$\":\n    source: rtsp://{}/$G1\n    sourceOnDemand: yes\n    rtspTransport: tcp\n",
             ingestion.rtsp
         );
         let nodes = BTreeMap::from([("a", start("a", &pull)?), ("b", start("b", &pull)?)]);
+
         for server in nodes.values().chain([&ingestion]) {
-            wait_for("a media server's API", TIMEOUT, async || server.readers().await.map(drop)).await?;
+            wait_for("a media server's API", TIMEOUT, async || {
+                server.readers().await.map(drop)
+            })
+            .await?;
         }
-        Ok(Self { addresses, ingestion, nodes, logs })
+
+        Ok(Self {
+            addresses,
+            ingestion,
+            nodes,
+            logs,
+        })
     }
 
     /// Builds the command that moves `leg` from node `from` to one of the nodes `to`.
-    pub fn order(&self, drain: &str, from: &str, to: &[&str], stream: &str, worker: &str, leg: &LegId) -> MoveCommand {
+    pub fn order(
+        &self,
+        drain: &str,
+        from: &str,
+        to: &[&str],
+        stream: &str,
+        worker: &str,
+        leg: &LegId,
+    ) -> MoveCommand {
         let candidate = |node: &&str| Candidate {
             node: NodeId::new(*node).expect("valid"),
             rtsp: self.nodes[node].rtsp.to_string(),
@@ -117,7 +166,12 @@ impl Fleet {
             candidates: to.iter().map(candidate).collect(),
             reason: MoveReason::NodeLeaves,
         }];
-        MoveCommand { drain: drain.parse().expect("valid"), node: NodeId::new(from).expect("valid"), legs }
+
+        MoveCommand {
+            drain: drain.parse().expect("valid"),
+            node: NodeId::new(from).expect("valid"),
+            legs,
+        }
     }
 }
 
@@ -152,7 +206,13 @@ impl Balancer {
                 while connections.try_join_next().is_some() {}
             }
         });
-        Ok(Self { address, target, cut, task })
+
+        Ok(Self {
+            address,
+            target,
+            cut,
+            task,
+        })
     }
 
     /// Closes all connections.

@@ -1,4 +1,5 @@
-//! Tests RTSPS and digest authentication. These tests need the real MediaMTX, because the mock server supports neither.
+//! Tests RTSPS and digest authentication. These tests need the real MediaMTX, because the mock
+//! server supports neither.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -14,7 +15,8 @@ use mtxfleet_tests::cluster::wait::{TIMEOUT, wait_for};
 use mtxfleet_tests::server_binary::{self, ServerBinary};
 use mtxfleet_tests::stamped::StampedCamera;
 use mtxfleet_wire::{
-    Candidate, EventKind, LegId, LegNotice, MoveCommand, MoveReason, NodeId, StreamName, WorkerId, WorkerReport,
+    Candidate, EventKind, LegId, LegNotice, MoveCommand, MoveReason, NodeId, StreamName, WorkerId,
+    WorkerReport,
 };
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -27,23 +29,48 @@ use crate::support::{Agent, Server, TOKEN, camera};
 const KEY: &str = "-newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes";
 
 fn openssl(folder: &Path, command: &str) -> Result<String> {
-    let output = Command::new(programs::find("openssl")?).args(command.split(' ')).current_dir(folder).output()?;
-    ensure!(output.status.success(), "openssl {command}: {}", String::from_utf8_lossy(&output.stderr));
+    let output = Command::new(programs::find("openssl")?)
+        .args(command.split(' '))
+        .current_dir(folder)
+        .output()?;
+    ensure!(
+        output.status.success(),
+        "openssl {command}: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     Ok(String::from_utf8(output.stdout)?)
 }
 
-/// Creates a CA and a server certificate for `address` in `folder`. Returns the certificate's fingerprint.
+/// Creates a CA and a server certificate for `address` in `folder`. Returns the certificate's
+/// fingerprint.
 fn certificate(folder: &Path, address: SocketAddr) -> Result<String> {
-    std::fs::write(folder.join("names"), format!("subjectAltName=IP:{}", address.ip()))?;
-    openssl(folder, &format!("req -x509 {KEY} -keyout ca.key -out ca.crt -days 2 -subj /CN=authority"))?;
-    openssl(folder, &format!("req {KEY} -keyout server.key -out server.csr -subj /CN=server"))?;
-    let sign = "x509 -req -in server.csr -CA ca.crt -CAkey ca.key -CAcreateserial -out server.crt -days 2";
+    std::fs::write(
+        folder.join("names"),
+        format!("subjectAltName=IP:{}", address.ip()),
+    )?;
+    openssl(
+        folder,
+        &format!("req -x509 {KEY} -keyout ca.key -out ca.crt -days 2 -subj /CN=authority"),
+    )?;
+    openssl(
+        folder,
+        &format!("req {KEY} -keyout server.key -out server.csr -subj /CN=server"),
+    )?;
+
+    let sign =
+        "x509 -req -in server.csr -CA ca.crt -CAkey ca.key -CAcreateserial -out server.crt -days 2";
     openssl(folder, &format!("{sign} -extfile names"))?;
     let printed = openssl(folder, "x509 -in server.crt -noout -fingerprint -sha256")?;
-    Ok(printed.trim().rsplit('=').next().context("no fingerprint")?.to_owned())
+    Ok(printed
+        .trim()
+        .rsplit('=')
+        .next()
+        .context("no fingerprint")?
+        .to_owned())
 }
 
-/// A camera at an ingestion server, and two servers that serve it over TLS with password authentication.
+/// A camera at an ingestion server, and two servers that serve it over TLS with password
+/// authentication.
 struct Scene {
     addresses: Loopback,
     ingestion: Server,
@@ -58,7 +85,8 @@ struct Scene {
 impl Scene {
     async fn start(binary: &ServerBinary) -> Result<Self> {
         let _ = rustls::crypto::ring::default_provider().install_default();
-        let (mut addresses, logs) = (Loopback::next(), tempfile::tempdir()?);
+        let mut addresses = Loopback::next();
+        let logs = tempfile::tempdir()?;
         let start = |name: &str, more: &str, addresses: &mut Loopback| {
             Server::start(binary, name, more, addresses, logs.path())
         };
@@ -79,16 +107,32 @@ impl Scene {
             );
             servers.push(start(name, &more, &mut addresses)?);
         }
+
         for server in servers.iter().chain([&ingestion]) {
-            wait_for("a media server's API", TIMEOUT, async || server.readers().await.map(drop)).await?;
+            wait_for("a media server's API", TIMEOUT, async || {
+                server.readers().await.map(drop)
+            })
+            .await?;
         }
+
         let camera = camera(ingestion.rtsp, CAMERA).await?;
-        Ok(Self { addresses, ingestion, nodes, fingerprint, logs, _servers: servers, _camera: camera })
+        Ok(Self {
+            addresses,
+            ingestion,
+            nodes,
+            fingerprint,
+            logs,
+            _servers: servers,
+            _camera: camera,
+        })
     }
 
     fn config(&self, trust: Trust) -> StreamConfig {
         StreamConfig {
-            credentials: Some(Credentials { user: "ann".into(), password: "se+cret".into() }),
+            credentials: Some(Credentials {
+                user: "ann".into(),
+                password: "se+cret".into(),
+            }),
             trust,
             ..StreamConfig::new(CAMERA, WORKER, format!("rtsps://{}", self.nodes[0]), "lab")
         }
@@ -100,7 +144,11 @@ impl Scene {
 
     /// Builds the command that moves `leg` from `a` to `b`.
     fn order(&self, leg: LegId) -> Result<MoveCommand> {
-        let b = Candidate { node: NodeId::new("b")?, rtsp: self.nodes[1].to_string(), warm: false };
+        let b = Candidate {
+            node: NodeId::new("b")?,
+            rtsp: self.nodes[1].to_string(),
+            warm: false,
+        };
         let legs = vec![LegNotice {
             leg,
             worker: WorkerId::new(WORKER)?,
@@ -108,23 +156,38 @@ impl Scene {
             candidates: vec![b],
             reason: MoveReason::NodeLeaves,
         }];
-        Ok(MoveCommand { drain: "d1".parse()?, node: NodeId::new("a")?, legs })
+
+        Ok(MoveCommand {
+            drain: "d1".parse()?,
+            node: NodeId::new("a")?,
+            legs,
+        })
     }
 }
 
 #[tokio::test]
 async fn documented_self_signed_certificate_is_trusted_for_agents() -> Result<()> {
     if let Err(error) = programs::find("openssl") {
-        mtxfleet_tests::notes::skipped("worker library: an agent behind HTTPS", &format!("{error:#}"));
+        mtxfleet_tests::notes::skipped(
+            "worker library: an agent behind HTTPS",
+            &format!("{error:#}"),
+        );
         return Ok(());
     }
+
     let _ = rustls::crypto::ring::default_provider().install_default();
-    let (mut addresses, folder) = (Loopback::next(), tempfile::tempdir()?);
-    let (agent, dead_address) = (TcpListener::bind(addresses.port()?).await?, addresses.port()?);
+    let mut addresses = Loopback::next();
+    let folder = tempfile::tempdir()?;
+    let agent = TcpListener::bind(addresses.port()?).await?;
+    let dead_address = addresses.port()?;
     let address = agent.local_addr()?;
     let marks = "-addext basicConstraints=critical,CA:FALSE -addext subjectAltName=IP";
     let names = format!("-days 2 -subj /CN=agent {marks}:{}", address.ip());
-    openssl(folder.path(), &format!("req -x509 {KEY} -keyout own.key -out own.crt {names}"))?;
+    openssl(
+        folder.path(),
+        &format!("req -x509 {KEY} -keyout own.key -out own.crt {names}"),
+    )?;
+
     let file = |name: &str| folder.path().join(name);
     let chain = vec![CertificateDer::from_pem_file(file("own.crt"))?];
     let server = rustls::ServerConfig::builder().with_no_client_auth();
@@ -141,7 +204,9 @@ async fn documented_self_signed_certificate_is_trusted_for_agents() -> Result<()
         while acceptor.accept(agent.accept().await?.0).await.is_err() {}
         anyhow::Ok(())
     };
-    tokio::time::timeout(TIMEOUT, trusted).await.context("the agent is not trusted")??;
+    tokio::time::timeout(TIMEOUT, trusted)
+        .await
+        .context("the agent is not trusted")??;
     worker.abort();
     Ok(())
 }
@@ -152,11 +217,18 @@ async fn tls_moves_lose_nothing_and_failures_are_clear() -> Result<()> {
     let binary = match (server_binary::find_real()?, programs::find("openssl")) {
         (Ok(binary), Ok(_)) => binary,
         (found, openssl) => {
-            let reasons = [found.err().map(|all| all.join("; ")), openssl.err().map(|error| format!("{error:#}"))];
-            mtxfleet_tests::notes::skipped(WHAT, &reasons.into_iter().flatten().collect::<Vec<_>>().join("; "));
+            let reasons = [
+                found.err().map(|all| all.join("; ")),
+                openssl.err().map(|error| format!("{error:#}")),
+            ];
+            mtxfleet_tests::notes::skipped(
+                WHAT,
+                &reasons.into_iter().flatten().collect::<Vec<_>>().join("; "),
+            );
             return Ok(());
         }
     };
+
     mtxfleet_tests::notes::ran(&format!("{WHAT}, on {}", binary.kind));
     let mut scene = Scene::start(&binary).await?;
 
@@ -167,30 +239,48 @@ async fn tls_moves_lose_nothing_and_failures_are_clear() -> Result<()> {
         open_timeout: TIMEOUT,
         ..scene.config(scene.authority())
     };
-    let mut worker = Worker::start(config, &format!("rtsp://{}/{CAMERA}", scene.ingestion.rtsp)).await?;
+    let mut worker =
+        Worker::start(config, &format!("rtsp://{}/{CAMERA}", scene.ingestion.rtsp)).await?;
     agent.wait_for_listeners(1).await?;
     worker.wait_for_frames(25).await?;
+
     let leg = worker.leg().context("it reads")?;
     agent.send("a", EventKind::DrainMove(scene.order(leg.clone())?));
     worker.leg_after(&leg).await?;
     let report = agent.report().await?;
-    assert!(matches!(&report, WorkerReport::Moved { to: Some(node), .. } if node.as_str() == "b"), "{report:?}");
+    assert!(
+        matches!(&report, WorkerReport::Moved { to: Some(node), .. } if node.as_str() == "b"),
+        "{report:?}"
+    );
+
     worker.wait_for_frames(worker.frames() + 25).await?;
 
     // If a node advertises a plain RTSP port, the stable URL is tried before the next node.
     let plain = TcpListener::bind((scene.nodes[0].ip(), 0)).await?;
     let candidate = |node: &str, rtsp: SocketAddr| -> Result<Candidate> {
-        Ok(Candidate { node: NodeId::new(node)?, rtsp: rtsp.to_string(), warm: false })
+        Ok(Candidate {
+            node: NodeId::new(node)?,
+            rtsp: rtsp.to_string(),
+            warm: false,
+        })
     };
     let leg = worker.leg().context("it reads")?;
     let mut order = scene.order(leg.clone())?;
     (order.drain, order.node) = ("d2".parse()?, NodeId::new("b")?);
-    order.legs[0].candidates = vec![candidate("c", plain.local_addr()?)?, candidate("d", scene.nodes[0])?];
+    order.legs[0].candidates = vec![
+        candidate("c", plain.local_addr()?)?,
+        candidate("d", scene.nodes[0])?,
+    ];
     agent.send("b", EventKind::DrainMove(order));
     drop(tokio::time::timeout(TIMEOUT, plain.accept()).await??);
     worker.leg_after(&leg).await?;
+
     let report = agent.report().await?;
-    assert!(matches!(&report, WorkerReport::Moved { to: None, .. }), "{report:?}");
+    assert!(
+        matches!(&report, WorkerReport::Moved { to: None, .. }),
+        "{report:?}"
+    );
+
     worker.wait_for_frames(worker.frames() + 25).await?;
     let outcome = worker.finish().await?;
     assert!(outcome.comparison.is_perfect(), "{:?}", outcome.comparison);
@@ -198,37 +288,78 @@ async fn tls_moves_lose_nothing_and_failures_are_clear() -> Result<()> {
     let pinned = scene.config(Trust::Certificate(scene.fingerprint.clone()));
     Stream::open(pinned.clone()).await?.close().await;
 
-    let (file, host) = (scene.logs.path().join("trusted.crt"), scene.nodes[0].ip().to_string());
+    let file = scene.logs.path().join("trusted.crt");
+    let host = scene.nodes[0].ip().to_string();
     let trusted = |certificate: &str| std::fs::copy(scene.logs.path().join(certificate), &file);
     trusted("server.crt")?;
+
     let tls = Tls::new(&Trust::Authorities(file.clone()), &host).map_err(anyhow::Error::msg)?;
     ensure!(
         tls.tunnel(&host, scene.nodes[0].port()).await.is_err(),
         "the certificate must not be trusted without its CA"
     );
+
     trusted("ca.crt")?;
-    tls.tunnel(&host, scene.nodes[0].port()).await.context("the updated CA file is used without a restart")?;
+    tls.tunnel(&host, scene.nodes[0].port())
+        .await
+        .context("the updated CA file is used without a restart")?;
 
     // MediaMTX waits several seconds before it rejects a password.
     let refusal = async |config: StreamConfig| -> Result<String> {
-        let config = StreamConfig { open_timeout: Duration::from_secs(20), ..config };
-        Ok(Stream::open(config).await.err().context("it opened")?.to_string())
+        let config = StreamConfig {
+            open_timeout: Duration::from_secs(20),
+            ..config
+        };
+        Ok(Stream::open(config)
+            .await
+            .err()
+            .context("it opened")?
+            .to_string())
     };
-    let other = scene.fingerprint.replace(|digit: char| digit.is_ascii_hexdigit(), "0");
-    let wrong = Some(Credentials { user: "ann".into(), password: "wrong".into() });
-    let anonymous = StreamConfig { credentials: None, ..pinned.clone() };
-    let plain_port = StreamConfig { url: format!("rtsps://{}", scene.ingestion.rtsp), ..pinned.clone() };
+
+    let other = scene
+        .fingerprint
+        .replace(|digit: char| digit.is_ascii_hexdigit(), "0");
+    let wrong = Some(Credentials {
+        user: "ann".into(),
+        password: "wrong".into(),
+    });
+    let anonymous = StreamConfig {
+        credentials: None,
+        ..pinned.clone()
+    };
+    let plain_port = StreamConfig {
+        url: format!("rtsps://{}", scene.ingestion.rtsp),
+        ..pinned.clone()
+    };
     let (untrusted, other, wrong, anonymous, plain_port) = tokio::try_join!(
         refusal(scene.config(Trust::Machine)),
         refusal(scene.config(Trust::Certificate(other))),
-        refusal(StreamConfig { credentials: wrong, ..pinned.clone() }),
+        refusal(StreamConfig {
+            credentials: wrong,
+            ..pinned.clone()
+        }),
         refusal(anonymous),
         refusal(plain_port),
     )?;
-    assert!(untrusted.contains("certificate") && untrusted.contains("UnknownIssuer"), "{untrusted}");
-    assert!(other.contains("does not match the pinned fingerprint"), "{other}");
+
+    assert!(
+        untrusted.contains("certificate") && untrusted.contains("UnknownIssuer"),
+        "{untrusted}"
+    );
+    assert!(
+        other.contains("does not match the pinned fingerprint"),
+        "{other}"
+    );
     assert!(wrong.contains("rejected the user and password"), "{wrong}");
-    assert!(anonymous.contains("requires a user and password"), "{anonymous}");
-    assert!(plain_port.contains("did not respond to the TLS handshake"), "{plain_port}");
+    assert!(
+        anonymous.contains("requires a user and password"),
+        "{anonymous}"
+    );
+    assert!(
+        plain_port.contains("did not respond to the TLS handshake"),
+        "{plain_port}"
+    );
+
     Ok(())
 }

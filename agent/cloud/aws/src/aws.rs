@@ -1,5 +1,5 @@
-//! The shared state of the AWS client. It holds the settings, caches the instance role's credentials and builds the SDK
-//! clients.
+//! The shared state of the AWS client. It holds the settings, caches the instance role's
+//! credentials and builds the SDK clients.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::AtomicBool;
@@ -11,7 +11,8 @@ use aws_sdk_autoscaling::config::http::HttpResponse;
 use aws_sdk_autoscaling::config::retry::RetryConfig;
 use aws_sdk_autoscaling::config::timeout::TimeoutConfig;
 use aws_sdk_autoscaling::config::{
-    BehaviorVersion, Credentials, IdentityCache, Region, SharedCredentialsProvider, SharedHttpClient,
+    BehaviorVersion, Credentials, IdentityCache, Region, SharedCredentialsProvider,
+    SharedHttpClient,
 };
 use aws_sdk_autoscaling::error::{ProvideErrorMetadata, SdkError};
 use aws_sdk_elasticloadbalancingv2 as elb;
@@ -56,19 +57,21 @@ pub(crate) struct Inner {
     metadata: Metadata,
     http: SharedHttpClient,
     cached: Mutex<Option<CachedCredentials>>,
-    /// The name of this instance's Auto Scaling group, if it had to be looked up because the metadata lacks it.
+    /// The name of this instance's Auto Scaling group, if it had to be looked up because the
+    /// metadata lacks it.
     pub(crate) group: OnceLock<String>,
-    /// `at_launch` holds the Auto Scaling group's launch hooks, and `at_termination` holds its termination hooks. Both
-    /// are fetched on first use.
+    /// `at_launch` holds the Auto Scaling group's launch hooks, and `at_termination` holds its
+    /// termination hooks. Both are fetched on first use.
     pub(crate) at_launch: OnceCell<Hooks>,
     pub(crate) at_termination: OnceCell<Hooks>,
-    /// Whether zone rebalancing has been suspended, or a request to suspend it is in flight or was refused.
+    /// Whether zone rebalancing has been suspended, or a request to suspend it is in flight or was
+    /// refused.
     pub(crate) rebalancing_handled: AtomicBool,
-    /// The distribution instances that were terminated because they were dead. They have no agent to complete their
-    /// lifecycle hooks, so this node does it.
+    /// The distribution instances that were terminated because they were dead. They have no agent
+    /// to complete their lifecycle hooks, so this node does it.
     ///
-    /// Ingestion instances are not included and wait for the hook's timeout. They may hold the only copy of recordings,
-    /// which a restarted agent could still upload.
+    /// Ingestion instances are not included and wait for the hook's timeout. They may hold the only
+    /// copy of recordings, which a restarted agent could still upload.
     pub(crate) terminated_as_dead: Mutex<BTreeSet<String>>,
 }
 
@@ -90,8 +93,9 @@ struct CredentialsResponse {
 
 impl Aws {
     pub fn new(settings: AwsSettings, metadata: Metadata) -> Self {
-        let http =
-            aws_smithy_http_client::Builder::new().tls_provider(Provider::Rustls(CryptoMode::Ring)).build_https();
+        let http = aws_smithy_http_client::Builder::new()
+            .tls_provider(Provider::Rustls(CryptoMode::Ring))
+            .build_https();
         Self(Arc::new(Inner {
             settings,
             metadata,
@@ -114,11 +118,15 @@ impl Aws {
     }
 
     pub(crate) async fn autoscaling(&self) -> Result<autoscaling::Client, CloudError> {
-        Ok(autoscaling::Client::new(&self.config(&self.settings().endpoints.autoscaling).await?))
+        Ok(autoscaling::Client::new(
+            &self.config(&self.settings().endpoints.autoscaling).await?,
+        ))
     }
 
     pub(crate) async fn elb(&self) -> Result<elb::Client, CloudError> {
-        Ok(elb::Client::new(&self.config(&self.settings().endpoints.elb).await?))
+        Ok(elb::Client::new(
+            &self.config(&self.settings().endpoints.elb).await?,
+        ))
     }
 
     async fn config(&self, endpoint: &Option<String>) -> Result<SdkConfig, CloudError> {
@@ -129,13 +137,18 @@ impl Aws {
             .identity_cache(IdentityCache::no_cache())
             .http_client(self.0.http.clone())
             .retry_config(RetryConfig::disabled())
-            .timeout_config(TimeoutConfig::builder().operation_timeout(CALL_TIMEOUT).build());
+            .timeout_config(
+                TimeoutConfig::builder()
+                    .operation_timeout(CALL_TIMEOUT)
+                    .build(),
+            );
+
         config.set_endpoint_url(endpoint.clone());
         Ok(config.build())
     }
 
-    /// Converts an SDK error from `action` into a [`CloudError`]. If AWS rejected the credentials as stale, the next
-    /// call fetches new ones.
+    /// Converts an SDK error from `action` into a [`CloudError`]. If AWS rejected the credentials
+    /// as stale, the next call fetches new ones.
     pub(crate) fn failed<E>(&self, action: &str, error: SdkError<E, HttpResponse>) -> CloudError
     where
         E: ProvideErrorMetadata + std::error::Error + 'static,
@@ -146,7 +159,8 @@ impl Aws {
         errors::classify(action, &error)
     }
 
-    /// Discards the cached credentials after AWS has rejected them, so that the next call fetches new ones.
+    /// Discards the cached credentials after AWS has rejected them, so that the next call fetches
+    /// new ones.
     pub(crate) fn forget_credentials(&self) {
         *self.cached() = None;
     }
@@ -155,7 +169,8 @@ impl Aws {
         self.0.cached.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the instance role's credentials. If renewal fails, the cached ones are used until they expire.
+    /// Returns the instance role's credentials. If renewal fails, the cached ones are used until
+    /// they expire.
     pub(crate) async fn credentials(&self) -> Result<Credentials, CloudError> {
         let now = (self.settings().wall)();
         let cached = self.cached().clone().filter(|cached| cached.expires > now);
@@ -164,26 +179,47 @@ impl Aws {
         {
             return Ok(cached.credentials.clone());
         }
+
         match (self.fetch_credentials().await, cached) {
             (Ok(new), _) => Ok(self.cached().insert(new).credentials.clone()),
             (Err(_), Some(old)) => Ok(old.credentials),
-            (Err(error), None) => Err(CloudError::Failed(format!("cannot get AWS credentials: {error}"))),
+            (Err(error), None) => Err(CloudError::Failed(format!(
+                "cannot get AWS credentials: {error}"
+            ))),
         }
     }
 
     async fn fetch_credentials(&self) -> Result<CachedCredentials, MetadataError> {
         let base_path = "meta-data/iam/security-credentials";
-        let roles = self.metadata().get(&format!("{base_path}/")).await?.unwrap_or_default();
-        let Some(role) = roles.lines().next().map(str::trim).filter(|role| !role.is_empty()) else {
+        let roles = self
+            .metadata()
+            .get(&format!("{base_path}/"))
+            .await?
+            .unwrap_or_default();
+        let Some(role) = roles
+            .lines()
+            .next()
+            .map(str::trim)
+            .filter(|role| !role.is_empty())
+        else {
             let none = "IAM role for this instance; give its launch template an instance profile";
             return Err(MetadataError::Missing(none.to_owned()));
         };
-        let text = self.metadata().require(&format!("{base_path}/{role}")).await?;
+
+        let text = self
+            .metadata()
+            .require(&format!("{base_path}/{role}"))
+            .await?;
+
         // Leave the response out of the error, because it contains secrets.
-        let unreadable = || MetadataError::Missing(format!("readable credentials for the role {role}"));
-        let response: CredentialsResponse = serde_json::from_str(&text).map_err(|_| unreadable())?;
+        let unreadable =
+            || MetadataError::Missing(format!("readable credentials for the role {role}"));
+        let response: CredentialsResponse =
+            serde_json::from_str(&text).map_err(|_| unreadable())?;
         let expires: Timestamp = response.expiration.parse().map_err(|_| unreadable())?;
-        let (key, secret, token) = (response.access_key_id, response.secret_access_key, Some(response.token));
+        let key = response.access_key_id;
+        let secret = response.secret_access_key;
+        let token = Some(response.token);
         Ok(CachedCredentials {
             credentials: Credentials::new(key, secret, token, None, "instance metadata"),
             expires: UnixMillis(expires.as_millisecond().max(0).cast_unsigned()),

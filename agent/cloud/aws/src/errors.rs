@@ -1,4 +1,5 @@
-//! Maps AWS error codes to [`CloudError`] variants, which tell the caller whether and when to retry.
+//! Maps AWS error codes to [`CloudError`] variants, which tell the caller whether and when to
+//! retry.
 
 use aws_sdk_autoscaling::error::{ProvideErrorMetadata, SdkError};
 use mtxfleet_leader::cloud::CloudError;
@@ -15,7 +16,11 @@ const BUSY: [&str; 8] = [
     "ScalingActivityInProgress",
 ];
 /// Codes that mean that the instance's role lacks a permission.
-const DENIED: [&str; 3] = ["AccessDenied", "AccessDeniedException", "UnauthorizedOperation"];
+const DENIED: [&str; 3] = [
+    "AccessDenied",
+    "AccessDeniedException",
+    "UnauthorizedOperation",
+];
 /// Codes that mean that the credentials are no longer valid. The last three come from S3.
 const STALE: [&str; 9] = [
     "ExpiredToken",
@@ -28,8 +33,8 @@ const STALE: [&str; 9] = [
     "InvalidToken",
     "TokenRefreshRequired",
 ];
-/// Error codes for requests that AWS understood and rejected. For these codes, only the error message gives the
-/// specific reason.
+/// Error codes for requests that AWS understood and rejected. For these codes, only the error
+/// message gives the specific reason.
 const REFUSED: [&str; 2] = ["ValidationError", "ValidationException"];
 
 /// Whether a retry with new credentials could succeed.
@@ -37,7 +42,8 @@ pub(crate) fn is_stale(code: &str) -> bool {
     STALE.contains(&code)
 }
 
-/// Classifies an SDK error. `action` is the IAM action name, such as `autoscaling:SetDesiredCapacity`.
+/// Classifies an SDK error. `action` is the IAM action name, such as
+/// `autoscaling:SetDesiredCapacity`.
 pub(crate) fn classify<E, R>(action: &str, error: &SdkError<E, R>) -> CloudError
 where
     E: ProvideErrorMetadata + std::error::Error + 'static,
@@ -49,6 +55,7 @@ where
     let Some(code) = error.code() else {
         return CloudError::Failed(format!("{action}: {}", mtxfleet_wire::with_causes(error)));
     };
+
     let message = error.message().unwrap_or("no reason given");
     match code {
         code if BUSY.contains(&code) => CloudError::Throttled(format!("{message} ({action})")),

@@ -1,12 +1,13 @@
-//! Responds to the Auto Scaling lifecycle hooks that wait for this instance. Only hooks whose name starts with
-//! [`HOOK_PREFIX`] are handled.
+//! Responds to the Auto Scaling lifecycle hooks that wait for this instance. Only hooks whose name
+//! starts with [`HOOK_PREFIX`] are handled.
 //!
-//! An orchestrator also completes the hooks of dead distribution instances that it or an earlier orchestrator
-//! terminated.
+//! An orchestrator also completes the hooks of dead distribution instances that it or an earlier
+//! orchestrator terminated.
 //!
-//! The hook action is sent before any other AWS request, because every request can fail and an instance that misses its
-//! heartbeat is terminated. AWS returns the same error for an action that is too early, repeated, or for an unknown
-//! hook. The instance's lifecycle state is then used to distinguish these cases.
+//! The hook action is sent before any other AWS request, because every request can fail and an
+//! instance that misses its heartbeat is terminated. AWS returns the same error for an action that
+//! is too early, repeated, or for an unknown hook. The instance's lifecycle state is then used to
+//! distinguish these cases.
 
 use std::collections::BTreeSet;
 use std::sync::{MutexGuard, PoisonError};
@@ -27,8 +28,8 @@ const TERMINATING: &str = "autoscaling:EC2_INSTANCE_TERMINATING";
 /// The default heartbeat timeout of an AWS lifecycle hook.
 const HEARTBEAT: Duration = Duration::from_secs(3_600);
 
-/// The Auto Scaling group's lifecycle hooks for either launch or termination. They are fetched once, because they do
-/// not change while the instance launches or terminates.
+/// The Auto Scaling group's lifecycle hooks for either launch or termination. They are fetched
+/// once, because they do not change while the instance launches or terminates.
 #[derive(Debug)]
 pub(crate) struct Hooks {
     ours: Vec<LifecycleHook>,
@@ -42,8 +43,8 @@ enum Stage {
     Before,
     Open,
     After,
-    /// The lifecycle hook was abandoned, and the Auto Scaling group is keeping the instance for inspection instead of
-    /// terminating it.
+    /// The lifecycle hook was abandoned, and the Auto Scaling group is keeping the instance for
+    /// inspection instead of terminating it.
     Retained,
 }
 
@@ -51,13 +52,14 @@ impl Aws {
     /// Sends a hook action for this instance.
     ///
     /// # Errors
-    /// Returns a [`CloudError`] if a request fails. The action may still have been accepted, which the next call
-    /// detects.
+    /// Returns a [`CloudError`] if a request fails. The action may still have been accepted, which
+    /// the next call detects.
     pub async fn answer_hook(&self, request: &HookRequest) -> Result<HookResponse, CloudError> {
         self.answer(request.hook, request.action, false).await
     }
 
-    /// Completes a hook for an instance in the warm pool, so that it settles in the pool or terminates.
+    /// Completes a hook for an instance in the warm pool, so that it settles in the pool or
+    /// terminates.
     ///
     /// # Errors
     /// Returns the same errors as [`Self::answer_hook`].
@@ -65,83 +67,122 @@ impl Aws {
         self.answer(hook, HookAction::Continue, true).await
     }
 
-    async fn answer(&self, hook: Hook, action: HookAction, is_warm: bool) -> Result<HookResponse, CloudError> {
-        let Some(group) = self.own_group().await? else { return Ok(HookResponse::Over) };
+    async fn answer(
+        &self,
+        hook: Hook,
+        action: HookAction,
+        is_warm: bool,
+    ) -> Result<HookResponse, CloudError> {
+        let Some(group) = self.own_group().await? else {
+            return Ok(HookResponse::Over);
+        };
         let hooks = self.hooks(&group, hook).await?;
         let instance = &self.settings().machine.instance;
-        if let Some(answer) = self.send_to_all(&group, instance.as_str(), &hooks.ours, action).await? {
+        if let Some(answer) = self
+            .send_to_all(&group, instance.as_str(), &hooks.ours, action)
+            .await?
+        {
             return Ok(answer);
         }
-        // While the node is still draining, it does not matter whether the termination hook has not started yet or is
-        // already complete.
+
+        // While the node is still draining, it does not matter whether the termination hook has not
+        // started yet or is already complete.
         if (hook, action) == (Hook::Terminate, HookAction::Wait) && !hooks.ours.is_empty() {
             return Ok(HookResponse::NotYet);
         }
+
         let known = self.in_group(instance).await?;
-        match stage(hook, is_warm, known.as_ref().map(|known| known.state.as_str())) {
+        match stage(
+            hook,
+            is_warm,
+            known.as_ref().map(|known| known.state.as_str()),
+        ) {
             Stage::After => return Ok(HookResponse::Over),
             Stage::Open if hooks.ours.is_empty() => {
                 tracing::warn!(
-                    group, hooks = ?hooks.others, "this instance is waiting for lifecycle hooks that mtxfleet does not complete; it \
-                     completes only hooks whose name starts with {HOOK_PREFIX}"
+                    group, hooks = ?hooks.others, "this instance is waiting for lifecycle hooks that mtxfleet does not \
+                         complete; it completes only hooks whose name starts with {HOOK_PREFIX}"
                 );
                 return Ok(HookResponse::Over);
             }
-            // AWS does not terminate a retained instance automatically. Terminating it again makes its lifecycle hooks
-            // wait once more, and the agent then completes them.
+            // AWS does not terminate a retained instance automatically. Terminating it again makes
+            // its lifecycle hooks wait once more, and the agent then completes them.
             Stage::Retained if action == HookAction::Continue => {
                 tracing::warn!(
                     group,
-                    "a lifecycle hook was abandoned and the group retains this instance; terminating it again"
+                    "a lifecycle hook was abandoned and the group retains this instance; \
+                     terminating it again"
                 );
                 self.terminate(instance, false).await?;
             }
             Stage::Before | Stage::Open | Stage::Retained => {}
         }
+
         Ok(HookResponse::NotYet)
     }
 
     pub(crate) fn terminated_as_dead(&self) -> MutexGuard<'_, BTreeSet<String>> {
-        self.0.terminated_as_dead.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0
+            .terminated_as_dead
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Updates the set of dead instances whose lifecycle hooks this node completes.
     ///
-    /// The instances in `replaced`, which other orchestrators terminated, are added. The instances in `live` are
-    /// removed, because their own agents are running and complete their hooks.
-    pub fn update_dead_instances(&self, live: &BTreeSet<InstanceId>, replaced: &BTreeSet<InstanceId>) {
+    /// The instances in `replaced`, which other orchestrators terminated, are added. The instances
+    /// in `live` are removed, because their own agents are running and complete their hooks.
+    pub fn update_dead_instances(
+        &self,
+        live: &BTreeSet<InstanceId>,
+        replaced: &BTreeSet<InstanceId>,
+    ) {
         let mut terminated_as_dead = self.terminated_as_dead();
         terminated_as_dead.extend(replaced.iter().map(ToString::to_string));
         terminated_as_dead.retain(|id| live.iter().all(|instance| instance.as_str() != id));
     }
 
-    /// Completes the termination hooks of dead distribution instances that `listed` shows as waiting. Failures are
-    /// retried after the next listing.
+    /// Completes the termination hooks of dead distribution instances that `listed` shows as
+    /// waiting. Failures are retried after the next listing.
     pub(crate) fn answer_for_dead(&self, listed: &AutoScalingGroup) {
-        let Some(group) = listed.auto_scaling_group_name() else { return };
-        let state = |id: &str| {
-            let found = listed.instances().iter().find(|instance| instance.instance_id() == Some(id));
-            found.and_then(|instance| instance.lifecycle_state()).map(|state| state.as_str())
+        let Some(group) = listed.auto_scaling_group_name() else {
+            return;
         };
+        let state = |id: &str| {
+            let found = listed
+                .instances()
+                .iter()
+                .find(|instance| instance.instance_id() == Some(id));
+            found
+                .and_then(|instance| instance.lifecycle_state())
+                .map(|state| state.as_str())
+        };
+
         let mut terminated_as_dead = self.terminated_as_dead();
         terminated_as_dead.retain(|id| state(id).is_some());
-        for instance in terminated_as_dead.iter().filter(|id| state(id) == Some("Terminating:Wait")) {
-            let (aws, group, instance) = (self.clone(), group.to_owned(), instance.clone());
+        for instance in terminated_as_dead
+            .iter()
+            .filter(|id| state(id) == Some("Terminating:Wait"))
+        {
+            let aws = self.clone();
+            let group = group.to_owned();
+            let instance = instance.clone();
             tokio::spawn(async move {
                 let answered = async {
                     let hooks = aws.fetch_hooks(&group, TERMINATING).await?;
-                    aws.send_to_all(&group, &instance, &hooks.ours, HookAction::Continue).await
+                    aws.send_to_all(&group, &instance, &hooks.ours, HookAction::Continue)
+                        .await
                 };
                 if let Err(error) = answered.await {
-                    tracing::warn!(%error, instance, "cannot complete a dead instance's lifecycle hook; the instance is billed until the \
-                     hook completes");
+                    tracing::warn!(%error, instance, "cannot complete a dead instance's lifecycle hook; the instance is \
+                         billed until the hook completes");
                 }
             });
         }
     }
 
-    /// Sends an action to all of the fleet's lifecycle hooks. Returns `None` if none of them is waiting for this
-    /// instance.
+    /// Sends an action to all of the fleet's lifecycle hooks. Returns `None` if none of them is
+    /// waiting for this instance.
     async fn send_to_all(
         &self,
         group: &str,
@@ -149,33 +190,47 @@ impl Aws {
         ours: &[LifecycleHook],
         action: HookAction,
     ) -> Result<Option<HookResponse>, CloudError> {
-        let (mut min_timeout, mut accepted, mut failed) = (HEARTBEAT, false, None);
+        let mut min_timeout = HEARTBEAT;
+        let mut accepted = false;
+        let mut failed = None;
         for hook in ours {
             let name = hook.lifecycle_hook_name().unwrap_or_default();
-            let timeout = hook.heartbeat_timeout().and_then(|seconds| u64::try_from(seconds).ok());
+            let timeout = hook
+                .heartbeat_timeout()
+                .and_then(|seconds| u64::try_from(seconds).ok());
             min_timeout = min_timeout.min(timeout.map_or(HEARTBEAT, Duration::from_secs));
+
             match self.send_action(group, instance, name, action).await {
                 Ok(()) => accepted = true,
-                // Ignore this error, because one of several lifecycle hooks may already be complete.
+                // Ignore this error, because one of several lifecycle hooks may already be
+                // complete.
                 Err(CloudError::Refused(why)) if why.contains("No active Lifecycle Action") => {}
                 Err(error) => failed = Some(error),
             }
         }
-        let answer = if action == HookAction::Wait { HookResponse::Waits(min_timeout) } else { HookResponse::Over };
+
+        let answer = if action == HookAction::Wait {
+            HookResponse::Waits(min_timeout)
+        } else {
+            HookResponse::Over
+        };
         failed.map_or(Ok(accepted.then_some(answer)), Err)
     }
 
-    /// Whether the group has one of the fleet's termination hooks, which delays termination for a drain.
+    /// Whether the group has one of the fleet's termination hooks, which delays termination for a
+    /// drain.
     ///
     /// # Errors
     /// Returns a [`CloudError`] if a request fails.
     pub async fn has_termination_hook(&self) -> Result<bool, CloudError> {
-        let Some(group) = self.own_group().await? else { return Ok(false) };
+        let Some(group) = self.own_group().await? else {
+            return Ok(false);
+        };
         Ok(!self.hooks(&group, Hook::Terminate).await?.ours.is_empty())
     }
 
-    /// Whether the Auto Scaling group has finished launching this instance. A lifecycle hook that does not belong to
-    /// the fleet can delay that, even after the fleet's own hooks are complete.
+    /// Whether the Auto Scaling group has finished launching this instance. A lifecycle hook that
+    /// does not belong to the fleet can delay that, even after the fleet's own hooks are complete.
     ///
     /// # Errors
     ///
@@ -190,52 +245,99 @@ impl Aws {
             Hook::Launch => (&self.0.at_launch, "autoscaling:EC2_INSTANCE_LAUNCHING"),
             Hook::Terminate => (&self.0.at_termination, TERMINATING),
         };
-        cache.get_or_try_init(|| self.fetch_hooks(group, transition)).await
+        cache
+            .get_or_try_init(|| self.fetch_hooks(group, transition))
+            .await
     }
 
     async fn fetch_hooks(&self, group: &str, transition: &str) -> Result<Hooks, CloudError> {
-        let call = self.autoscaling().await?.describe_lifecycle_hooks().auto_scaling_group_name(group);
-        let answer = call.send().await.map_err(|error| self.failed("autoscaling:DescribeLifecycleHooks", error))?;
+        let call = self
+            .autoscaling()
+            .await?
+            .describe_lifecycle_hooks()
+            .auto_scaling_group_name(group);
+        let answer = call
+            .send()
+            .await
+            .map_err(|error| self.failed("autoscaling:DescribeLifecycleHooks", error))?;
         let all = answer.lifecycle_hooks.unwrap_or_default().into_iter();
         let of_transition = all.filter(|hook| hook.lifecycle_transition() == Some(transition));
-        let is_ours =
-            |hook: &LifecycleHook| hook.lifecycle_hook_name().is_some_and(|name| name.starts_with(HOOK_PREFIX));
+        let is_ours = |hook: &LifecycleHook| {
+            hook.lifecycle_hook_name()
+                .is_some_and(|name| name.starts_with(HOOK_PREFIX))
+        };
         let (ours, others): (Vec<_>, Vec<_>) = of_transition.partition(is_ours);
-        Ok(Hooks { ours, others: others.into_iter().filter_map(|hook| hook.lifecycle_hook_name).collect() })
+
+        Ok(Hooks {
+            ours,
+            others: others
+                .into_iter()
+                .filter_map(|hook| hook.lifecycle_hook_name)
+                .collect(),
+        })
     }
 
-    async fn send_action(&self, group: &str, instance: &str, hook: &str, action: HookAction) -> Result<(), CloudError> {
+    async fn send_action(
+        &self,
+        group: &str,
+        instance: &str,
+        hook: &str,
+        action: HookAction,
+    ) -> Result<(), CloudError> {
         let client = self.autoscaling().await?;
         let result = match action {
             HookAction::Wait => {
-                let call = client.record_lifecycle_action_heartbeat().lifecycle_hook_name(hook);
-                let sent = call.auto_scaling_group_name(group).instance_id(instance).send().await;
-                let sent = sent.map_err(|error| self.failed("autoscaling:RecordLifecycleActionHeartbeat", error));
+                let call = client
+                    .record_lifecycle_action_heartbeat()
+                    .lifecycle_hook_name(hook);
+                let sent = call
+                    .auto_scaling_group_name(group)
+                    .instance_id(instance)
+                    .send()
+                    .await;
+                let sent = sent.map_err(|error| {
+                    self.failed("autoscaling:RecordLifecycleActionHeartbeat", error)
+                });
                 return sent.map(|_| ());
             }
             HookAction::Continue => "CONTINUE",
             HookAction::Abandon => "ABANDON",
         };
-        let call = client.complete_lifecycle_action().lifecycle_hook_name(hook).lifecycle_action_result(result);
-        let sent = call.auto_scaling_group_name(group).instance_id(instance).send().await;
+
+        let call = client
+            .complete_lifecycle_action()
+            .lifecycle_hook_name(hook)
+            .lifecycle_action_result(result);
+        let sent = call
+            .auto_scaling_group_name(group)
+            .instance_id(instance)
+            .send()
+            .await;
         sent.map_err(|error| self.failed("autoscaling:CompleteLifecycleAction", error))?;
         tracing::info!(hook, instance, result, "completed the lifecycle hook");
         Ok(())
     }
 }
 
-/// Derives the stage of a lifecycle hook from the state that the Auto Scaling API lists for the instance.
+/// Derives the stage of a lifecycle hook from the state that the Auto Scaling API lists for the
+/// instance.
 ///
-/// The instance metadata announces a launch or termination before the API shows it. In these cases the API's state is
-/// out of date, and the result is `Stage::Before`, which means that the hook is not waiting for a response yet:
+/// The instance metadata announces a launch or termination before the API shows it. In these cases
+/// the API's state is out of date, and the result is `Stage::Before`, which means that the hook is
+/// not waiting for a response yet:
 ///
 /// - The instance is launching, but the API does not list it yet (`state` is `None`).
 /// - The instance is terminating, but the API still lists it as in service.
 /// - The instance has left the warm pool, but the API still lists it with a `Warmed:` state.
 fn stage(hook: Hook, is_warm: bool, state: Option<&str>) -> Stage {
     let Some(state) = state else {
-        return if hook == Hook::Launch { Stage::Before } else { Stage::After };
+        return if hook == Hook::Launch {
+            Stage::Before
+        } else {
+            Stage::After
+        };
     };
+
     let state = match (is_warm, state.strip_prefix("Warmed:")) {
         (false, None) => state,
         (true, Some(state)) => state,
@@ -270,7 +372,10 @@ mod tests {
             (Some("SomethingNew"), Stage::After, Stage::Before),
         ] {
             assert_eq!(
-                (stage(Hook::Launch, false, state), stage(Hook::Terminate, false, state)),
+                (
+                    stage(Hook::Launch, false, state),
+                    stage(Hook::Terminate, false, state)
+                ),
                 (launch, end),
                 "{state:?}"
             );
@@ -287,8 +392,13 @@ mod tests {
         ] {
             assert_eq!(stage(Hook::Launch, true, Some(state)), in_pool, "{state}");
         }
+
         for state in ["Warmed:Running", "Warmed:Stopped", "Warmed:Pending:Wait"] {
-            assert_eq!(stage(Hook::Launch, false, Some(state)), Stage::Before, "{state}");
+            assert_eq!(
+                stage(Hook::Launch, false, Some(state)),
+                Stage::Before,
+                "{state}"
+            );
         }
     }
 }

@@ -16,8 +16,8 @@
 //! | [`storage`] | Client for S3 and S3-compatible object stores |
 //! | [`errors`] | Classifies AWS errors |
 //!
-//! Except for object storage, calls are not retried here and time out after [`mtxfleet_leader::cloud::CALL_TIMEOUT`]. The caller
-//! decides whether to retry.
+//! Except for object storage, calls are not retried here and time out after
+//! [`mtxfleet_leader::cloud::CALL_TIMEOUT`]. The caller decides whether to retry.
 
 pub mod aws;
 pub mod endpoints;

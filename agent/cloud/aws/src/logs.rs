@@ -6,8 +6,9 @@ use serde_json::{Value, json};
 
 use crate::aws::Aws;
 
-/// The maximum number of lines per PutLogEvents call. The call is also limited to `MAX_BYTES`, and each line counts 26
-/// extra bytes ([AWS](https://docs.aws.amazon.com/AmazonCloudWatchLogs/latest/APIReference/API_PutLogEvents.html)).
+/// The maximum number of lines per PutLogEvents call. The call is also limited to `MAX_BYTES`, and
+/// each line counts 26 extra bytes
+/// ([AWS](https://docs.aws.amazon.com/AmazonCloudWatchLogs/latest/APIReference/API_PutLogEvents.html)).
 pub const MAX_LINES: usize = 10_000;
 pub const MAX_BYTES: usize = 1_048_576;
 pub const BYTES_PER_LINE_OVERHEAD: usize = 26;
@@ -18,7 +19,12 @@ impl Aws {
     /// # Errors
     /// Returns a [`CloudError`] if the request fails.
     pub async fn open_log(&self, group: &str, stream: &str) -> Result<(), CloudError> {
-        let opened = self.log("CreateLogStream", &json!({ "logGroupName": group, "logStreamName": stream })).await;
+        let opened = self
+            .log(
+                "CreateLogStream",
+                &json!({ "logGroupName": group, "logStreamName": stream }),
+            )
+            .await;
         let is_there = |error: &CloudError| error.to_string().contains("ResourceAlreadyExists");
         opened.or_else(|error| if is_there(&error) { Ok(()) } else { Err(error) })
     }
@@ -26,15 +32,28 @@ impl Aws {
     /// Appends lines, which must be sorted by time.
     ///
     /// # Errors
-    /// Returns a [`CloudError`] if the request fails. Either no line was written or the outcome is unknown.
-    pub async fn write_log(&self, group: &str, stream: &str, lines: &[(UnixMillis, String)]) -> Result<(), CloudError> {
-        let event = |(at, line): &(UnixMillis, String)| json!({ "timestamp": at.0, "message": line });
+    /// Returns a [`CloudError`] if the request fails. Either no line was written or the outcome is
+    /// unknown.
+    pub async fn write_log(
+        &self,
+        group: &str,
+        stream: &str,
+        lines: &[(UnixMillis, String)],
+    ) -> Result<(), CloudError> {
+        let event =
+            |(at, line): &(UnixMillis, String)| json!({ "timestamp": at.0, "message": line });
         let events: Vec<Value> = lines.iter().map(event).collect();
         let all = json!({ "logGroupName": group, "logStreamName": stream, "logEvents": events });
         self.log("PutLogEvents", &all).await
     }
 
     async fn log(&self, action: &str, body: &Value) -> Result<(), CloudError> {
-        self.post_json(&format!("logs:{action}"), &format!("Logs_20140328.{action}"), body).await.map(|_| ())
+        self.post_json(
+            &format!("logs:{action}"),
+            &format!("Logs_20140328.{action}"),
+            body,
+        )
+        .await
+        .map(|_| ())
     }
 }

@@ -1,4 +1,5 @@
-//! Reads this instance's identity from the metadata service, so that the configuration does not have to contain it.
+//! Reads this instance's identity from the metadata service, so that the configuration does not
+//! have to contain it.
 
 use mtxfleet_wire::InstanceId;
 
@@ -9,10 +10,11 @@ pub struct Machine {
     pub instance: InstanceId,
     pub region: String,
     pub zone: String,
-    /// The private address at which other nodes reach the instance. It is IPv4 if the instance has an IPv4 address.
+    /// The private address at which other nodes reach the instance. It is IPv4 if the instance has
+    /// an IPv4 address.
     pub address: String,
-    /// The instance's Auto Scaling group. It is `None` if there is no group or the metadata does not expose tags, which
-    /// is the default.
+    /// The instance's Auto Scaling group. It is `None` if there is no group or the metadata does
+    /// not expose tags, which is the default.
     pub group: Option<String>,
 }
 
@@ -28,11 +30,16 @@ impl Machine {
             None => metadata.require("meta-data/ipv6").await?,
         };
         Ok(Self {
-            instance: InstanceId::new(instance).map_err(|error| MetadataError::Missing(error.to_string()))?,
+            instance: InstanceId::new(instance)
+                .map_err(|error| MetadataError::Missing(error.to_string()))?,
             region: metadata.require("meta-data/placement/region").await?,
-            zone: metadata.require("meta-data/placement/availability-zone").await?,
+            zone: metadata
+                .require("meta-data/placement/availability-zone")
+                .await?,
             address,
-            group: metadata.get("meta-data/tags/instance/aws:autoscaling:groupName").await?,
+            group: metadata
+                .get("meta-data/tags/instance/aws:autoscaling:groupName")
+                .await?,
         })
     }
 }

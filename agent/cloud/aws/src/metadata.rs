@@ -1,5 +1,6 @@
-//! A client for version 2 of the instance metadata service (IMDSv2). It fetches a session token and then reads values
-//! by path ([AWS](https://docs.aws.amazon.com/AWSEC2/latest/UserGuide/configuring-instance-metadata-service.html)).
+//! A client for version 2 of the instance metadata service (IMDSv2). It fetches a session token and
+//! then reads values by path
+//! ([AWS](https://docs.aws.amazon.com/AWSEC2/latest/UserGuide/configuring-instance-metadata-service.html)).
 
 use std::time::Duration;
 
@@ -10,8 +11,8 @@ use crate::endpoints::Resolved;
 
 /// The request timeout. The service is local and normally responds within a millisecond.
 const TIMEOUT: Duration = Duration::from_secs(1);
-/// The requested lifetime of an IMDSv2 session token, which is the maximum that AWS allows. An expired token causes a
-/// 401 response, after which a new token is fetched.
+/// The requested lifetime of an IMDSv2 session token, which is the maximum that AWS allows. An
+/// expired token causes a 401 response, after which a new token is fetched.
 const TOKEN_SECONDS: &str = "21600";
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -19,10 +20,13 @@ pub enum MetadataError {
     #[error("the metadata service is not responding: {0}")]
     Unreachable(String),
     #[error(
-        "the metadata service returned no token (HTTP {0}); it seems to support only IMDSv1, but IMDSv2 is required"
+        "the metadata service returned no token (HTTP {0}); it seems to support only IMDSv1, \
+         but IMDSv2 is required"
     )]
     NoToken(u16),
-    #[error("the metadata service is disabled for this instance; launch it with HttpEndpoint=enabled")]
+    #[error(
+        "the metadata service is disabled for this instance; launch it with HttpEndpoint=enabled"
+    )]
     Off,
     #[error("the metadata service returned HTTP {status} for {path}")]
     UnexpectedStatus { status: u16, path: String },
@@ -44,7 +48,11 @@ impl Metadata {
     /// Fails if the HTTP client cannot be created.
     pub fn new(endpoints: &Resolved) -> reqwest::Result<Self> {
         let client = Client::builder().timeout(TIMEOUT).no_proxy().build()?;
-        Ok(Self { client, url: endpoints.metadata.clone(), token: Mutex::default() })
+        Ok(Self {
+            client,
+            url: endpoints.metadata.clone(),
+            token: Mutex::default(),
+        })
     }
 
     /// Returns the value at `path` under `/latest/`, or `None` if it does not exist.
@@ -63,7 +71,12 @@ impl Metadata {
                 }
             };
             let request = self.client.get(format!("{}/latest/{path}", self.url));
-            let answer = request.header("X-aws-ec2-metadata-token", valid).send().await.map_err(unreachable_error)?;
+            let answer = request
+                .header("X-aws-ec2-metadata-token", valid)
+                .send()
+                .await
+                .map_err(unreachable_error)?;
+
             match answer.status() {
                 StatusCode::OK => return answer.text().await.map(Some).map_err(unreachable_error),
                 StatusCode::NOT_FOUND => return Ok(None),
@@ -71,7 +84,10 @@ impl Metadata {
                 StatusCode::UNAUTHORIZED if !is_new => *token = None,
                 status => {
                     *token = None;
-                    return Err(MetadataError::UnexpectedStatus { status: status.as_u16(), path: path.to_owned() });
+                    return Err(MetadataError::UnexpectedStatus {
+                        status: status.as_u16(),
+                        path: path.to_owned(),
+                    });
                 }
             }
         }
@@ -82,7 +98,11 @@ impl Metadata {
     /// # Errors
     /// Returns the errors of [`Metadata::get`], or [`MetadataError::Missing`].
     pub async fn require(&self, path: &str) -> Result<String, MetadataError> {
-        let text = self.get(path).await?.map(|text| text.trim().to_owned()).filter(|text| !text.is_empty());
+        let text = self
+            .get(path)
+            .await?
+            .map(|text| text.trim().to_owned())
+            .filter(|text| !text.is_empty());
         text.ok_or_else(|| MetadataError::Missing(path.to_owned()))
     }
 

@@ -1,5 +1,6 @@
-//! Obtains temporary credentials for a Kubernetes pod's own AWS identity. It supports the two mechanisms that EKS
-//! configures with environment variables: IAM roles for service accounts, and EKS Pod Identity.
+//! Obtains temporary credentials for a Kubernetes pod's own AWS identity. It supports the two
+//! mechanisms that EKS configures with environment variables: IAM roles for service accounts, and
+//! EKS Pod Identity.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -44,8 +45,8 @@ struct Issued {
 }
 
 impl PodIdentity {
-    /// Reads the pod's identity from the environment. Returns `None` if neither IAM roles for service accounts nor EKS
-    /// Pod Identity is configured.
+    /// Reads the pod's identity from the environment. Returns `None` if neither IAM roles for
+    /// service accounts nor EKS Pod Identity is configured.
     ///
     /// # Errors
     ///
@@ -57,24 +58,54 @@ impl PodIdentity {
     fn from_variables(variable: impl Fn(&str) -> Option<String>) -> Result<Option<Self>, String> {
         let region = variable("AWS_REGION").or_else(|| variable("AWS_DEFAULT_REGION"));
         let web_identity = variable("AWS_ROLE_ARN").zip(variable("AWS_WEB_IDENTITY_TOKEN_FILE"));
-        let agent =
-            variable("AWS_CONTAINER_CREDENTIALS_FULL_URI").zip(variable("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"));
+        let agent = variable("AWS_CONTAINER_CREDENTIALS_FULL_URI")
+            .zip(variable("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"));
         let (key, endpoint, token_file, role_arn) = match (web_identity, agent) {
             (Some((role_arn, token_file)), _) => {
-                let default = format!("https://sts.{}.amazonaws.com", region.as_deref().unwrap_or("us-east-1"));
-                let endpoint = variable("AWS_ENDPOINT_URL_STS").or_else(|| variable("AWS_ENDPOINT_URL"));
-                ("AWS_ENDPOINT_URL_STS", endpoint.unwrap_or(default), token_file, Some(role_arn))
+                let default = format!(
+                    "https://sts.{}.amazonaws.com",
+                    region.as_deref().unwrap_or("us-east-1")
+                );
+                let endpoint =
+                    variable("AWS_ENDPOINT_URL_STS").or_else(|| variable("AWS_ENDPOINT_URL"));
+                (
+                    "AWS_ENDPOINT_URL_STS",
+                    endpoint.unwrap_or(default),
+                    token_file,
+                    Some(role_arn),
+                )
             }
-            (None, Some((endpoint, token_file))) => ("AWS_CONTAINER_CREDENTIALS_FULL_URI", endpoint, token_file, None),
+            (None, Some((endpoint, token_file))) => (
+                "AWS_CONTAINER_CREDENTIALS_FULL_URI",
+                endpoint,
+                token_file,
+                None,
+            ),
             (None, None) => return Ok(None),
         };
-        let endpoint = Url::parse(&endpoint).map_err(|error| format!("{key} is not a valid URL: {error}"))?;
+
+        let endpoint =
+            Url::parse(&endpoint).map_err(|error| format!("{key} is not a valid URL: {error}"))?;
         endpoints::check(key, &endpoint).map_err(|error| error.to_string())?;
-        let http = reqwest::Client::builder().timeout(REQUEST_TIMEOUT).redirect(reqwest::redirect::Policy::none());
+        let http = reqwest::Client::builder()
+            .timeout(REQUEST_TIMEOUT)
+            .redirect(reqwest::redirect::Policy::none());
+
         // The Pod Identity agent has a link-local address, which no proxy can reach.
-        let http = if role_arn.is_none() { http.no_proxy() } else { http };
+        let http = if role_arn.is_none() {
+            http.no_proxy()
+        } else {
+            http
+        };
         let http = http.build().map_err(|error| with_causes(&error))?;
-        Ok(Some(Self { endpoint, token_file: token_file.into(), role_arn, http, cached: Arc::default(), region }))
+        Ok(Some(Self {
+            endpoint,
+            token_file: token_file.into(),
+            role_arn,
+            http,
+            cached: Arc::default(),
+            region,
+        }))
     }
 
     /// Returns valid credentials. If their renewal fails, the old ones are used until they expire.
@@ -92,11 +123,15 @@ impl PodIdentity {
 
     async fn request(&self) -> Result<(Credentials, UnixMillis), String> {
         let token = tokio::fs::read_to_string(&self.token_file).await;
-        let token = token.map_err(|error| format!("cannot read {}: {error}", self.token_file.display()))?;
+        let token =
+            token.map_err(|error| format!("cannot read {}: {error}", self.token_file.display()))?;
         let request = match &self.role_arn {
             Some(role_arn) => {
                 let form = url::form_urlencoded::Serializer::new(String::new())
-                    .extend_pairs([("Action", "AssumeRoleWithWebIdentity"), ("Version", "2011-06-15")])
+                    .extend_pairs([
+                        ("Action", "AssumeRoleWithWebIdentity"),
+                        ("Version", "2011-06-15"),
+                    ])
                     .extend_pairs([("RoleSessionName", "mtxfleet"), ("RoleArn", role_arn)])
                     .append_pair("WebIdentityToken", token.trim())
                     .finish();
@@ -105,22 +140,51 @@ impl PodIdentity {
                     .header(CONTENT_TYPE, "application/x-www-form-urlencoded")
                     .body(form)
             }
-            None => self.http.get(self.endpoint.clone()).header(AUTHORIZATION, token.trim()),
+            None => self
+                .http
+                .get(self.endpoint.clone())
+                .header(AUTHORIZATION, token.trim()),
         };
+
         let response = request.send().await.map_err(|error| with_causes(&error))?;
         let status = response.status();
         let body = response.text().await.map_err(|error| with_causes(&error))?;
         if !status.is_success() {
-            let reason = xml_value(&body, "Message").unwrap_or_else(|| body.chars().take(200).collect());
-            return Err(format!("{} responded with {status}: {reason}", self.endpoint));
+            let reason =
+                xml_value(&body, "Message").unwrap_or_else(|| body.chars().take(200).collect());
+            return Err(format!(
+                "{} responded with {status}: {reason}",
+                self.endpoint
+            ));
         }
-        let issued = if self.role_arn.is_some() { parse_sts(&body) } else { serde_json::from_str(&body).ok() };
+
+        let issued = if self.role_arn.is_some() {
+            parse_sts(&body)
+        } else {
+            serde_json::from_str(&body).ok()
+        };
+
         // Do not quote the response, which contains secrets.
         let invalid = || format!("cannot parse the credentials from {}", self.endpoint);
-        let Issued { access_key_id, secret_access_key, token, expiration } = issued.ok_or_else(invalid)?;
+        let Issued {
+            access_key_id,
+            secret_access_key,
+            token,
+            expiration,
+        } = issued.ok_or_else(invalid)?;
         let expires: Timestamp = expiration.parse().map_err(|_| invalid())?;
-        let credentials = Credentials::new(access_key_id, secret_access_key, Some(token), None, "pod identity");
-        Ok((credentials, UnixMillis(expires.as_millisecond().max(0).cast_unsigned())))
+        let credentials = Credentials::new(
+            access_key_id,
+            secret_access_key,
+            Some(token),
+            None,
+            "pod identity",
+        );
+
+        Ok((
+            credentials,
+            UnixMillis(expires.as_millisecond().max(0).cast_unsigned()),
+        ))
     }
 }
 
@@ -162,9 +226,17 @@ mod tests {
 
     /// Issues credentials whose access key is the token, unless the token is `revoked`.
     async fn sts(form: String) -> (StatusCode, String) {
-        assert!(form.contains("Action=AssumeRoleWithWebIdentity") && form.contains("RoleArn=arn%3Arole"), "{form}");
+        assert!(
+            form.contains("Action=AssumeRoleWithWebIdentity")
+                && form.contains("RoleArn=arn%3Arole"),
+            "{form}"
+        );
+
         match form.rsplit_once("WebIdentityToken=").unwrap().1 {
-            "revoked" => (StatusCode::FORBIDDEN, "<R><Error><Message>Not authorized</Message></Error></R>".to_owned()),
+            "revoked" => (
+                StatusCode::FORBIDDEN,
+                "<R><Error><Message>Not authorized</Message></Error></R>".to_owned(),
+            ),
             token => {
                 let fields = format!(
                     "<SessionToken>t</SessionToken><SecretAccessKey>s</SecretAccessKey>\
@@ -172,7 +244,9 @@ mod tests {
                 );
                 (
                     StatusCode::OK,
-                    format!("<R><Result><User><Id>1</Id></User><Credentials>{fields}</Credentials></Result></R>"),
+                    format!(
+                        "<R><Result><User><Id>1</Id></User><Credentials>{fields}</Credentials></Result></R>"
+                    ),
                 )
             }
         }
@@ -196,28 +270,48 @@ mod tests {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}/", listener.local_addr().unwrap());
         tokio::spawn(async move {
-            axum::serve(listener, axum::Router::new().route("/", post(sts).merge(get(agent)))).await
+            axum::serve(
+                listener,
+                axum::Router::new().route("/", post(sts).merge(get(agent))),
+            )
+            .await
         });
+
         let token_file = tempfile::NamedTempFile::new().unwrap();
         let file = token_file.path().to_str().unwrap();
-        let service_account =
-            [("AWS_ROLE_ARN", "arn:role"), ("AWS_WEB_IDENTITY_TOKEN_FILE", file), ("AWS_ENDPOINT_URL_STS", &url)];
-        let pod_identity =
-            [("AWS_CONTAINER_CREDENTIALS_FULL_URI", &*url), ("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE", file)];
+        let service_account = [
+            ("AWS_ROLE_ARN", "arn:role"),
+            ("AWS_WEB_IDENTITY_TOKEN_FILE", file),
+            ("AWS_ENDPOINT_URL_STS", &url),
+        ];
+        let pod_identity = [
+            ("AWS_CONTAINER_CREDENTIALS_FULL_URI", &*url),
+            ("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE", file),
+        ];
         for variables in [&service_account[..], &pod_identity] {
-            let variable =
-                |name: &str| variables.iter().find(|(key, _)| *key == name).map(|(_, value)| (*value).to_owned());
+            let variable = |name: &str| {
+                variables
+                    .iter()
+                    .find(|(key, _)| *key == name)
+                    .map(|(_, value)| (*value).to_owned())
+            };
             let identity = PodIdentity::from_variables(variable).unwrap().unwrap();
             let key_at = async |minutes: u64, token: &str| {
                 std::fs::write(file, token).unwrap();
                 let credentials = identity.credentials(UnixMillis(minutes * 60_000)).await;
                 credentials.map(|credentials| credentials.access_key_id().to_owned())
             };
+
             assert_eq!(key_at(0, "first").await.unwrap(), "first");
             assert_eq!(key_at(50, "second").await.unwrap(), "first");
             assert_eq!(key_at(56, "second").await.unwrap(), "second");
             assert_eq!(key_at(57, "revoked").await.unwrap(), "second");
-            assert!(key_at(61, "revoked").await.unwrap_err().ends_with("403 Forbidden: Not authorized"));
+            assert!(
+                key_at(61, "revoked")
+                    .await
+                    .unwrap_err()
+                    .ends_with("403 Forbidden: Not authorized")
+            );
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Reads secrets from AWS Secrets Manager at a machine's first boot. Secrets cannot go in user data, because anyone who
-//! may describe instances can read it.
+//! Reads secrets from AWS Secrets Manager at a machine's first boot. Secrets cannot go in user
+//! data, because anyone who may describe instances can read it.
 
 use mtxfleet_leader::cloud::CloudError;
 use serde::Deserialize;
@@ -21,8 +21,16 @@ impl Aws {
     /// # Errors
     /// Returns a [`CloudError`], which never contains the secret.
     pub async fn secret(&self, id: &str) -> Result<String, CloudError> {
-        let text = self.post_json(ACTION, "secretsmanager.GetSecretValue", &json!({ "SecretId": id })).await?;
-        let response = serde_json::from_str(&text).map(|response: SecretResponse| response.secret_string);
-        response.map_err(|_| CloudError::Failed(format!("{ACTION}: the secret has no string value")))
+        let text = self
+            .post_json(
+                ACTION,
+                "secretsmanager.GetSecretValue",
+                &json!({ "SecretId": id }),
+            )
+            .await?;
+        let response =
+            serde_json::from_str(&text).map(|response: SecretResponse| response.secret_string);
+        response
+            .map_err(|_| CloudError::Failed(format!("{ACTION}: the secret has no string value")))
     }
 }

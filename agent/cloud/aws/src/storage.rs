@@ -1,12 +1,14 @@
-//! A minimal client for S3 and S3-compatible object stores, with put, get and list. The S3 SDK is larger than all the
-//! other AWS crates together, so this module signs and sends the requests itself.
+//! A minimal client for S3 and S3-compatible object stores, with put, get and list. The S3 SDK is
+//! larger than all the other AWS crates together, so this module signs and sends the requests
+//! itself.
 //!
-//! We do not use `object_store`, because it brings its own credential chain and request signer, which would duplicate
-//! those of this crate and bypass the endpoint checks in `endpoints`.
+//! We do not use `object_store`, because it brings its own credential chain and request signer,
+//! which would duplicate those of this crate and bypass the endpoint checks in `endpoints`.
 //!
-//! A bucket can be addressed by path (`https://HOST/BUCKET/PREFIX`) or by host (`https://BUCKET.HOST/PREFIX`). The URL
-//! does not reveal which style is meant, and some stores support only one. The first listing therefore tries both, and
-//! the style that works is used from then on.
+//! A bucket can be addressed by path (`https://HOST/BUCKET/PREFIX`) or by host
+//! (`https://BUCKET.HOST/PREFIX`). The URL does not reveal which style is meant, and some stores
+//! support only one. The first listing therefore tries both, and the style that works is used from
+//! then on.
 
 mod put;
 
@@ -49,15 +51,16 @@ pub enum Keys {
 pub struct Storage {
     /// The possible addresses of the bucket (path style or virtual-host style), most likely first.
     locations: Arc<[Location]>,
-    /// The index in `locations` of the bucket address that works. It is set by the first successful listing.
+    /// The index in `locations` of the bucket address that works. It is set by the first successful
+    /// listing.
     found: Arc<OnceLock<usize>>,
     region: String,
     keys: Keys,
     http: reqwest::Client,
     /// The client for uploads, which has no read timeout.
     puts: reqwest::Client,
-    /// Whether the store has rejected an upload without a checksum. Checksums are sent only if needed, because they
-    /// require reading the file twice.
+    /// Whether the store has rejected an upload without a checksum. Checksums are sent only if
+    /// needed, because they require reading the file twice.
     needs_checksums: Arc<AtomicBool>,
     /// The size of each part of a multipart upload, in bytes.
     part: u64,
@@ -83,7 +86,8 @@ pub struct Object {
 pub enum StorageError {
     #[error("{0}: the object store is not responding: {1}")]
     Unreachable(&'static str, String),
-    /// The store rejected a request. The first field is the IAM action name, such as `s3:PutObject`.
+    /// The store rejected a request. The first field is the IAM action name, such as
+    /// `s3:PutObject`.
     #[error("{0}: the object store returned {1}")]
     Refused(&'static str, ErrorResponse),
     #[error("cannot get credentials: {0}")]
@@ -118,33 +122,68 @@ impl StorageError {
 
 impl Location {
     fn all(url: &Url) -> Vec<Self> {
-        let (mut root, path) = (url.clone(), url.path().trim_matches('/'));
+        let mut root = url.clone();
+        let path = url.path().trim_matches('/');
         let mut location = |bucket: &str, directory: &str| {
             root.set_path(bucket);
-            let prefix = if directory.is_empty() { String::new() } else { format!("{directory}/") };
-            Self { bucket: root.as_str().trim_end_matches('/').to_owned(), prefix }
+            let prefix = if directory.is_empty() {
+                String::new()
+            } else {
+                format!("{directory}/")
+            };
+            Self {
+                bucket: root.as_str().trim_end_matches('/').to_owned(),
+                prefix,
+            }
         };
+
         let by_host = location("", path);
         let (bucket, directory) = path.split_once('/').unwrap_or((path, ""));
-        if bucket.is_empty() { vec![by_host] } else { vec![location(bucket, directory), by_host] }
+        if bucket.is_empty() {
+            vec![by_host]
+        } else {
+            vec![location(bucket, directory), by_host]
+        }
     }
 }
 
 impl Storage {
-    /// Creates a client for `https://HOST/BUCKET` or `https://BUCKET.HOST`, optionally followed by a key prefix.
-    /// Requests use the proxy configured in the environment.
+    /// Creates a client for `https://HOST/BUCKET` or `https://BUCKET.HOST`, optionally followed by
+    /// a key prefix. Requests use the proxy configured in the environment.
     ///
     /// # Errors
     /// Returns an [`EndpointError`] if the URL is not allowed.
-    pub fn new(url: &Url, region: String, keys: Keys, wall: fn() -> UnixMillis) -> Result<Self, EndpointError> {
+    pub fn new(
+        url: &Url,
+        region: String,
+        keys: Keys,
+        wall: fn() -> UnixMillis,
+    ) -> Result<Self, EndpointError> {
         endpoints::check("archive.url", url)?;
         // Building a client can fail only if the TLS provider is missing, and `main` installs it.
         let client = || reqwest::Client::builder().connect_timeout(STALL);
-        // A read timeout also runs while the request body is being sent, so the upload client has none.
-        let (http, puts) = (client().read_timeout(STALL).build(), client().build());
-        let (locations, found, needs_checksums) = (Location::all(url).into(), Arc::default(), Arc::default());
-        let (http, puts, part) = (http.unwrap_or_default(), puts.unwrap_or_default(), put::PART);
-        Ok(Self { locations, found, region, keys, http, puts, needs_checksums, part, wall })
+
+        // A read timeout also runs while the request body is being sent, so the upload client has
+        // none.
+        let http = client().read_timeout(STALL).build();
+        let puts = client().build();
+        let locations = Location::all(url).into();
+        let found = Arc::default();
+        let needs_checksums = Arc::default();
+        let http = http.unwrap_or_default();
+        let puts = puts.unwrap_or_default();
+        let part = put::PART;
+        Ok(Self {
+            locations,
+            found,
+            region,
+            keys,
+            http,
+            puts,
+            needs_checksums,
+            part,
+            wall,
+        })
     }
 
     /// Fetches an object, or returns `None` if it does not exist.
@@ -152,23 +191,33 @@ impl Storage {
     /// # Errors
     /// Returns a [`StorageError`] if the request fails.
     pub async fn get(&self, key: &str) -> Result<Option<Response>, StorageError> {
-        match self.call("s3:GetObject", Method::GET, &self.url_of(key), |request| request).await {
+        match self
+            .call("s3:GetObject", Method::GET, &self.url_of(key), |request| {
+                request
+            })
+            .await
+        {
             Ok(answer) => Ok(Some(answer)),
-            Err(StorageError::Refused(_, refusal)) if refusal.status == StatusCode::NOT_FOUND => Ok(None),
+            Err(StorageError::Refused(_, refusal)) if refusal.status == StatusCode::NOT_FOUND => {
+                Ok(None)
+            }
             Err(error) => Err(error),
         }
     }
 
-    /// Lists about a thousand objects directly under `directory`, in key order and starting after the key `after`. An
-    /// empty result marks the end.
+    /// Lists about a thousand objects directly under `directory`, in key order and starting after
+    /// the key `after`. An empty result marks the end.
     ///
     /// # Errors
     /// Returns a [`StorageError`] if the request fails.
     pub async fn list(&self, directory: &str, after: &str) -> Result<Vec<Object>, StorageError> {
         let known = self.found.get().copied();
         let mut refused = None;
-        for (number, location) in
-            self.locations.iter().enumerate().filter(|(number, _)| known.is_none_or(|it| it == *number))
+        for (number, location) in self
+            .locations
+            .iter()
+            .enumerate()
+            .filter(|(number, _)| known.is_none_or(|it| it == *number))
         {
             match self.list_at(location, directory, after).await {
                 Ok(objects) => {
@@ -179,31 +228,65 @@ impl Storage {
                 Err(error) => return Err(error),
             }
         }
-        Err(refused.unwrap_or_else(|| StorageError::Unsigned("no bucket location is known".to_owned())))
+
+        Err(refused
+            .unwrap_or_else(|| StorageError::Unsigned("no bucket location is known".to_owned())))
     }
 
-    async fn list_at(&self, location: &Location, directory: &str, after: &str) -> Result<Vec<Object>, StorageError> {
+    async fn list_at(
+        &self,
+        location: &Location,
+        directory: &str,
+        after: &str,
+    ) -> Result<Vec<Object>, StorageError> {
         const LIST: &str = "s3:ListBucket";
-        let mut url: Url = location.bucket.parse().map_err(|_| StorageError::Unsigned(location.bucket.clone()))?;
-        let (prefix, after) = (format!("{}{directory}/", location.prefix), format!("{}{after}", location.prefix));
-        let parameters = [("delimiter", "/"), ("list-type", "2"), ("prefix", &prefix), ("start-after", &after)];
+        let mut url: Url = location
+            .bucket
+            .parse()
+            .map_err(|_| StorageError::Unsigned(location.bucket.clone()))?;
+        let prefix = format!("{}{directory}/", location.prefix);
+        let after = format!("{}{after}", location.prefix);
+        let parameters = [
+            ("delimiter", "/"),
+            ("list-type", "2"),
+            ("prefix", &prefix),
+            ("start-after", &after),
+        ];
+
         url.query_pairs_mut().extend_pairs(parameters);
-        let answer = self.call(LIST, Method::GET, url.as_str(), |request| request.timeout(STALL)).await?;
+        let answer = self
+            .call(LIST, Method::GET, url.as_str(), |request| {
+                request.timeout(STALL)
+            })
+            .await?;
         let status = answer.status();
-        let text = answer.text().await.map_err(|error| unreachable_error(LIST, error))?;
-        let none =
-            || StorageError::Refused(LIST, ErrorResponse { status, code: "without a bucket listing".to_owned() });
+        let text = answer
+            .text()
+            .await
+            .map_err(|error| unreachable_error(LIST, error))?;
+        let none = || {
+            StorageError::Refused(
+                LIST,
+                ErrorResponse {
+                    status,
+                    code: "without a bucket listing".to_owned(),
+                },
+            )
+        };
+
         objects(&text, &location.prefix).ok_or_else(none)
     }
 
-    /// Returns an object's URL. Stream and recording names contain no characters that need escaping.
+    /// Returns an object's URL. Stream and recording names contain no characters that need
+    /// escaping.
     fn url_of(&self, key: &str) -> String {
-        let Location { bucket, prefix } = &self.locations[self.found.get().copied().unwrap_or_default()];
+        let Location { bucket, prefix } =
+            &self.locations[self.found.get().copied().unwrap_or_default()];
         format!("{bucket}/{prefix}{key}")
     }
 
-    /// Sends a signed request, and retries once if the role's credentials are rejected as stale. `with` adds headers or
-    /// a body.
+    /// Sends a signed request, and retries once if the role's credentials are rejected as stale.
+    /// `with` adds headers or a body.
     async fn call(
         &self,
         action: &'static str,
@@ -214,14 +297,19 @@ impl Storage {
         let mut is_again = false;
         loop {
             let request = with(self.signed(method.clone(), url).await?);
-            let answer = request.send().await.map_err(|error| unreachable_error(action, error))?;
+            let answer = request
+                .send()
+                .await
+                .map_err(|error| unreachable_error(action, error))?;
             if answer.status().is_success() {
                 return Ok(answer);
             }
+
             let refusal = refused(answer).await;
             match &self.keys {
                 Keys::InstanceRole(aws)
-                    if errors::is_stale(&refusal.code) && !std::mem::replace(&mut is_again, true) =>
+                    if errors::is_stale(&refusal.code)
+                        && !std::mem::replace(&mut is_again, true) =>
                 {
                     aws.forget_credentials();
                 }
@@ -232,28 +320,49 @@ impl Storage {
 
     async fn signed(&self, method: Method, url: &str) -> Result<RequestBuilder, StorageError> {
         let credentials = match &self.keys {
-            Keys::Pod(identity) => identity.credentials((self.wall)()).await.map_err(StorageError::NoCredentials)?,
+            Keys::Pod(identity) => identity
+                .credentials((self.wall)())
+                .await
+                .map_err(StorageError::NoCredentials)?,
             Keys::Fixed { id, secret } => Credentials::new(id, secret, None, None, "configuration"),
-            Keys::InstanceRole(aws) => {
-                aws.credentials().await.map_err(|error| StorageError::NoCredentials(error.to_string()))?
-            }
+            Keys::InstanceRole(aws) => aws
+                .credentials()
+                .await
+                .map_err(|error| StorageError::NoCredentials(error.to_string()))?,
         };
-        let signer = Signer { credentials, region: &self.region, service: "s3", now: (self.wall)() };
-        let http = if method == Method::GET { &self.http } else { &self.puts };
-        signer.request(http, method, url, &[], None).map_err(StorageError::Unsigned)
+        let signer = Signer {
+            credentials,
+            region: &self.region,
+            service: "s3",
+            now: (self.wall)(),
+        };
+        let http = if method == Method::GET {
+            &self.http
+        } else {
+            &self.puts
+        };
+
+        signer
+            .request(http, method, url, &[], None)
+            .map_err(StorageError::Unsigned)
     }
 }
 
-/// Parses a `ListBucketResult`. Returns `None` for any other document, such as the list of all buckets.
+/// Parses a `ListBucketResult`. Returns `None` for any other document, such as the list of all
+/// buckets.
 fn objects(text: &str, prefix: &str) -> Option<Vec<Object>> {
     let mut document = Document::new(text);
-    let mut root = document.root_element().ok().filter(|root| root.start_el().local() == "ListBucketResult")?;
+    let mut root = document
+        .root_element()
+        .ok()
+        .filter(|root| root.start_el().local() == "ListBucketResult")?;
     let mut objects = Vec::new();
     while let Some(mut listed) = root.next_tag() {
         if listed.start_el().local() != "Contents" {
             continue;
         }
-        let (mut key, mut size) = (None, None);
+        let mut key = None;
+        let mut size = None;
         while let Some(mut field) = listed.next_tag() {
             let name = field.start_el().local().to_owned();
             let value = aws_smithy_xml::decode::try_data(&mut field).ok()?;
@@ -263,8 +372,13 @@ fn objects(text: &str, prefix: &str) -> Option<Vec<Object>> {
                 _ => {}
             }
         }
-        objects.push(Object { key: key?, size: size? });
+
+        objects.push(Object {
+            key: key?,
+            size: size?,
+        });
     }
+
     Some(objects)
 }
 
@@ -275,7 +389,10 @@ fn unreachable_error(action: &'static str, error: reqwest::Error) -> StorageErro
 async fn refused(answer: Response) -> ErrorResponse {
     let status = answer.status();
     let text = answer.text().await.unwrap_or_default();
-    ErrorResponse { status, code: element(&text, "Code").unwrap_or_default().to_owned() }
+    ErrorResponse {
+        status,
+        code: element(&text, "Code").unwrap_or_default().to_owned(),
+    }
 }
 
 /// Returns the text of the first XML element with this name.

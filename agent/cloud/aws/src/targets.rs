@@ -1,5 +1,6 @@
-//! Registers and deregisters this instance in the target groups of Network and Application Load Balancers. It uses the
-//! target groups attached to the Auto Scaling group and those in the configuration.
+//! Registers and deregisters this instance in the target groups of Network and Application Load
+//! Balancers. It uses the target groups attached to the Auto Scaling group and those in the
+//! configuration.
 
 use aws_sdk_elasticloadbalancingv2::types::{
     TargetDescription, TargetHealthReasonEnum, TargetHealthStateEnum as Health, TargetTypeEnum,
@@ -8,8 +9,8 @@ use mtxfleet_leader::cloud::CloudError;
 
 use crate::aws::Aws;
 
-/// The default port of the agent's HTTP API. A target group on this port carries no video and its clients simply retry,
-/// so a drain need not wait out its deregistration delay.
+/// The default port of the agent's HTTP API. A target group on this port carries no video and its
+/// clients simply retry, so a drain need not wait out its deregistration delay.
 const AGENTS_PORT: i32 = 8780;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -18,8 +19,8 @@ pub struct TargetGroup {
     arn: String,
     /// Whether the targets are IP addresses instead of instance IDs.
     by_address: bool,
-    /// Whether the target group carries streams through a Network Load Balancer. Such a load balancer keeps sending new
-    /// connections to an instance for a while after it is deregistered.
+    /// Whether the target group carries streams through a Network Load Balancer. Such a load
+    /// balancer keeps sending new connections to an instance for a while after it is deregistered.
     pub lags: bool,
 }
 
@@ -41,23 +42,39 @@ impl Aws {
         let settings = self.settings();
         let mut arns = settings.target_groups.clone();
         if self.own_group().await?.is_some() {
-            arns.extend(self.group(settings.role).await?.target_group_arns().iter().cloned());
+            arns.extend(
+                self.group(settings.role)
+                    .await?
+                    .target_group_arns()
+                    .iter()
+                    .cloned(),
+            );
         }
+
         arns.sort();
         arns.dedup();
         if arns.is_empty() {
             return Ok(Vec::new());
         }
-        let call = self.elb().await?.describe_target_groups().set_target_group_arns(Some(arns));
+
+        let call = self
+            .elb()
+            .await?
+            .describe_target_groups()
+            .set_target_group_arns(Some(arns));
         let answer = call.send().await;
-        let answer = answer.map_err(|error| self.failed("elasticloadbalancing:DescribeTargetGroups", error))?;
+        let answer = answer
+            .map_err(|error| self.failed("elasticloadbalancing:DescribeTargetGroups", error))?;
         let groups = answer.target_groups().iter().map(|group| TargetGroup {
             name: group.target_group_name().unwrap_or_default().to_owned(),
             arn: group.target_group_arn().unwrap_or_default().to_owned(),
             by_address: group.target_type() == Some(&TargetTypeEnum::Ip),
             lags: group.port() != Some(AGENTS_PORT)
-                && !group.protocol().is_some_and(|protocol| protocol.as_str().starts_with("HTTP")),
+                && !group
+                    .protocol()
+                    .is_some_and(|protocol| protocol.as_str().starts_with("HTTP")),
         });
+
         Ok(groups.collect())
     }
 
@@ -66,21 +83,34 @@ impl Aws {
     /// # Errors
     /// Returns a [`CloudError`] if the request fails.
     pub async fn registration(&self, group: &TargetGroup) -> Result<Registration, CloudError> {
-        let call = self.elb().await?.describe_target_health().target_group_arn(&group.arn).targets(self.target(group));
+        let call = self
+            .elb()
+            .await?
+            .describe_target_health()
+            .target_group_arn(&group.arn)
+            .targets(self.target(group));
         let answer = match call.send().await {
             Ok(answer) => answer,
             Err(error) => match self.failed("elasticloadbalancing:DescribeTargetHealth", error) {
-                CloudError::Failed(why) if why.contains("InvalidTarget") => return Ok(Registration::Absent),
+                CloudError::Failed(why) if why.contains("InvalidTarget") => {
+                    return Ok(Registration::Absent);
+                }
                 error => return Err(error),
             },
         };
-        let health = answer.target_health_descriptions().first().and_then(|target| target.target_health());
+
+        let health = answer
+            .target_health_descriptions()
+            .first()
+            .and_then(|target| target.target_health());
         let reason = health.and_then(|health| health.reason());
         Ok(match health.and_then(|health| health.state()) {
             Some(Health::Draining | Health::UnhealthyDraining) => Registration::Draining,
             None => Registration::Absent,
             // A registered target is also `unused` if no load balancer uses its group.
-            Some(Health::Unused) if reason == Some(&TargetHealthReasonEnum::NotRegistered) => Registration::Absent,
+            Some(Health::Unused) if reason == Some(&TargetHealthReasonEnum::NotRegistered) => {
+                Registration::Absent
+            }
             Some(_) => Registration::Registered,
         })
     }
@@ -88,23 +118,43 @@ impl Aws {
     /// # Errors
     /// Returns a [`CloudError`] if the request fails.
     pub async fn register(&self, group: &TargetGroup) -> Result<(), CloudError> {
-        let call = self.elb().await?.register_targets().target_group_arn(&group.arn).targets(self.target(group));
-        let done = call.send().await.map_err(|error| self.failed("elasticloadbalancing:RegisterTargets", error));
+        let call = self
+            .elb()
+            .await?
+            .register_targets()
+            .target_group_arn(&group.arn)
+            .targets(self.target(group));
+        let done = call
+            .send()
+            .await
+            .map_err(|error| self.failed("elasticloadbalancing:RegisterTargets", error));
         done.map(|_| ())
     }
 
     /// # Errors
     /// Returns a [`CloudError`] if the request fails.
     pub async fn deregister(&self, group: &TargetGroup) -> Result<(), CloudError> {
-        let call = self.elb().await?.deregister_targets().target_group_arn(&group.arn).targets(self.target(group));
-        let done = call.send().await.map_err(|error| self.failed("elasticloadbalancing:DeregisterTargets", error));
+        let call = self
+            .elb()
+            .await?
+            .deregister_targets()
+            .target_group_arn(&group.arn)
+            .targets(self.target(group));
+        let done = call
+            .send()
+            .await
+            .map_err(|error| self.failed("elasticloadbalancing:DeregisterTargets", error));
         done.map(|_| ())
     }
 
     /// Describes this instance as a target on the group's default port.
     fn target(&self, group: &TargetGroup) -> TargetDescription {
         let machine = &self.settings().machine;
-        let id = if group.by_address { machine.address.as_str() } else { machine.instance.as_str() };
+        let id = if group.by_address {
+            machine.address.as_str()
+        } else {
+            machine.instance.as_str()
+        };
         TargetDescription::builder().id(id).build()
     }
 }

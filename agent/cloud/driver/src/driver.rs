@@ -1,5 +1,5 @@
-//! The interface that each cloud driver implements. To add a driver, implement [`Driver`] in a new module and add it to
-//! [`start`].
+//! The interface that each cloud driver implements. To add a driver, implement [`Driver`] in a new
+//! module and add it to [`start`].
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,8 +20,8 @@ use crate::settings::CloudDriver;
 
 #[async_trait]
 pub(crate) trait Driver: std::fmt::Debug + Send + Sync {
-    /// Lists the instances of the role's scaling group, sets the group's size, or terminates an instance. Dropping the
-    /// future must leave nothing running.
+    /// Lists the instances of the role's scaling group, sets the group's size, or terminates an
+    /// instance. Dropping the future must leave nothing running.
     async fn call(&self, role: Role, call: &CloudCall) -> Result<CloudResponse, CloudError>;
 
     /// Returns true if calls may take minutes rather than seconds.
@@ -29,8 +29,8 @@ pub(crate) trait Driver: std::fmt::Debug + Send + Sync {
         false
     }
 
-    /// Sends a response to a cloud lifecycle hook that is waiting for this instance. It is called only on a driver that
-    /// has reported such a hook to the node.
+    /// Sends a response to a cloud lifecycle hook that is waiting for this instance. It is called
+    /// only on a driver that has reported such a hook to the node.
     async fn answer_hook(&self, _: HookRequest) -> Result<HookResponse, CloudError> {
         Ok(HookResponse::Over)
     }
@@ -40,12 +40,14 @@ pub(crate) trait Driver: std::fmt::Debug + Send + Sync {
         None
     }
 
-    /// Tells the driver who completes which lifecycle hooks. The instances in `_live` have running agents that complete
-    /// their own hooks. The instances in `_replaced` were replaced and have no agent to do that.
+    /// Tells the driver who completes which lifecycle hooks. The instances in `_live` have running
+    /// agents that complete their own hooks. The instances in `_replaced` were replaced and have no
+    /// agent to do that.
     fn set_known_instances(&self, _live: &BTreeSet<InstanceId>, _replaced: &BTreeSet<InstanceId>) {}
 }
 
-/// Creates the configured driver. `events` receives the cloud's own notifications, such as termination notices.
+/// Creates the configured driver. `events` receives the cloud's own notifications, such as
+/// termination notices.
 pub(crate) fn start(
     settings: &CloudDriver,
     cluster: &ClusterName,
@@ -54,7 +56,12 @@ pub(crate) fn start(
 ) -> anyhow::Result<Arc<dyn Driver>> {
     Ok(match settings.clone() {
         CloudDriver::Local { url } => Arc::new(Local::new(&url)?),
-        CloudDriver::Exec { list, grow, end } => Arc::new(Exec { cluster: cluster.clone(), list, grow, end }),
+        CloudDriver::Exec { list, grow, end } => Arc::new(Exec {
+            cluster: cluster.clone(),
+            list,
+            grow,
+            end,
+        }),
         CloudDriver::Kubernetes(settings) => Arc::new(Deployments::new(&settings)?),
         CloudDriver::Aws(settings) => aws::driver(&settings, cluster, role, events)?,
     })

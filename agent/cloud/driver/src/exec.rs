@@ -1,5 +1,5 @@
-//! The `exec` driver, which runs commands that the operator provides. `docs/ref/cloud.md` specifies their input and
-//! output.
+//! The `exec` driver, which runs commands that the operator provides. `docs/ref/cloud.md` specifies
+//! their input and output.
 
 use std::process::Stdio;
 
@@ -12,8 +12,8 @@ use tokio::process::{Child, Command};
 
 use super::{Driver, Listing};
 
-/// The version of the JSON request format for the operator's commands. Increase it if an existing command would misread
-/// a request.
+/// The version of the JSON request format for the operator's commands. Increase it if an existing
+/// command would misread a request.
 const VERSION: u32 = 1;
 
 /// The maximum size of a command's output, which is enough for several thousand instances.
@@ -57,21 +57,35 @@ impl Driver for Exec {
     }
 
     async fn call(&self, role: Role, call: &CloudCall) -> Result<CloudResponse, CloudError> {
-        // Name the command by its configuration key, not by its arguments. The arguments may contain a secret, and
-        // errors appear in the orchestrator's publicly visible decisions.
+        // Name the command by its configuration key, not by its arguments. The arguments may
+        // contain a secret, and errors appear in the orchestrator's publicly visible decisions.
         let (shown, command) = match call {
             CloudCall::Describe => ("cloud.list", &self.list),
             CloudCall::SetDesired { .. } => ("cloud.grow", &self.grow),
             CloudCall::End { .. } => ("cloud.terminate", &self.end),
         };
-        let asked = CommandRequest { version: VERSION, cluster: &self.cluster, role, call };
-        let mut line = serde_json::to_vec(&asked).map_err(|error| CloudError::Failed(error.to_string()))?;
+        let asked = CommandRequest {
+            version: VERSION,
+            cluster: &self.cluster,
+            role,
+            call,
+        };
+        let mut line =
+            serde_json::to_vec(&asked).map_err(|error| CloudError::Failed(error.to_string()))?;
+
         line.push(b'\n');
-        let ran = run(command, &line).await.map_err(|error| CloudError::Failed(format!("{shown}: {error}")))?;
+        let ran = run(command, &line)
+            .await
+            .map_err(|error| CloudError::Failed(format!("{shown}: {error}")))?;
         if !ran.error.is_empty() {
             tracing::warn!(command = shown, "{}", ran.error.trim_end());
         }
-        let last = ran.error.lines().map(str::trim).rfind(|line| !line.is_empty());
+
+        let last = ran
+            .error
+            .lines()
+            .map(str::trim)
+            .rfind(|line| !line.is_empty());
         let reason = last.map_or_else(|| format!("{shown} gave no reason"), str::to_owned);
         match ran.code {
             Some(0) => {}
@@ -80,26 +94,36 @@ impl Driver for Exec {
             Some(code) => return Err(CloudError::Failed(format!("{reason} (exit code {code})"))),
             None => return Err(CloudError::Failed(format!("{shown} was killed"))),
         }
+
         if *call != CloudCall::Describe {
             return Ok(CloudResponse::Done);
         }
         if ran.output.len() as u64 > MAX_OUTPUT_BYTES {
-            return Err(CloudError::Failed(format!("{shown} printed more than 1 MiB")));
+            return Err(CloudError::Failed(format!(
+                "{shown} printed more than 1 MiB"
+            )));
         }
+
         // The command was called for one role, so its output may omit the role.
-        let mut answer: serde_json::Value = serde_json::from_slice(&ran.output)
-            .map_err(|error| CloudError::Failed(format!("{shown} printed invalid JSON: {error}")))?;
+        let mut answer: serde_json::Value =
+            serde_json::from_slice(&ran.output).map_err(|error| {
+                CloudError::Failed(format!("{shown} printed invalid JSON: {error}"))
+            })?;
         if let Some(fields) = answer.as_object_mut() {
             fields.entry("role").or_insert_with(|| role.as_str().into());
         }
+
         let listing: Listing = serde_json::from_value(answer).map_err(|error| {
-            CloudError::Failed(format!("the output of {shown} does not match the format in docs/ref/cloud.md: {error}"))
+            CloudError::Failed(format!(
+                "the output of {shown} does not match the format in docs/ref/cloud.md: {error}"
+            ))
         })?;
         listing.validate(role)
     }
 }
 
-/// Kills the command's whole process group if it is dropped before the command exits, as on a timeout.
+/// Kills the command's whole process group if it is dropped before the command exits, as on a
+/// timeout.
 struct Guard(Option<Pid>);
 
 impl Drop for Guard {
@@ -111,7 +135,9 @@ impl Drop for Guard {
 }
 
 async fn run(command: &[String], input: &[u8]) -> std::io::Result<CommandResult> {
-    let (program, args) = command.split_first().ok_or(std::io::ErrorKind::InvalidInput)?;
+    let (program, args) = command
+        .split_first()
+        .ok_or(std::io::ErrorKind::InvalidInput)?;
     let mut child = Command::new(program)
         .args(args)
         .stdin(Stdio::piped())
@@ -121,7 +147,9 @@ async fn run(command: &[String], input: &[u8]) -> std::io::Result<CommandResult>
         .kill_on_drop(true)
         .spawn()?;
     let mut guard = Guard(child.id().and_then(|pid| Pid::from_raw(pid.cast_signed())));
-    let (mut stdin, output, error) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
+    let mut stdin = child.stdin.take();
+    let output = child.stdout.take();
+    let error = child.stderr.take();
     let send_input = async {
         if let Some(stdin) = &mut stdin {
             // Ignore errors, because a command does not have to read its input.
@@ -129,13 +157,18 @@ async fn run(command: &[String], input: &[u8]) -> std::io::Result<CommandResult>
         }
         drop(stdin);
     };
+
     let ((), output, error, code) = tokio::join!(
         send_input,
         bounded(output, MAX_OUTPUT_BYTES + 1),
         bounded(error, MAX_STDERR_BYTES),
         ended(&mut child, &mut guard)
     );
-    Ok(CommandResult { code: code?, output: output?, error: String::from_utf8_lossy(&error?).into_owned() })
+    Ok(CommandResult {
+        code: code?,
+        output: output?,
+        error: String::from_utf8_lossy(&error?).into_owned(),
+    })
 }
 
 async fn ended(child: &mut Child, guard: &mut Guard) -> std::io::Result<Option<i32>> {
@@ -148,7 +181,9 @@ async fn ended(child: &mut Child, guard: &mut Guard) -> std::io::Result<Option<i
 /// Reads to the end of the stream and keeps the first `max_bytes`.
 async fn bounded(from: Option<impl AsyncRead + Unpin>, max_bytes: u64) -> std::io::Result<Vec<u8>> {
     let mut kept = Vec::new();
-    let Some(mut from) = from else { return Ok(kept) };
+    let Some(mut from) = from else {
+        return Ok(kept);
+    };
     (&mut from).take(max_bytes).read_to_end(&mut kept).await?;
     // Discard the rest, or the command would block on a full pipe.
     tokio::io::copy(&mut from, &mut tokio::io::sink()).await?;

@@ -1,5 +1,5 @@
-//! Everything that the agent asks of the Kubernetes API server. It uses only a few endpoints, so it calls them with
-//! `reqwest` instead of a generated client.
+//! Everything that the agent asks of the Kubernetes API server. It uses only a few endpoints, so it
+//! calls them with `reqwest` instead of a generated client.
 
 mod client;
 mod deployments;

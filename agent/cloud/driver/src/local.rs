@@ -23,9 +23,16 @@ struct ErrorBody {
 
 impl Local {
     pub(super) fn new(url: &Url) -> anyhow::Result<Self> {
-        // Do not pool connections. Calls are rare, and a call on a connection that has since closed would fail.
-        let client = Client::builder().pool_max_idle_per_host(0).no_proxy().build()?;
-        Ok(Self { client, url: url.as_str().trim_end_matches('/').to_owned() })
+        // Do not pool connections. Calls are rare, and a call on a connection that has since closed
+        // would fail.
+        let client = Client::builder()
+            .pool_max_idle_per_host(0)
+            .no_proxy()
+            .build()?;
+        Ok(Self {
+            client,
+            url: url.as_str().trim_end_matches('/').to_owned(),
+        })
     }
 }
 
@@ -35,27 +42,40 @@ impl Driver for Local {
         let group = format!("{}/v1/groups/{role}", self.url);
         let request = match call {
             CloudCall::Describe => self.client.get(group),
-            CloudCall::SetDesired { desired } => {
-                self.client.put(format!("{group}/desired")).json(&json!({ "desired": desired }))
-            }
-            CloudCall::End { instance, decrement } => {
+            CloudCall::SetDesired { desired } => self
+                .client
+                .put(format!("{group}/desired"))
+                .json(&json!({ "desired": desired })),
+            CloudCall::End {
+                instance,
+                decrement,
+            } => {
                 let body = json!({ "instance": instance, "decrement": decrement });
                 self.client.post(format!("{group}/end")).json(&body)
             }
         };
-        let failed = |error: reqwest::Error| CloudError::Failed(format!("no response from {}: {error}", self.url));
+
+        let failed = |error: reqwest::Error| {
+            CloudError::Failed(format!("no response from {}: {error}", self.url))
+        };
         let answer = request.send().await.map_err(failed)?;
         let status = answer.status();
         let body = answer.text().await.map_err(failed)?;
         if status.is_success() {
             return match call {
                 CloudCall::Describe => serde_json::from_str::<Listing>(&body)
-                    .map_err(|error| CloudError::Failed(format!("cannot parse the local cloud's listing: {error}")))?
+                    .map_err(|error| {
+                        CloudError::Failed(format!(
+                            "cannot parse the local cloud's listing: {error}"
+                        ))
+                    })?
                     .validate(role),
                 _ => Ok(CloudResponse::Done),
             };
         }
-        let why = serde_json::from_str::<ErrorBody>(&body).map_or_else(|_| status.to_string(), |refusal| refusal.error);
+
+        let why = serde_json::from_str::<ErrorBody>(&body)
+            .map_or_else(|_| status.to_string(), |refusal| refusal.error);
         Err(match status {
             StatusCode::TOO_MANY_REQUESTS => CloudError::Throttled(why),
             StatusCode::CONFLICT => CloudError::Refused(why),

@@ -1,4 +1,5 @@
-//! A stub for the `aws` module in builds without that feature. `make demo` omits it to avoid compiling the AWS crates.
+//! A stub for the `aws` module in builds without that feature. `make demo` omits it to avoid
+//! compiling the AWS crates.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -10,8 +11,8 @@ use tokio::sync::mpsc;
 use crate::driver::Driver;
 use crate::settings::{AwsCloud, Machine};
 
-const ABSENT: &str =
-    "this mtxfleet was built without AWS support; rebuild it with cargo build --release --locked -p mtxfleet";
+const ABSENT: &str = "this mtxfleet was built without AWS support; rebuild it with cargo build --release \
+     --locked -p mtxfleet";
 
 pub(super) fn driver(
     _: &AwsCloud,

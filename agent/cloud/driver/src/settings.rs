@@ -1,4 +1,5 @@
-//! Reads the `[cloud]` section, which selects and configures the driver that launches and terminates instances.
+//! Reads the `[cloud]` section, which selects and configures the driver that launches and
+//! terminates instances.
 
 use std::time::Duration;
 
@@ -29,7 +30,8 @@ pub enum CloudDriver {
     Local {
         url: Url,
     },
-    /// The `exec` driver, which runs the operator's commands. Each command is a program followed by its arguments.
+    /// The `exec` driver, which runs the operator's commands. Each command is a program followed by
+    /// its arguments.
     Exec {
         list: Vec<String>,
         grow: Vec<String>,
@@ -42,7 +44,11 @@ pub enum CloudDriver {
 impl CloudDriver {
     /// Returns the image that this instance was launched from, if the cloud reports it.
     pub fn image(&self) -> Option<&ImageId> {
-        if let Self::Aws(aws) = self { aws.machine.image.as_ref() } else { None }
+        if let Self::Aws(aws) = self {
+            aws.machine.image.as_ref()
+        } else {
+            None
+        }
     }
 }
 
@@ -70,12 +76,22 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// Returns placeholder metadata, for commands that only read the configuration file. The placeholder has a loopback
-    /// address, so that those commands can reach the local agent.
+    /// Returns placeholder metadata, for commands that only read the configuration file. The
+    /// placeholder has a loopback address, so that those commands can reach the local agent.
     pub fn placeholder() -> Self {
         let instance = InstanceId::new("its-instance").expect("valid");
-        let (region, zone, address) = (String::new(), String::new(), "127.0.0.1".to_owned());
-        Self { instance, region, zone, address, public: None, group: None, image: None }
+        let region = String::new();
+        let zone = String::new();
+        let address = "127.0.0.1".to_owned();
+        Self {
+            instance,
+            region,
+            zone,
+            address,
+            public: None,
+            group: None,
+            image: None,
+        }
     }
 }
 
@@ -87,23 +103,27 @@ enum DriverKind {
     Kubernetes,
 }
 
-/// Returns true if the file selects the `aws` driver. This is checked first, because instance metadata affects other
-/// sections.
+/// Returns true if the file selects the `aws` driver. This is checked first, because instance
+/// metadata affects other sections.
 pub fn is_aws(document: &DeTable<'_>) -> bool {
-    let driver = document.get("cloud").and_then(|cloud| cloud.get_ref().get("driver"));
+    let driver = document
+        .get("cloud")
+        .and_then(|cloud| cloud.get_ref().get("driver"));
     driver.and_then(|driver| driver.get_ref().as_str()) == Some("aws")
 }
 
-/// Reads `[cloud]`. Returns `None` if no driver is set or there is an error. `machine` is the instance metadata on AWS.
+/// Reads `[cloud]`. Returns `None` if no driver is set or there is an error. `machine` is the
+/// instance metadata on AWS.
 pub fn cloud(
     section: &Section<'_>,
     machine: Option<&Machine>,
     kubernetes: Option<&KubernetesSettings>,
 ) -> Option<Cloud> {
     section.about(
-        "The [cloud driver](cloud.md) that launches and terminates instances. Without one, the fleet can drain \
-     nodes but does not add or replace them.",
+        "The [cloud driver](cloud.md) that launches and terminates instances. Without one, the \
+         fleet can drain nodes but does not add or replace them.",
     );
+
     let drivers = [
         ("local", DriverKind::Local),
         ("exec", DriverKind::Exec),
@@ -113,40 +133,64 @@ pub fn cloud(
     let driver = section
         .key(
             "driver",
-            "`local` runs processes on this machine, `exec` runs your own commands, `aws` uses Auto Scaling \
-             groups, and `kubernetes` scales the Deployments in `[kubernetes]`.",
+            "`local` runs processes on this machine, `exec` runs your own commands, `aws` uses \
+             Auto Scaling groups, and `kubernetes` scales the Deployments in `[kubernetes]`.",
         )
         .optional_choice(&drivers);
+
     let is_aws = driver == Some(DriverKind::Aws);
     let url = section
-        .key("url", "URL of `mtxfleet local-cloud`, for the `local` driver.")
+        .key(
+            "url",
+            "URL of `mtxfleet local-cloud`, for the `local` driver.",
+        )
         .optional("http://127.0.0.1:8770", http_url);
     let list = section
-        .key("list", "Program and arguments that list a group's instances, for the `exec` driver.")
+        .key(
+            "list",
+            "Program and arguments that list a group's instances, for the `exec` driver.",
+        )
         .list(&["/usr/local/bin/list"], argument);
     let grow = section
-        .key("grow", "Program and arguments that set a group's size, for the `exec` driver.")
+        .key(
+            "grow",
+            "Program and arguments that set a group's size, for the `exec` driver.",
+        )
         .list(&["/usr/local/bin/grow"], argument);
     let end = section
-        .key("terminate", "Program and arguments that terminate an instance, for the `exec` driver.")
+        .key(
+            "terminate",
+            "Program and arguments that terminate an instance, for the `exec` driver.",
+        )
         .list(&["/usr/local/bin/end"], argument);
     let poll_every = section
-        .key("poll_interval", "How often the orchestrator lists its group. With the `aws` driver the default is 15 s.")
+        .key(
+            "poll_interval",
+            "How often the orchestrator lists its group. With the `aws` driver the default is \
+             15 s.",
+        )
         .duration("5s", "100ms"..="10m");
-    // Poll less often on AWS, because its rate limits apply to the whole account. A stale listing is harmless, because
-    // the group is always listed again before it grows.
-    let poll_every = if is_aws && !section.has("poll_interval") { AWS_POLL_INTERVAL } else { poll_every };
+
+    // Poll less often on AWS, because its rate limits apply to the whole account. A stale listing
+    // is harmless, because the group is always listed again before it grows.
+    let poll_every = if is_aws && !section.has("poll_interval") {
+        AWS_POLL_INTERVAL
+    } else {
+        poll_every
+    };
     let boot_deadline = section
         .key(
             "boot_deadline",
-            "How long an instance may take to join the fleet. An instance that has no node by then is replaced.",
+            "How long an instance may take to join the fleet. An instance that has no node by \
+             then is replaced.",
         )
         .duration("10m", "1s"..="1d");
+
     let at_most = section
         .key(
             "max_replacements",
-            "Maximum number of instances to replace in ten minutes. If more fail, new instances are unlikely to \
-         fix the cause.",
+            "Maximum number of instances to replace in ten minutes. If more fail, new instances \
+             are unlikely to fix the cause.",
         )
         .integer(3, 1..=1_000) as u32;
     let aws = aws(&section.table("aws"), machine);
@@ -161,14 +205,26 @@ pub fn cloud(
             DriverKind::Aws => &["aws"],
             DriverKind::Kubernetes => &[],
         };
-        for key in keys.iter().filter(|key| section.has(key) && driver != Some(its_driver)) {
-            section.refuse(key, format!("has no effect without driver = {name:?}; set that driver or remove this key"));
+        for key in keys
+            .iter()
+            .filter(|key| section.has(key) && driver != Some(its_driver))
+        {
+            section.refuse(
+                key,
+                format!(
+                    "has no effect without driver = {name:?}; set that driver or remove this key"
+                ),
+            );
         }
     }
+
     let driver = match driver? {
         DriverKind::Local => {
             if !section.has("url") {
-                section.absent_key("url", "is missing; set it, for example url = \"http://127.0.0.1:8770\"");
+                section.absent_key(
+                    "url",
+                    "is missing; set it, for example url = \"http://127.0.0.1:8770\"",
+                );
             }
             CloudDriver::Local { url: url? }
         }
@@ -177,7 +233,9 @@ pub fn cloud(
                 if command.is_empty() && section.are_valid(&[key]) {
                     section.absent_key(
                         key,
-                        &format!("is missing; set it, for example {key} = [\"/usr/local/bin/{key}\"]"),
+                        &format!(
+                            "is missing; set it, for example {key} = [\"/usr/local/bin/{key}\"]"
+                        ),
                     );
                 }
             }
@@ -185,34 +243,51 @@ pub fn cloud(
         }
         DriverKind::Aws => CloudDriver::Aws(Box::new(aws)),
         DriverKind::Kubernetes => {
-            let complete =
-                kubernetes.filter(|it| it.ingestion_deployment.is_some() && it.distribution_deployment.is_some());
+            let complete = kubernetes.filter(|it| {
+                it.ingestion_deployment.is_some() && it.distribution_deployment.is_some()
+            });
             if complete.is_none() {
                 section.refuse(
                     "driver",
-                    "needs namespace, ingestion_deployment and distribution_deployment in [kubernetes]",
+                    "needs namespace, ingestion_deployment and distribution_deployment in \
+                     [kubernetes]",
                 );
             }
             CloudDriver::Kubernetes(Box::new(complete?.clone()))
         }
     };
+
     Some(Cloud {
         driver,
-        growing: CloudSettings { poll_interval: poll_every, boot_deadline },
-        replacing: ReplaceSettings { boot_deadline, max_replacements: at_most, ..ReplaceSettings::default() },
+        growing: CloudSettings {
+            poll_interval: poll_every,
+            boot_deadline,
+        },
+        replacing: ReplaceSettings {
+            boot_deadline,
+            max_replacements: at_most,
+            ..ReplaceSettings::default()
+        },
     })
 }
 
 fn aws(section: &Section<'_>, machine: Option<&Machine>) -> AwsCloud {
     section.about(
-        "Settings for the `aws` driver. With this driver, instance metadata supplies the defaults of \
-         `node.id`, `node.advertise`, `node.zone`, `node.instance` and `mediamtx.webrtc_public`.",
+        "Settings for the `aws` driver. With this driver, instance metadata supplies the \
+         defaults of `node.id`, `node.advertise`, `node.zone`, `node.instance` and \
+         `mediamtx.webrtc_public`.",
     );
-    let url = |key, meaning| section.key(key, meaning).optional("http://127.0.0.1:8771", http_url);
+
+    let url = |key, meaning| {
+        section
+            .key(key, meaning)
+            .optional("http://127.0.0.1:8771", http_url)
+    };
     AwsCloud {
         metadata_url: url(
             "metadata_url",
-            "Overrides the URL of the metadata service. You can also set `AWS_EC2_METADATA_SERVICE_ENDPOINT`.",
+            "Overrides the URL of the metadata service. You can also set \
+             `AWS_EC2_METADATA_SERVICE_ENDPOINT`.",
         ),
         autoscaling_url: url(
             "autoscaling_url",
@@ -220,13 +295,14 @@ fn aws(section: &Section<'_>, machine: Option<&Machine>) -> AwsCloud {
         ),
         elb_url: url(
             "elb_url",
-            "Overrides the region's Elastic Load Balancing endpoint. You can also set `AWS_ENDPOINT_URL`.",
+            "Overrides the region's Elastic Load Balancing endpoint. You can also set \
+             `AWS_ENDPOINT_URL`.",
         ),
         target_groups: section
             .key(
                 "target_groups",
-                "ARNs of target groups to register this node in, in addition to those attached to its Auto \
-             Scaling group.",
+                "ARNs of target groups to register this node in, in addition to those attached \
+                 to its Auto Scaling group.",
             )
             .list(&["arn:aws:elasticloadbalancing:..."], |text| match text.starts_with("arn:") {
                 true => Ok(text.to_owned()),

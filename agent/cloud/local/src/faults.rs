@@ -25,7 +25,8 @@ pub struct Faults {
     pub launch_twice: bool,
     /// Termination requests are refused with this reason.
     pub refuse_end: Option<String>,
-    /// If set, only requests to terminate this instance are refused with the reason in `refuse_end`.
+    /// If set, only requests to terminate this instance are refused with the reason in
+    /// `refuse_end`.
     pub refuse_end_of: Option<InstanceId>,
     /// Calls take effect immediately, but the response is delayed by this many milliseconds.
     pub answer_after_ms: u64,
@@ -47,7 +48,10 @@ impl Faults {
 
     /// Returns the reason for refusing to terminate this instance, if there is one.
     pub(super) fn termination_refusal(&self, instance: &InstanceId) -> Option<&String> {
-        let meant = self.refuse_end_of.as_ref().is_none_or(|kept| kept == instance);
+        let meant = self
+            .refuse_end_of
+            .as_ref()
+            .is_none_or(|kept| kept == instance);
         self.refuse_end.as_ref().filter(|_| meant)
     }
 

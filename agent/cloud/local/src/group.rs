@@ -1,5 +1,5 @@
-//! The state machine of one autoscaling group. It compares actual with desired instances and decides what to launch,
-//! without using processes or a clock.
+//! The state machine of one autoscaling group. It compares actual with desired instances and
+//! decides what to launch, without using processes or a clock.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -56,8 +56,9 @@ impl Stage {
 pub(super) struct Group {
     pub(super) settings: Arc<GroupSettings>,
     desired: u32,
-    /// The time at which each slot was released, or `None` if an instance occupies it. A slot is a set of per-instance
-    /// values, such as addresses. The slot that has been free the longest is used next.
+    /// The time at which each slot was released, or `None` if an instance occupies it. A slot is a
+    /// set of per-instance values, such as addresses. The slot that has been free the longest is
+    /// used next.
     slots: Vec<Option<Mono>>,
     machines: BTreeMap<InstanceId, Machine>,
     launched: u64,
@@ -91,11 +92,17 @@ impl Group {
                 due.push(machine.launch.clone());
             }
         }
-        let present = self.machines.values().filter(|machine| machine.stage != Stage::Ending).count();
+
+        let present = self
+            .machines
+            .values()
+            .filter(|machine| machine.stage != Stage::Ending)
+            .count();
         let missing = (self.desired as usize).saturating_sub(present);
         if missing == 0 || faults.launch_nothing || now < self.not_before {
             return due;
         }
+
         for _ in 0..missing * if faults.launch_twice { 2 } else { 1 } {
             if !self.launch(now) {
                 break;
@@ -105,25 +112,49 @@ impl Group {
     }
 
     fn launch(&mut self, now: Mono) -> bool {
-        let free = self.slots.iter().enumerate().filter_map(|(at, since)| Some((since.as_ref()?.0, at))).min();
+        let free = self
+            .slots
+            .iter()
+            .enumerate()
+            .filter_map(|(at, since)| Some((since.as_ref()?.0, at)))
+            .min();
         let Some((_, slot)) = free else {
             if !std::mem::replace(&mut self.full_logged, true) {
                 tracing::warn!(role = %self.settings.role, "no slot is free; further instances are launched when slots are released");
             }
             return false;
         };
+
         self.full_logged = false;
         self.launched += 1;
         let number = self.launched.to_string();
         let instance = InstanceId::new(format!("i-{}-{number}", self.settings.role));
         let node = NodeId::new(self.settings.node.replace("{n}", &number));
-        // The instance ID and the node name are always valid here, because both patterns were checked with a sample
-        // number when the settings were read.
-        let (Ok(instance), Ok(node)) = (instance, node) else { return false };
+
+        // The instance ID and the node name are always valid here, because both patterns were
+        // checked with a sample number when the settings were read.
+        let (Ok(instance), Ok(node)) = (instance, node) else {
+            return false;
+        };
+
         self.slots[slot] = None;
-        let launch = Launch { instance: instance.clone(), node, slot };
-        let stage = Stage::Waiting { until: now + self.settings.launch_delay };
-        self.machines.insert(instance, Machine { launch, launched: now, stage });
+        let launch = Launch {
+            instance: instance.clone(),
+            node,
+            slot,
+        };
+        let stage = Stage::Waiting {
+            until: now + self.settings.launch_delay,
+        };
+        self.machines.insert(
+            instance,
+            Machine {
+                launch,
+                launched: now,
+                stage,
+            },
+        );
+
         true
     }
 
@@ -138,7 +169,9 @@ impl Group {
 
     /// Removes an instance. `why` is the reason if it failed rather than being terminated.
     pub(super) fn gone(&mut self, now: Mono, instance: &InstanceId, why: Option<&str>) {
-        let Some(machine) = self.machines.remove(instance) else { return };
+        let Some(machine) = self.machines.remove(instance) else {
+            return;
+        };
         self.slots[machine.launch.slot] = Some(now);
         if why.is_some() {
             let pause = Backoff::new(FIRST_PAUSE, MAX_PAUSE).after(self.failures);
@@ -147,21 +180,34 @@ impl Group {
         }
     }
 
-    /// Sets the desired size. Lowering it terminates nothing, because all instances are protected from scale-in.
+    /// Sets the desired size. Lowering it terminates nothing, because all instances are protected
+    /// from scale-in.
     pub(super) fn set_desired(&mut self, desired: u32) -> Result<(), CallError> {
         let GroupSettings { min, max, .. } = *self.settings;
         if !(min..=max).contains(&desired) {
-            return Err(CallError::Refused(format!("{desired} is outside this group's range of {min} to {max}")));
+            return Err(CallError::Refused(format!(
+                "{desired} is outside this group's range of {min} to {max}"
+            )));
         }
         self.desired = desired;
         Ok(())
     }
 
     /// Terminates an instance. Returns true if it has processes that must be stopped.
-    pub(super) fn end(&mut self, instance: &InstanceId, decrement: bool) -> Result<bool, CallError> {
+    pub(super) fn end(
+        &mut self,
+        instance: &InstanceId,
+        decrement: bool,
+    ) -> Result<bool, CallError> {
         // An instance that is already terminating or does not exist needs no action.
-        let machine = self.machines.get_mut(instance).filter(|machine| machine.stage != Stage::Ending);
-        let Some(machine) = machine else { return Ok(false) };
+        let machine = self
+            .machines
+            .get_mut(instance)
+            .filter(|machine| machine.stage != Stage::Ending);
+        let Some(machine) = machine else {
+            return Ok(false);
+        };
+
         if decrement {
             if self.desired <= self.settings.min {
                 let why = format!(
@@ -172,11 +218,13 @@ impl Group {
             }
             self.desired -= 1;
         }
+
         let has_processes = !matches!(machine.stage, Stage::Waiting { .. });
         machine.stage = Stage::Ending;
         if !has_processes {
-            // The instance never started, so its slot (its addresses and other per-instance values) was never used.
-            // Record the earliest possible release time, so that this slot is reused first.
+            // The instance never started, so its slot (its addresses and other per-instance values)
+            // was never used. Record the earliest possible release time, so that this slot is
+            // reused first.
             self.gone(Mono::default(), instance, None);
         }
         Ok(has_processes)
@@ -193,8 +241,16 @@ impl Group {
         };
         let mut instances: Vec<Instance> = self.machines.values().map(instance).collect();
         instances.sort_by_key(|instance| std::cmp::Reverse(instance.age));
+
         let GroupSettings { role, min, max, .. } = *self.settings;
-        Listing { role, desired: self.desired, min, max, instances, termination_blocker: None }
+        Listing {
+            role,
+            desired: self.desired,
+            min,
+            max,
+            instances,
+            termination_blocker: None,
+        }
     }
 }
 
@@ -209,7 +265,9 @@ mod tests {
             "[[group.slot]]\n".repeat(slots)
         );
         Group::new(
-            &super::super::LocalCloudSettings::parse(&text, std::path::Path::new("c.toml")).expect("valid").groups[0],
+            &super::super::LocalCloudSettings::parse(&text, std::path::Path::new("c.toml"))
+                .expect("valid")
+                .groups[0],
         )
     }
 
@@ -218,7 +276,9 @@ mod tests {
     }
 
     fn starts(due: &[Launch]) -> Vec<(&str, usize)> {
-        due.iter().map(|launch| (launch.instance.as_str(), launch.slot)).collect()
+        due.iter()
+            .map(|launch| (launch.instance.as_str(), launch.slot))
+            .collect()
     }
 
     /// Advances time to `until`, letting every launch succeed.
@@ -231,7 +291,12 @@ mod tests {
     }
 
     fn states(group: &Group) -> Vec<InstanceState> {
-        group.listing(at(1_000)).instances.iter().map(|instance| instance.state).collect()
+        group
+            .listing(at(1_000))
+            .instances
+            .iter()
+            .map(|instance| instance.state)
+            .collect()
     }
 
     #[test]
@@ -239,12 +304,23 @@ mod tests {
         let mut group = group(2, 4, 6);
         assert_eq!(group.tick(at(1), &Faults::default()), []);
         assert_eq!(states(&group), [InstanceState::Launching; 2]);
-        assert_eq!(starts(&group.tick(at(6), &Faults::default())), [("i-distribution-1", 0), ("i-distribution-2", 1)]);
+        assert_eq!(
+            starts(&group.tick(at(6), &Faults::default())),
+            [("i-distribution-1", 0), ("i-distribution-2", 1)]
+        );
         assert_eq!(group.tick(at(7), &Faults::default()), []);
+
         group.runs(&InstanceId::new("i-distribution-1").expect("valid"));
         let listing = group.listing(at(8));
         assert_eq!(listing.instances[0].age, Some(Duration::from_secs(7)));
-        assert_eq!(listing.present().filter(|i| i.state == InstanceState::InService).count(), 1);
+        assert_eq!(
+            listing
+                .present()
+                .filter(|i| i.state == InstanceState::InService)
+                .count(),
+            1
+        );
+
         group.set_desired(4).expect("in range");
         group.set_desired(4).expect("the same again");
         settle(&mut group, 30, &Faults::default());
@@ -260,25 +336,35 @@ mod tests {
         group.set_desired(2).expect("in range");
         settle(&mut group, 20, &Faults::default());
         assert_eq!(states(&group), [InstanceState::InService; 3]);
+
         group.set_desired(3).expect("in range");
         let first = InstanceId::new("i-distribution-1").expect("valid");
         assert_eq!(group.end(&first, true), Ok(true));
-        assert_eq!(group.end(&first, true), Ok(false), "terminating is idempotent");
+        assert_eq!(
+            group.end(&first, true),
+            Ok(false),
+            "terminating is idempotent"
+        );
         assert_eq!(group.listing(at(20)).desired, 2);
+
         group.gone(at(21), &first, None);
         assert_eq!(group.end(&first, true), Ok(false), "also when it is gone");
         settle(&mut group, 40, &Faults::default());
         assert_eq!(states(&group).len(), 2, "no replacement was launched");
+
         let second = InstanceId::new("i-distribution-2").expect("valid");
         assert_eq!(group.end(&second, false), Ok(true));
         group.gone(at(41), &second, None);
         settle(&mut group, 60, &Faults::default());
         assert_eq!(states(&group).len(), 2, "a replacement was launched");
+
         let third = InstanceId::new("i-distribution-3").expect("valid");
         assert!(group.end(&third, true).is_ok());
         group.gone(at(61), &third, None);
         let last = group.listing(at(62)).instances[0].id.clone();
-        assert!(matches!(group.end(&last, true), Err(CallError::Refused(why)) if why.contains("minimum size")));
+        assert!(
+            matches!(group.end(&last, true), Err(CallError::Refused(why)) if why.contains("minimum size"))
+        );
     }
 
     #[test]
@@ -288,25 +374,54 @@ mod tests {
         settle(&mut group, 10, &Faults::default());
         let first = InstanceId::new("i-distribution-1").expect("valid");
         assert!(group.end(&first, false).is_ok());
+
         settle(&mut group, 20, &Faults::default());
-        assert_eq!(states(&group).len(), 3, "a terminating instance still occupies its slot");
+        assert_eq!(
+            states(&group).len(),
+            3,
+            "a terminating instance still occupies its slot"
+        );
+
         group.gone(at(20), &first, None);
         group.tick(at(20), &Faults::default());
-        assert_eq!(starts(&group.tick(at(25), &Faults::default())), [("i-distribution-4", 0)]);
+        assert_eq!(
+            starts(&group.tick(at(25), &Faults::default())),
+            [("i-distribution-4", 0)]
+        );
+
         let fourth = InstanceId::new("i-distribution-4").expect("valid");
         group.gone(at(25), &fourth, Some("no such program"));
         group.tick(at(25), &Faults::default());
         assert_eq!(states(&group).len(), 2, "the retry is delayed");
+
         group.tick(at(26), &Faults::default());
-        assert_eq!(starts(&group.tick(at(31), &Faults::default())), [("i-distribution-5", 0)]);
+        assert_eq!(
+            starts(&group.tick(at(31), &Faults::default())),
+            [("i-distribution-5", 0)]
+        );
     }
 
     #[test]
     fn injected_faults_launch_nothing_or_twice() {
         let mut group = group(2, 6, 9);
-        settle(&mut group, 10, &Faults { launch_nothing: true, ..Faults::default() });
+        settle(
+            &mut group,
+            10,
+            &Faults {
+                launch_nothing: true,
+                ..Faults::default()
+            },
+        );
         assert_eq!(states(&group).len(), 0);
-        settle(&mut group, 10, &Faults { launch_twice: true, ..Faults::default() });
+
+        settle(
+            &mut group,
+            10,
+            &Faults {
+                launch_twice: true,
+                ..Faults::default()
+            },
+        );
         assert_eq!(states(&group).len(), 4);
     }
 }

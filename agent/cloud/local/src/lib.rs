@@ -1,4 +1,5 @@
-//! `mtxfleet local-cloud` emulates one autoscaling group per role, with processes on this machine as instances.
+//! `mtxfleet local-cloud` emulates one autoscaling group per role, with processes on this machine
+//! as instances.
 //!
 //! ```text
 //!  agents, curl --HTTP--> server --> Cloud (one task) --> Group: actual and desired instances
@@ -6,10 +7,11 @@
 //!                          start, stop v  | running, exited
 //!                                    one task per instance: its directory and its programs
 //! ```
-//! It runs as a separate process, so that it outlives a killed orchestrator as a real cloud would. A group launches
-//! missing instances after a launch delay. Every instance is protected from scale-in, so lowering the desired size
-//! terminates nothing. Terminating an instance with a decrement lowers the desired size, and is refused at the minimum.
-//! Faults can be injected for testing. See `docs/operate/local-cloud.md` for a walkthrough.
+//! It runs as a separate process, so that it outlives a killed orchestrator as a real cloud would.
+//! A group launches missing instances after a launch delay. Every instance is protected from
+//! scale-in, so lowering the desired size terminates nothing. Terminating an instance with a
+//! decrement lowers the desired size, and is refused at the minimum. Faults can be injected for
+//! testing. See `docs/operate/local-cloud.md` for a walkthrough.
 
 mod faults;
 mod group;
@@ -64,7 +66,10 @@ struct Request {
 ///
 /// # Errors
 /// Fails if the address is in use or the log directory cannot be created.
-pub async fn run(settings: LocalCloudSettings, stop: impl Future<Output = ()>) -> anyhow::Result<()> {
+pub async fn run(
+    settings: LocalCloudSettings,
+    stop: impl Future<Output = ()>,
+) -> anyhow::Result<()> {
     let clock = Clock::start();
     let logs = settings.logs();
     std::fs::create_dir_all(&logs).with_context(|| format!("cannot create {}", logs.display()))?;
@@ -74,15 +79,25 @@ pub async fn run(settings: LocalCloudSettings, stop: impl Future<Output = ()>) -
     let address = server::start(settings.listen, requests_in, faults.clone()).await?;
     tracing::info!("the local cloud is listening on http://{address}");
 
-    let longest = settings.groups.iter().map(|group| group.stop_within).max().unwrap_or_default();
+    let longest = settings
+        .groups
+        .iter()
+        .map(|group| group.stop_within)
+        .max()
+        .unwrap_or_default();
     let mut cloud = Cloud {
-        groups: settings.groups.iter().map(|group| (group.role, Group::new(group))).collect(),
+        groups: settings
+            .groups
+            .iter()
+            .map(|group| (group.role, Group::new(group)))
+            .collect(),
         settings,
         clock,
         faults: faults.subscribe(),
         stops: BTreeMap::new(),
         reports: reports_in,
     };
+
     let mut tick = tokio::time::interval(TICK);
     let mut stop = std::pin::pin!(stop);
     loop {
@@ -95,16 +110,21 @@ pub async fn run(settings: LocalCloudSettings, stop: impl Future<Output = ()>) -
         }
         cloud.tick();
     }
+
     tracing::info!(instances = cloud.stops.len(), "stopping all instances");
     for stop in cloud.stops.values() {
         stop.send_replace(true);
     }
+
     let ended = async {
         while !cloud.stops.is_empty() {
-            let Some(report) = reports.recv().await else { return };
+            let Some(report) = reports.recv().await else {
+                return;
+            };
             cloud.on_report(report);
         }
     };
+
     // Any remaining processes are killed when this process exits.
     _ = tokio::time::timeout(longest + STOP_SLACK, ended).await;
     Ok(())
@@ -136,23 +156,31 @@ impl Cloud {
     fn on_report(&mut self, report: Report) {
         let now = self.clock.mono();
         match report {
-            Report::Runs(instance) => self.groups.values_mut().for_each(|group| group.runs(&instance)),
+            Report::Runs(instance) => self
+                .groups
+                .values_mut()
+                .for_each(|group| group.runs(&instance)),
             Report::Gone { instance, why } => {
                 match &why {
                     Some(why) => tracing::warn!(%instance, %why, "instance failed"),
                     None => tracing::info!(%instance, "instance terminated"),
                 }
                 self.stops.remove(&instance);
-                self.groups.values_mut().for_each(|group| group.gone(now, &instance, why.as_deref()));
+                self.groups
+                    .values_mut()
+                    .for_each(|group| group.gone(now, &instance, why.as_deref()));
             }
         }
     }
 
     fn call(&mut self, role: Role, call: CloudCall) -> Result<Option<Listing>, CallError> {
-        let (now, faults) = (self.clock.mono(), self.faults.borrow());
+        let now = self.clock.mono();
+        let faults = self.faults.borrow();
         let known: Vec<&str> = self.groups.keys().map(|role| role.as_str()).collect();
-        let unknown =
-            CallError::Unknown(format!("there is no group for {role}; configured groups: {}", known.join(", ")));
+        let unknown = CallError::Unknown(format!(
+            "there is no group for {role}; configured groups: {}",
+            known.join(", ")
+        ));
         let group = self.groups.get_mut(&role).ok_or(unknown)?;
         match call {
             CloudCall::Describe => return Ok(Some(group.listing(now))),
@@ -161,7 +189,10 @@ impl Cloud {
                 tracing::info!(%role, desired, "setting the desired size");
                 group.set_desired(desired)?;
             }
-            CloudCall::End { instance, decrement } => {
+            CloudCall::End {
+                instance,
+                decrement,
+            } => {
                 if let Some(why) = faults.termination_refusal(&instance) {
                     return Err(CallError::Refused(why.clone()));
                 }
@@ -173,6 +204,7 @@ impl Cloud {
                 }
             }
         }
+
         Ok(None)
     }
 }

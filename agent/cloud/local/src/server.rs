@@ -1,4 +1,5 @@
-//! The HTTP API of the local cloud. Agents call it through the `local` driver, and it also works with curl.
+//! The HTTP API of the local cloud. Agents call it through the `local` driver, and it also works
+//! with curl.
 
 use std::net::SocketAddr;
 
@@ -53,8 +54,18 @@ struct Desired {
     desired: u32,
 }
 
-async fn set_desired(api: State<Api>, Path(role): Path<Role>, Json(body): Json<Desired>) -> Response {
-    api.answer(role, CloudCall::SetDesired { desired: body.desired }).await
+async fn set_desired(
+    api: State<Api>,
+    Path(role): Path<Role>,
+    Json(body): Json<Desired>,
+) -> Response {
+    api.answer(
+        role,
+        CloudCall::SetDesired {
+            desired: body.desired,
+        },
+    )
+    .await
 }
 
 #[derive(Debug, Deserialize)]
@@ -65,7 +76,14 @@ struct End {
 }
 
 async fn end(api: State<Api>, Path(role): Path<Role>, Json(body): Json<End>) -> Response {
-    api.answer(role, CloudCall::End { instance: body.instance, decrement: body.decrement }).await
+    api.answer(
+        role,
+        CloudCall::End {
+            instance: body.instance,
+            decrement: body.decrement,
+        },
+    )
+    .await
 }
 
 async fn show_faults(api: State<Api>) -> Json<Faults> {
@@ -81,7 +99,8 @@ async fn set_faults(api: State<Api>, Json(faults): Json<Faults>) -> Json<Faults>
 impl Api {
     async fn call(&self, role: Role, call: CloudCall) -> Result<Option<Group>, CallError> {
         let mut injected = Ok(());
-        self.faults.send_modify(|faults| injected = faults.next_failure());
+        self.faults
+            .send_modify(|faults| injected = faults.next_failure());
         injected?;
         let (answer, answered) = oneshot::channel();
         // If sending fails, the reply channel is dropped and the next line reports the shutdown.
@@ -93,20 +112,35 @@ impl Api {
         let answer = self.call(role, call).await;
         let faults = self.faults.borrow().clone();
         tokio::time::sleep(faults.delay()).await;
-        let error = |status: StatusCode, error: &str| (status, Json(json!({ "error": error }))).into_response();
+        let error = |status: StatusCode, error: &str| {
+            (status, Json(json!({ "error": error }))).into_response()
+        };
         match answer {
             Ok(None) => Json(json!({})).into_response(),
             Ok(Some(mut group)) => {
                 if faults.half_list {
                     group.instances.truncate(group.instances.len() / 2);
                 }
-                Json(Listing { complete: !faults.half_list, group }).into_response()
+                Json(Listing {
+                    complete: !faults.half_list,
+                    group,
+                })
+                .into_response()
             }
             Err(CallError::Unknown(why)) => error(StatusCode::NOT_FOUND, &why),
             Err(CallError::Refused(why)) => error(StatusCode::CONFLICT, &why),
-            Err(CallError::Throttled) => error(StatusCode::TOO_MANY_REQUESTS, "too many calls (injected fault)"),
-            Err(CallError::Failed) => error(StatusCode::INTERNAL_SERVER_ERROR, "the call failed (injected fault)"),
-            Err(CallError::Ending) => error(StatusCode::SERVICE_UNAVAILABLE, "the local cloud is shutting down"),
+            Err(CallError::Throttled) => error(
+                StatusCode::TOO_MANY_REQUESTS,
+                "too many calls (injected fault)",
+            ),
+            Err(CallError::Failed) => error(
+                StatusCode::INTERNAL_SERVER_ERROR,
+                "the call failed (injected fault)",
+            ),
+            Err(CallError::Ending) => error(
+                StatusCode::SERVICE_UNAVAILABLE,
+                "the local cloud is shutting down",
+            ),
         }
     }
 }

@@ -1,10 +1,10 @@
-//! The version history of the fleet settings, which converges to the same state on every node. The agent stores and
-//! exchanges the versions, and this crate decides which one wins.
+//! The version history of the fleet settings, which converges to the same state on every node. The
+//! agent stores and exchanges the versions, and this crate decides which one wins.
 //!
-//! A [`History`] is a set of versions. It grows through local changes ([`History::change`]) and versions from peers
-//! ([`History::merge`]), and keeps the newest [`MAX_VERSIONS`]. Each version's number is one more than its parent's.
-//! The highest number wins, and the later time breaks a tie. Nodes that know the same versions therefore agree, in
-//! whatever order they received them.
+//! A [`History`] is a set of versions. It grows through local changes ([`History::change`]) and
+//! versions from peers ([`History::merge`]), and keeps the newest [`MAX_VERSIONS`]. Each version's
+//! number is one more than its parent's. The highest number wins, and the later time breaks a tie.
+//! Nodes that know the same versions therefore agree, in whatever order they received them.
 //!
 //! ```text
 //!  1 --- 2 --- 3 --- 4     in effect
@@ -12,7 +12,8 @@
 //!          3'              made on a partitioned node: lost, and reported until an operator resolves it
 //! ```
 //!
-//! Architecture invariant: this crate uses no sockets, clock or randomness, and does not parse the settings.
+//! Architecture invariant: this crate uses no sockets, clock or randomness, and does not parse the
+//! settings.
 
 mod compat;
 
@@ -42,11 +43,12 @@ pub struct Version {
     pub by: String,
     #[serde(default)]
     pub why: String,
-    /// The IDs of versions that lost a conflict and that this version resolves. They are then no longer reported as
-    /// lost.
+    /// The IDs of versions that lost a conflict and that this version resolves. They are then no
+    /// longer reported as lost.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub settles: Vec<SettingsId>,
-    /// The settings as TOML. Whatever older agents would reject is serialized in a form that they ignore.
+    /// The settings as TOML. Whatever older agents would reject is serialized in a form that they
+    /// ignore.
     #[serde(with = "compat")]
     pub text: String,
 }
@@ -93,22 +95,34 @@ impl History {
         self.versions.iter().rev()
     }
 
-    /// Creates a new current version. `random` distinguishes it from versions that other nodes create concurrently. A
-    /// change that alters nothing returns the current version.
+    /// Creates a new current version. `random` distinguishes it from versions that other nodes
+    /// create concurrently. A change that alters nothing returns the current version.
     ///
     /// # Errors
     /// Returns [`Outdated`] if the change is not based on the current version.
-    pub fn change(&mut self, change: Change, random: u32, at: UnixMillis) -> Result<Arc<Version>, Outdated> {
+    pub fn change(
+        &mut self,
+        change: Change,
+        random: u32,
+        at: UnixMillis,
+    ) -> Result<Arc<Version>, Outdated> {
         let newest = self.newest();
         if newest.map(|newest| &newest.id) != change.from.as_ref() {
-            return Err(Outdated { from: change.from, newest: newest.map(|newest| newest.id.clone()) });
+            return Err(Outdated {
+                from: change.from,
+                newest: newest.map(|newest| newest.id.clone()),
+            });
         }
-        if let Some(newest) = newest.filter(|newest| change.settles.is_empty() && newest.text == change.text) {
+        if let Some(newest) =
+            newest.filter(|newest| change.settles.is_empty() && newest.text == change.text)
+        {
             return Ok(Arc::clone(newest));
         }
+
         let number = newest.map_or(0, |newest| newest.number) + 1;
         let version = Arc::new(Version {
-            id: SettingsId::new(format!("{number}-{random:08x}")).expect("digits and a hyphen are valid"),
+            id: SettingsId::new(format!("{number}-{random:08x}"))
+                .expect("digits and a hyphen are valid"),
             number,
             from: change.from,
             at,
@@ -117,6 +131,7 @@ impl History {
             settles: change.settles,
             text: compat::reveal(change.text),
         });
+
         self.put([Arc::clone(&version)]);
         Ok(version)
     }
@@ -130,13 +145,15 @@ impl History {
 
     fn put(&mut self, versions: impl IntoIterator<Item = Arc<Version>>) {
         self.versions.extend(versions);
-        self.versions.sort_by(|a, b| (a.number, a.at, &a.id).cmp(&(b.number, b.at, &b.id)));
+        self.versions
+            .sort_by(|a, b| (a.number, a.at, &a.id).cmp(&(b.number, b.at, &b.id)));
         self.versions.dedup_by(|a, b| a.id == b.id);
-        self.versions.drain(..self.versions.len().saturating_sub(MAX_VERSIONS));
+        self.versions
+            .drain(..self.versions.len().saturating_sub(MAX_VERSIONS));
     }
 
-    /// Returns the versions whose IDs are not in `has`, newest first, until their text totals `bytes`. The first
-    /// version is included even if it alone exceeds that limit.
+    /// Returns the versions whose IDs are not in `has`, newest first, until their text totals
+    /// `bytes`. The first version is included even if it alone exceeds that limit.
     pub fn missing_from(&self, has: &BTreeSet<SettingsId>, bytes: usize) -> Vec<Arc<Version>> {
         let mut bytes_left = bytes;
         let fits = |version: &&Arc<Version>| {
@@ -144,38 +161,62 @@ impl History {
             bytes_left = bytes_left.saturating_sub(version.text.len().max(1));
             fits
         };
-        self.versions().filter(|version| !has.contains(&version.id)).take_while(fits).cloned().collect()
+        self.versions()
+            .filter(|version| !has.contains(&version.id))
+            .take_while(fits)
+            .cloned()
+            .collect()
     }
 
     /// Returns a digest of the version IDs. It is equal on nodes that know the same versions.
     pub fn digest(&self) -> u64 {
-        let ids: Vec<&str> = self.versions.iter().map(|version| version.id.as_str()).collect();
+        let ids: Vec<&str> = self
+            .versions
+            .iter()
+            .map(|version| version.id.as_str())
+            .collect();
         fnv1a(ids.join(" ").as_bytes())
     }
 
     pub fn ids(&self) -> BTreeSet<SettingsId> {
-        self.versions.iter().map(|version| version.id.clone()).collect()
+        self.versions
+            .iter()
+            .map(|version| version.id.clone())
+            .collect()
     }
 
     /// Returns the last version of each branch that lost a conflict and has not been resolved.
     pub fn lost(&self) -> impl Iterator<Item = &Arc<Version>> {
-        let parents: BTreeSet<&SettingsId> = self.versions.iter().filter_map(|version| version.from.as_ref()).collect();
-        let settled: BTreeSet<&SettingsId> = self.versions.iter().flat_map(|version| &version.settles).collect();
+        let parents: BTreeSet<&SettingsId> = self
+            .versions
+            .iter()
+            .filter_map(|version| version.from.as_ref())
+            .collect();
+        let settled: BTreeSet<&SettingsId> = self
+            .versions
+            .iter()
+            .flat_map(|version| &version.settles)
+            .collect();
         let before_newest = self.versions.iter().rev().skip(1);
-        before_newest.filter(move |version| !parents.contains(&version.id) && !settled.contains(&version.id))
+        before_newest
+            .filter(move |version| !parents.contains(&version.id) && !settled.contains(&version.id))
     }
 
     pub fn has(&self, id: &SettingsId) -> bool {
         self.versions.iter().any(|version| version.id == *id)
     }
 
-    /// Finds a version by ID or number. If several versions have that number, prefers the ancestor of the current
-    /// version.
+    /// Finds a version by ID or number. If several versions have that number, prefers the ancestor
+    /// of the current version.
     pub fn find(&self, name: &str) -> Option<&Arc<Version>> {
         let number = name.parse::<u64>().ok();
-        let of_line = self.lineage().find(|version| Some(version.number) == number);
-        of_line
-            .or_else(|| self.versions().find(|version| version.id.as_str() == name || Some(version.number) == number))
+        let of_line = self
+            .lineage()
+            .find(|version| Some(version.number) == number);
+        of_line.or_else(|| {
+            self.versions()
+                .find(|version| version.id.as_str() == name || Some(version.number) == number)
+        })
     }
 
     /// Returns the current version and its ancestors.

@@ -1,5 +1,5 @@
-//! Simulates nodes that change the settings concurrently, are partitioned, restart and join, using seeded random
-//! schedules. All nodes must converge, and every lost change must be reported.
+//! Simulates nodes that change the settings concurrently, are partitioned, restart and join, using
+//! seeded random schedules. All nodes must converge, and every lost change must be reported.
 //!
 //! Set `MTXFLEET_SETTINGS_SEED` to replay one schedule and print its log.
 
@@ -28,7 +28,8 @@ struct Node {
     history: History,
     /// The serialized history, which is saved after every change.
     disk: String,
-    /// The side of the network partition that the node is on. Only nodes on the same side can communicate.
+    /// The side of the network partition that the node is on. Only nodes on the same side can
+    /// communicate.
     side: usize,
     /// The node's clock offset, in milliseconds.
     clock: u64,
@@ -45,8 +46,13 @@ struct World {
 
 impl World {
     fn new(seed: u64) -> Self {
-        let mut world =
-            Self { random: Random(seed), nodes: Vec::new(), made: BTreeSet::new(), log: Vec::new(), now: 1_000_000 };
+        let mut world = Self {
+            random: Random(seed),
+            nodes: Vec::new(),
+            made: BTreeSet::new(),
+            log: Vec::new(),
+            now: 1_000_000,
+        };
         (0..3).for_each(|_| world.join());
         world
     }
@@ -54,7 +60,12 @@ impl World {
     fn join(&mut self) {
         let clock = self.random.below(5_000) as u64;
         let disk = serde_json::to_string(&History::default()).expect("written");
-        self.nodes.push(Node { history: History::default(), disk, side: 0, clock });
+        self.nodes.push(Node {
+            history: History::default(),
+            disk,
+            side: 0,
+            clock,
+        });
         self.log.push(format!("{} joins", self.nodes.len() - 1));
     }
 
@@ -69,7 +80,8 @@ impl World {
             }
             9 => {
                 self.nodes[at].side = self.random.below(3);
-                self.log.push(format!("{at} goes to side {}", self.nodes[at].side));
+                self.log
+                    .push(format!("{at} goes to side {}", self.nodes[at].side));
             }
             10 => {
                 let node = &mut self.nodes[at];
@@ -83,14 +95,33 @@ impl World {
 
     /// Makes a change on node `at`, based on either the current version or an outdated one.
     fn change(&mut self, at: usize) {
-        let (random, old) = (self.random.below(1 << 32) as u32, self.random.below(3));
-        let (now, node) = (self.now, &mut self.nodes[at]);
-        let from = node.history.versions().nth(if old == 0 { 1 } else { 0 }).map(|version| version.id.clone());
+        let random = self.random.below(1 << 32) as u32;
+        let old = self.random.below(3);
+        let now = self.now;
+        let node = &mut self.nodes[at];
+        let from = node
+            .history
+            .versions()
+            .nth(if old == 0 { 1 } else { 0 })
+            .map(|version| version.id.clone());
         let is_newest = from == node.history.newest().map(|newest| newest.id.clone());
         let text = format!("by {at} at {now}");
-        let made =
-            node.history.change(Change { from, text, ..Change::default() }, random, UnixMillis(now + node.clock));
-        assert_eq!(made.is_ok(), is_newest, "a change is accepted only if it is based on the current version");
+        let made = node.history.change(
+            Change {
+                from,
+                text,
+                ..Change::default()
+            },
+            random,
+            UnixMillis(now + node.clock),
+        );
+
+        assert_eq!(
+            made.is_ok(),
+            is_newest,
+            "a change is accepted only if it is based on the current version"
+        );
+
         if let Ok(made) = made {
             node.disk = serde_json::to_string(&node.history).expect("written");
             self.log.push(format!("{at} makes {}", made.id));
@@ -104,7 +135,9 @@ impl World {
             return;
         }
         while self.nodes[at].history.digest() != self.nodes[other].history.digest() {
-            let piece = self.nodes[other].history.missing_from(&self.nodes[at].history.ids(), 40);
+            let piece = self.nodes[other]
+                .history
+                .missing_from(&self.nodes[at].history.ids(), 40);
             let node = &mut self.nodes[at];
             if !node.history.merge(piece) {
                 break;
@@ -128,32 +161,39 @@ impl World {
         if let Some(at) = self.nodes.iter().position(|node| node.history != *first) {
             return Err(format!("0 and {at} disagree"));
         }
+
         let lost: BTreeSet<&SettingsId> = first.lost().map(|lost| &lost.id).collect();
         for id in &self.made {
-            // Every acknowledged change must be the current version, a version that is reported as having lost a
-            // conflict, or an ancestor of one of those.
+            // Every acknowledged change must be the current version, a version that is reported as
+            // having lost a conflict, or an ancestor of one of those.
             let is_known = |end: &SettingsId| {
                 let mut next = Some(end.clone());
                 while let Some(id_of) = next {
                     if id_of == *id {
                         return true;
                     }
-                    next = first.find(id_of.as_str()).and_then(|version| version.from.clone());
+                    next = first
+                        .find(id_of.as_str())
+                        .and_then(|version| version.from.clone());
                 }
                 false
             };
+
             let newest = first.newest().map(|newest| &newest.id);
             if !newest.into_iter().chain(lost.iter().copied()).any(is_known) {
                 return Err(format!("{id} was lost without being reported"));
             }
         }
+
         Ok(())
     }
 }
 
 #[test]
 fn nodes_converge_and_report_every_lost_change() {
-    let again = std::env::var("MTXFLEET_SETTINGS_SEED").ok().map(|seed| seed.parse().expect("a number"));
+    let again = std::env::var("MTXFLEET_SETTINGS_SEED")
+        .ok()
+        .map(|seed| seed.parse().expect("a number"));
     let seeds = again.map_or(0..SCHEDULES, |seed| seed..seed + 1);
     for seed in seeds {
         let mut world = World::new(seed);

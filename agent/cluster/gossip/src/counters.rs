@@ -21,10 +21,11 @@ pub enum RejectReason {
     Truncated,
     /// The datagram is longer than the protocol allows.
     Oversize,
-    /// The datagram carries this node's own ID, because of a network loop or two agents with the same ID.
+    /// The datagram carries this node's own ID, because of a network loop or two agents with the
+    /// same ID.
     OwnName,
-    /// The datagram comes from an earlier start (a lower generation) of its sender, and from a different address.
-    /// Either two agents share a node ID, or the node has just moved.
+    /// The datagram comes from an earlier start (a lower generation) of its sender, and from a
+    /// different address. Either two agents share a node ID, or the node has just moved.
     DuplicateId,
     /// The fragments of a message were inconsistent or did not all arrive in time.
     Reassembly,
@@ -66,13 +67,14 @@ impl RejectReason {
 pub struct GossipCounters {
     /// All metrics except the rejection counts, which are in `refused`.
     metrics: Mutex<GossipMetrics>,
-    /// The number of handshakes that this node started and completed by sending the peer its missing values.
+    /// The number of handshakes that this node started and completed by sending the peer its
+    /// missing values.
     pub(super) handshakes: AtomicU64,
-    /// The number of pending gossip handshakes that carry an urgent update. They are never skipped, although a large
-    /// fleet skips some routine handshakes.
+    /// The number of pending gossip handshakes that carry an urgent update. They are never skipped,
+    /// although a large fleet skips some routine handshakes.
     pub(super) urgent_handshakes: AtomicU64,
-    /// How many routine gossip handshakes to skip for each one that is sent, which saves CPU in a large fleet. The
-    /// failure detector updates this on every poll.
+    /// How many routine gossip handshakes to skip for each one that is sent, which saves CPU in a
+    /// large fleet. The failure detector updates this on every poll.
     pub(super) handshakes_to_skip: AtomicU64,
     /// Whether this node has published anything other than routine metrics since the last poll.
     pub(super) has_updates: AtomicBool,
@@ -82,8 +84,9 @@ pub struct GossipCounters {
     pub(super) unseen_dead_nodes: watch::Sender<std::collections::BTreeSet<ChitchatId>>,
     refused: [AtomicU64; RejectReason::ALL.len()],
     pub rejected_senders: RejectedSenders,
-    /// Set if peers remember a higher generation (start time) of this agent, which happens if the clock went backwards.
-    /// Peers accept this agent only if it restarts with a generation above this value.
+    /// Set if peers remember a higher generation (start time) of this agent, which happens if the
+    /// clock went backwards. Peers accept this agent only if it restarts with a generation above
+    /// this value.
     pub later_start: SetOnce<u64>,
 }
 
@@ -99,12 +102,18 @@ impl GossipCounters {
     }
 
     pub fn snapshot(&self) -> GossipMetrics {
-        let refused = RejectReason::ALL.map(|why| (why, self.refused[why as usize].load(Relaxed))).into();
-        GossipMetrics { refused, ..*self.metrics() }
+        let refused = RejectReason::ALL
+            .map(|why| (why, self.refused[why as usize].load(Relaxed)))
+            .into();
+        GossipMetrics {
+            refused,
+            ..*self.metrics()
+        }
     }
 }
 
-/// A snapshot of the gossip metrics. All are counters except `streams_not_gossiped`, which is a gauge.
+/// A snapshot of the gossip metrics. All are counters except `streams_not_gossiped`, which is a
+/// gauge.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct GossipMetrics {
     /// All received datagrams, including rejected ones. The byte counts measure UDP payload.
@@ -116,21 +125,23 @@ pub struct GossipMetrics {
     pub probes: u64,
     /// How often this node asked its peers to probe a node that did not respond directly.
     pub indirect_probes: u64,
-    /// Datagrams that were decrypted with a key other than this node's first key. Once this stops growing on every
-    /// node, the old key can be removed.
+    /// Datagrams that were decrypted with a key other than this node's first key. Once this stops
+    /// growing on every node, the old key can be removed.
     pub opened_with_old_key: u64,
-    /// Datagrams that the operating system refused to send, for example because there is no route to the host.
+    /// Datagrams that the operating system refused to send, for example because there is no route
+    /// to the host.
     pub send_failures: u64,
     pub receive_failures: u64,
     /// Values in peers' reports that could not be parsed. They are treated as absent.
     pub unreadable_values: u64,
     /// This node's values that were not gossiped because they exceed the size limit.
     pub oversize_values: u64,
-    /// The number of this node's streams that are currently not fully gossiped, because the gossip value (shard) that
-    /// holds them has reached its size limit.
+    /// The number of this node's streams that are currently not fully gossiped, because the gossip
+    /// value (shard) that holds them has reached its size limit.
     pub streams_not_gossiped: u64,
     pub seed_lookup_failures: u64,
-    /// The number of rejected datagrams for each reason. [`RejectReason::Unreadable`] counts messages instead.
+    /// The number of rejected datagrams for each reason. [`RejectReason::Unreadable`] counts
+    /// messages instead.
     pub refused: Vec<(RejectReason, u64)>,
 }
 

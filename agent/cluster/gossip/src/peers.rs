@@ -1,9 +1,9 @@
-//! Converts chitchat's state for the other nodes into [`Peer`]s. The state is polled ten times a second, and only keys
-//! whose version changed are parsed again.
+//! Converts chitchat's state for the other nodes into [`Peer`]s. The state is polled ten times a
+//! second, and only keys whose version changed are parsed again.
 //!
-//! The [`Detector`] decides liveness, not chitchat's phi. Phi is the age of the last heartbeat divided by the mean
-//! interval, and any threshold high enough to tolerate packet loss and busy machines detects crashes too late. Phi only
-//! selects chitchat's gossip partners.
+//! The [`Detector`] decides liveness, not chitchat's phi. Phi is the age of the last heartbeat
+//! divided by the mean interval, and any threshold high enough to tolerate packet loss and busy
+//! machines detects crashes too late. Phi only selects chitchat's gossip partners.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,11 +18,13 @@ use serde::de::DeserializeOwned;
 use super::counters::GossipCounters;
 use super::detector::{Detector, PeerHeartbeat};
 use super::probe::{NodeRun, Received};
-use super::publish::{CAMERAS, CONTROLS, DECISIONS, DRAIN, FACTS, LEFT, LOAD, MOVES, PLAN, SETTINGS, STREAMS, TERMS};
+use super::publish::{
+    CAMERAS, CONTROLS, DECISIONS, DRAIN, FACTS, LEFT, LOAD, MOVES, PLAN, SETTINGS, STREAMS, TERMS,
+};
 use super::unseen_dead_nodes::UnseenDeadNodes;
 
-/// The number of polls (5 s) without a new heartbeat after which another process with this node's ID, known from peers'
-/// gossip, is considered stopped.
+/// The number of polls (5 s) without a new heartbeat after which another process with this node's
+/// ID, known from peers' gossip, is considered stopped.
 const RUN_ENDED_POLLS: u64 = 50;
 
 /// The most important change that a poll found.
@@ -31,8 +33,8 @@ pub enum Change {
     None,
     /// Only routine metrics changed, such as a load report or stream bitrates.
     Metrics,
-    /// A node joined, left or stopped responding, or there was a change in its state, streams, drain or general
-    /// information (`facts`).
+    /// A node joined, left or stopped responding, or there was a change in its state, streams,
+    /// drain or general information (`facts`).
     Significant,
 }
 
@@ -43,8 +45,8 @@ pub struct View {
     polls: u64,
     counters: Arc<GossipCounters>,
     warned_of_clock: bool,
-    /// The generation and heartbeat of the newest other process that peers know under this node's ID, and the poll in
-    /// which those values last changed.
+    /// The generation and heartbeat of the newest other process that peers know under this node's
+    /// ID, and the poll in which those values last changed.
     later: Option<((u64, u64), u64)>,
 }
 
@@ -55,10 +57,11 @@ struct ParsedPeer {
     seen_at: u64,
     version: (u64, u64),
     left: bool,
-    /// For each gossip key, the version at which its value was last parsed, or 0 if the key is absent.
+    /// For each gossip key, the version at which its value was last parsed, or 0 if the key is
+    /// absent.
     versions: BTreeMap<&'static str, u64>,
-    /// The peer's parsed state. The failure detector supplies `alive`. `streams` is rebuilt whenever one of the gossip
-    /// values that hold the stream list (`shards`) changes.
+    /// The peer's parsed state. The failure detector supplies `alive`. `streams` is rebuilt
+    /// whenever one of the gossip values that hold the stream list (`shards`) changes.
     peer: Peer,
     controls: Option<Arc<[Control]>>,
     shards: [Option<Vec<StreamReport>>; STREAM_SHARDS as usize],
@@ -73,9 +76,23 @@ struct Reading<'a> {
 }
 
 impl View {
-    /// Creates an empty view of the other nodes. `random` seeds the nonces that probe responses must echo.
-    pub fn new(me: NodeId, my_generation: u64, round: Duration, random: u64, counters: Arc<GossipCounters>) -> Self {
-        let detector = Detector::new(NodeRun { node: me, generation: my_generation }, round, random);
+    /// Creates an empty view of the other nodes. `random` seeds the nonces that probe responses
+    /// must echo.
+    pub fn new(
+        me: NodeId,
+        my_generation: u64,
+        round: Duration,
+        random: u64,
+        counters: Arc<GossipCounters>,
+    ) -> Self {
+        let detector = Detector::new(
+            NodeRun {
+                node: me,
+                generation: my_generation,
+            },
+            round,
+            random,
+        );
         Self {
             detector,
             unseen_dead_nodes: UnseenDeadNodes::default(),
@@ -87,33 +104,46 @@ impl View {
         }
     }
 
-    /// Reads what has changed in chitchat's state. `since_last` is the time since the previous poll.
+    /// Reads what has changed in chitchat's state. `since_last` is the time since the previous
+    /// poll.
     pub fn poll(&mut self, chitchat: &Chitchat, since_last: Duration) -> Change {
         self.detector.begin_poll(since_last);
         self.polls += 1;
         let me = chitchat.self_chitchat_id();
+
         // This linear search runs only for nodes with several generations, which is rare.
         let lives = |id: &ChitchatId| chitchat.live_nodes().any(|live| live == id);
         let mut change = Change::None;
         let mut states = chitchat.node_states().iter().peekable();
-        // States are sorted by node and then by generation. Use the newest live generation, or the newest if none is
-        // alive.
+
+        // States are sorted by node and then by generation. Use the newest live generation, or the
+        // newest if none is alive.
         let mut best: Option<(&ChitchatId, &NodeState)> = None;
         while let Some((id, state)) = states.next() {
             if id.node_id == me.node_id {
                 self.check_my_generation(id, state.heartbeat().into(), me);
                 continue;
             }
+
             if best.is_none_or(|(best, _)| lives(id) || !lives(best)) {
                 best = Some((id, state));
             }
-            if states.peek().is_some_and(|(next, _)| next.node_id == id.node_id) {
+            if states
+                .peek()
+                .is_some_and(|(next, _)| next.node_id == id.node_id)
+            {
                 continue;
             }
-            let Some((id, state)) = best.take() else { continue };
-            let Ok(node) = NodeId::new(&*id.node_id) else { continue };
+            let Some((id, state)) = best.take() else {
+                continue;
+            };
+            let Ok(node) = NodeId::new(&*id.node_id) else {
+                continue;
+            };
+
             change = change.max(self.poll_peer(&node, id, state));
         }
+
         let before = self.known.len();
         let polls = self.polls;
         self.known.retain(|_, known| known.seen_at == polls);
@@ -125,50 +155,77 @@ impl View {
         if self.counters.has_updates.swap(false, Relaxed) || change == Change::Significant {
             self.detector.pace.wake();
         }
-        self.counters.handshakes_to_skip.store(self.detector.pace.handshakes_to_skip(), Relaxed);
-        self.counters.unseen_dead_nodes.send_replace(self.unseen_dead_nodes.poll(chitchat));
-        self.counters.dead.send_replace(chitchat.dead_nodes().cloned().collect());
+
+        self.counters
+            .handshakes_to_skip
+            .store(self.detector.pace.handshakes_to_skip(), Relaxed);
+        self.counters
+            .unseen_dead_nodes
+            .send_replace(self.unseen_dead_nodes.poll(chitchat));
+        self.counters
+            .dead
+            .send_replace(chitchat.dead_nodes().cloned().collect());
         change
     }
 
     /// Returns all peers that have not left, sorted by ID.
     pub fn peers(&self) -> Vec<Peer> {
         let staying = self.known.iter().filter(|(_, known)| !known.left);
-        staying.map(|(node, known)| Peer { alive: self.detector.is_alive(node), ..known.peer.clone() }).collect()
+        staying
+            .map(|(node, known)| Peer {
+                alive: self.detector.is_alive(node),
+                ..known.peer.clone()
+            })
+            .collect()
     }
 
     /// Handles a probe message from another node.
     pub fn receive(&mut self, received: Received) -> Change {
-        if self.detector.receive(received) { Change::Significant } else { Change::None }
+        if self.detector.receive(received) {
+            Change::Significant
+        } else {
+            Change::None
+        }
     }
 
     fn poll_peer(&mut self, node: &NodeId, id: &ChitchatId, state: &NodeState) -> Change {
         let mut change = Change::None;
         if self.known.get(node).is_none_or(|known| known.id != *id) {
             change = Change::Significant;
-            self.known.insert(node.clone(), ParsedPeer::new(node.clone(), id.clone()));
+            self.known
+                .insert(node.clone(), ParsedPeer::new(node.clone(), id.clone()));
         }
-        let Some(known) = self.known.get_mut(node) else { return change };
+
+        let Some(known) = self.known.get_mut(node) else {
+            return change;
+        };
         known.seen_at = self.polls;
+
         let version = (state.last_gc_version(), state.max_version());
         if known.version != version {
             known.version = version;
             change = change.max(known.read(node, state, &self.counters));
         }
+
         let latest = PeerHeartbeat {
             generation: id.generation_id,
             address: id.gossip_advertise_addr,
             heartbeat: state.heartbeat().into(),
             left: known.left,
         };
-        if self.detector.observe(node, latest) { Change::Significant } else { change }
+        if self.detector.observe(node, latest) {
+            Change::Significant
+        } else {
+            change
+        }
     }
 
-    /// Detects that peers know a higher generation (a later start time) of this node, which makes them reject this
-    /// node's messages.
+    /// Detects that peers know a higher generation (a later start time) of this node, which makes
+    /// them reject this node's messages.
     ///
-    /// If that generation has a different address, another machine uses the same node ID. If it has the same address,
-    /// it was this agent before its clock was set back or its state directory was lost. The agent must then restart.
+    /// If that generation has a different address, another machine uses the same node ID. If it has
+    /// the same address, it was this agent before its clock was set back or its state directory was
+    /// lost. The agent must then restart.
     fn check_my_generation(&mut self, mine: &ChitchatId, heartbeat: u64, me: &ChitchatId) {
         if mine.generation_id <= me.generation_id {
             return;
@@ -178,13 +235,15 @@ impl View {
                 tracing::error!(
                     node = %me.node_id,
                     address = %mine.gossip_advertise_addr,
-                    "other nodes ignore this agent because they know a newer run with the same node ID; if \
-                     another machine has this ID, give each a unique ID; if this machine changed its \
-                     address and its clock was set back, correct the clock and restart the agent"
+                    "other nodes ignore this agent because they know a newer run with the same \
+                     node ID; if another machine has this ID, give each a unique ID; if this \
+                     machine changed its address and its clock was set back, correct the clock \
+                     and restart the agent"
                 );
             }
             return;
         }
+
         let now = (mine.generation_id, heartbeat);
         match self.later {
             Some((seen, since)) if seen == now => {
@@ -202,12 +261,28 @@ impl View {
 impl ParsedPeer {
     fn new(node: NodeId, id: ChitchatId) -> Self {
         let (versions, controls, shards) = Default::default();
-        Self { id, seen_at: 0, version: (0, 0), left: false, versions, peer: Peer::silent(node), controls, shards }
+        Self {
+            id,
+            seen_at: 0,
+            version: (0, 0),
+            left: false,
+            versions,
+            peer: Peer::silent(node),
+            controls,
+            shards,
+        }
     }
 
     fn read(&mut self, node: &NodeId, state: &NodeState, counters: &GossipCounters) -> Change {
-        let (mut reading, peer) = (Reading { node, state, versions: &mut self.versions, counters }, &mut self.peer);
-        let mut significant = std::mem::replace(&mut self.left, state.contains_key(LEFT)) != self.left;
+        let mut reading = Reading {
+            node,
+            state,
+            versions: &mut self.versions,
+            counters,
+        };
+        let peer = &mut self.peer;
+        let mut significant =
+            std::mem::replace(&mut self.left, state.contains_key(LEFT)) != self.left;
         significant |= reading.update(FACTS, &mut peer.facts);
         significant |= reading.update(DRAIN, &mut peer.drain);
         significant |= reading.update(MOVES, &mut peer.moves);
@@ -215,21 +290,33 @@ impl ParsedPeer {
         significant |= reading.update(PLAN, &mut peer.plan);
         significant |= reading.update(CAMERAS, &mut peer.cameras);
         significant |= reading.update(SETTINGS, &mut peer.settings);
+
         if reading.update(CONTROLS, &mut self.controls) {
-            (peer.controls, significant) = (self.controls.clone().unwrap_or_default(), true);
+            peer.controls = self.controls.clone().unwrap_or_default();
+            significant = true;
         }
+
         let mut streams_changed = false;
         for (shard, key) in self.shards.iter_mut().zip(STREAMS) {
             streams_changed |= reading.update(key, shard);
         }
+
         if streams_changed {
-            let before =
-                std::mem::replace(&mut peer.streams, self.shards.iter().flatten().flatten().cloned().collect());
-            significant |= !before.iter().map(without_rate).eq(peer.streams.iter().map(without_rate));
+            let before = std::mem::replace(
+                &mut peer.streams,
+                self.shards.iter().flatten().flatten().cloned().collect(),
+            );
+            significant |= !before
+                .iter()
+                .map(without_rate)
+                .eq(peer.streams.iter().map(without_rate));
         }
-        let status = |load: &Option<LoadReport>| load.as_ref().map(|load| (load.state, load.server.clone()));
+
+        let status =
+            |load: &Option<LoadReport>| load.as_ref().map(|load| (load.state, load.server.clone()));
         let before = status(&peer.load);
-        let metrics_changed = reading.update(LOAD, &mut peer.load) | reading.update(DECISIONS, &mut peer.decisions);
+        let metrics_changed =
+            reading.update(LOAD, &mut peer.load) | reading.update(DECISIONS, &mut peer.decisions);
         if significant || before != status(&peer.load) {
             Change::Significant
         } else if metrics_changed || streams_changed {
@@ -240,15 +327,21 @@ impl ParsedPeer {
     }
 }
 
-/// Removes the bitrate from a stream report before reports are compared, because in any fleet some camera's bitrate is
-/// always changing. Also returns whether the report had a bitrate.
+/// Removes the bitrate from a stream report before reports are compared, because in any fleet some
+/// camera's bitrate is always changing. Also returns whether the report had a bitrate.
 fn without_rate(stream: &StreamReport) -> (StreamReport, bool) {
-    (StreamReport { bitrate: None, ..stream.clone() }, stream.bitrate.is_some())
+    (
+        StreamReport {
+            bitrate: None,
+            ..stream.clone()
+        },
+        stream.bitrate.is_some(),
+    )
 }
 
 impl Reading<'_> {
-    /// Parses the value of `key` into `known` if its version has changed. Returns true if the version changed, unless
-    /// the value was absent before and is still absent.
+    /// Parses the value of `key` into `known` if its version has changed. Returns true if the
+    /// version changed, unless the value was absent before and is still absent.
     fn update<T: DeserializeOwned>(&mut self, key: &'static str, known: &mut Option<T>) -> bool {
         // A deleted key keeps its version until it is garbage-collected, and then has version 0.
         let found = self.state.get_versioned(key);
@@ -256,12 +349,17 @@ impl Reading<'_> {
         if std::mem::replace(self.versions.entry(key).or_default(), version) == version {
             return false;
         }
+
         let unreadable = |error: &serde_json::Error| {
             self.counters.metrics().unreadable_values += 1;
             tracing::debug!(node = %self.node, key, %error, "cannot parse a peer's report");
         };
         let found = found.filter(|value| !value.is_deleted());
-        let new = found.and_then(|value| serde_json::from_str(&value.value).inspect_err(unreadable).ok());
+        let new = found.and_then(|value| {
+            serde_json::from_str(&value.value)
+                .inspect_err(unreadable)
+                .ok()
+        });
         std::mem::replace(known, new).is_some() || known.is_some()
     }
 }

@@ -1,14 +1,15 @@
-//! Detects replayed datagrams from one sender. It remembers the counters in a window below the highest counter seen, as
-//! in RFC 6479.
+//! Detects replayed datagrams from one sender. It remembers the counters in a window below the
+//! highest counter seen, as in RFC 6479.
 
 use std::collections::BTreeSet;
 
-/// Counters at least this far below the highest one are rejected. A node sends about 50 datagrams a second in total,
-/// and more while a new node syncs, so the window tolerates seconds of reordering.
+/// Counters at least this far below the highest one are rejected. A node sends about 50 datagrams a
+/// second in total, and more while a new node syncs, so the window tolerates seconds of reordering.
 pub const WINDOW: u64 = 1024;
 
-/// The counters seen within the window from one sender since that sender started. A sender uses one counter for all its
-/// peers, so each receiver sees a smaller share of the values as the fleet grows.
+/// The counters seen within the window from one sender since that sender started. A sender uses one
+/// counter for all its peers, so each receiver sees a smaller share of the values as the fleet
+/// grows.
 #[derive(Debug, Clone)]
 pub struct ReplayWindow(BTreeSet<u64>);
 
@@ -20,7 +21,10 @@ impl ReplayWindow {
 
     /// Records `counter` and returns true if it is new and not too old.
     pub fn accept(&mut self, counter: u64) -> bool {
-        let highest = self.0.last().map_or(counter, |highest| counter.max(*highest));
+        let highest = self
+            .0
+            .last()
+            .map_or(counter, |highest| counter.max(*highest));
         let is_too_old = |counter: &u64| highest - counter >= WINDOW;
         while self.0.first().is_some_and(is_too_old) {
             self.0.pop_first();
@@ -52,7 +56,10 @@ mod tests {
     fn the_window_has_exactly_its_width() {
         let mut window = ReplayWindow::starting_with(0);
         assert!(window.accept(WINDOW));
-        assert!(!window.accept(0), "exactly one window below the highest counter");
+        assert!(
+            !window.accept(0),
+            "exactly one window below the highest counter"
+        );
         assert!(window.accept(1));
     }
 

@@ -1,4 +1,5 @@
-//! The task that polls chitchat, runs the failure detector and sends the list of peers to the node's event loop.
+//! The task that polls chitchat, runs the failure detector and sends the list of peers to the
+//! node's event loop.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,13 +15,15 @@ use super::peers::{Change, View};
 use super::probe::Received;
 use super::sealed_transport::DatagramSender;
 
-/// The minimum interval between peer lists when only metrics changed. Every node updates its load each second, so these
-/// changes are batched.
+/// The minimum interval between peer lists when only metrics changed. Every node updates its load
+/// each second, so these changes are batched.
 const METRICS_INTERVAL: Duration = Duration::from_secs(1);
-/// The interval between peer lists while a peer has recently failed, so that the node can declare it dead on time.
+/// The interval between peer lists while a peer has recently failed, so that the node can declare
+/// it dead on time.
 const SUSPECT_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Polls chitchat's state, probes unresponsive peers, and sends the peer list to `to_node` whenever it changes.
+/// Polls chitchat's state, probes unresponsive peers, and sends the peer list to `to_node` whenever
+/// it changes.
 pub(super) async fn report_peers(
     handle: Arc<ChitchatHandle>,
     mut view: View,
@@ -50,10 +53,12 @@ pub(super) async fn report_peers(
                     change.max(handle.with_chitchat(|chitchat| view.poll(chitchat, since_last)).await)
                 }
             };
+
             for (to, probe) in view.detector.take_probes() {
                 out.probe(to, &probe);
             }
             pending = pending.max(change);
+
             let due = match pending {
                 Change::None | Change::Metrics if view.detector.has_recent_failure() => {
                     sent.elapsed() >= SUSPECT_INTERVAL
@@ -65,6 +70,7 @@ pub(super) async fn report_peers(
             if !due {
                 continue;
             }
+
             match to_node.try_reserve() {
                 Ok(permit) => {
                     permit.send(view.peers());
@@ -76,6 +82,7 @@ pub(super) async fn report_peers(
             }
         }
     };
+
     tokio::select! {
         () = report => {}
         // Returning drops `to_node`, which tells the receiver that gossip has stopped.

@@ -1,9 +1,9 @@
-//! The chitchat transport. Outgoing messages are encoded, fragmented, encrypted and sent. Incoming datagrams are
-//! decrypted, checked for replay, reassembled and decoded. Pings are answered here, and other probes go to the failure
-//! detector.
+//! The chitchat transport. Outgoing messages are encoded, fragmented, encrypted and sent. Incoming
+//! datagrams are decrypted, checked for replay, reassembled and decoded. Pings are answered here,
+//! and other probes go to the failure detector.
 //!
-//! Architecture invariant: this transport never stops the gossip loop. chitchat stops permanently on the first error
-//! from `recv`, so invalid input is counted and skipped instead.
+//! Architecture invariant: this transport never stops the gossip loop. chitchat stops permanently
+//! on the first error from `recv`, so invalid input is counted and skipped instead.
 
 use std::io;
 use std::net::SocketAddr;
@@ -25,7 +25,8 @@ use super::fragments::Senders;
 use super::probe::{Probe, Received};
 use super::seal::{MAX_DATAGRAM, Opener, Part, Sealer, Sender};
 
-/// The delay after a socket error, such as running out of memory. It keeps a persistent error from causing a busy loop.
+/// The delay after a socket error, such as running out of memory. It keeps a persistent error from
+/// causing a busy loop.
 const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(50);
 
 /// A chitchat transport that hands out a single socket, which is already bound.
@@ -35,12 +36,14 @@ pub struct SealedTransport(pub Mutex<Option<SealedSocket>>);
 impl Transport for SealedTransport {
     async fn open(&self, _listen: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
         let socket = self.0.lock().ok().and_then(|mut socket| socket.take());
-        Ok(Box::new(socket.ok_or_else(|| anyhow::anyhow!("the gossip socket is already open"))?))
+        Ok(Box::new(socket.ok_or_else(|| {
+            anyhow::anyhow!("the gossip socket is already open")
+        })?))
     }
 }
 
-/// Encrypts, sends and counts datagrams on the gossip socket. Probes are sent through a clone, so they take the same
-/// network path as gossip.
+/// Encrypts, sends and counts datagrams on the gossip socket. Probes are sent through a clone, so
+/// they take the same network path as gossip.
 #[derive(Clone)]
 pub struct DatagramSender {
     socket: Arc<UdpSocket>,
@@ -51,30 +54,52 @@ pub struct DatagramSender {
 
 impl DatagramSender {
     pub fn new(socket: UdpSocket, sealer: Sealer, counters: Arc<GossipCounters>) -> Self {
-        Self { socket: Arc::new(socket), sealer, counters, datagram: Vec::new() }
+        Self {
+            socket: Arc::new(socket),
+            sealer,
+            counters,
+            datagram: Vec::new(),
+        }
     }
 
-    /// Sends a probe without blocking. A probe that cannot be sent is treated as lost and retried by the detector.
+    /// Sends a probe without blocking. A probe that cannot be sent is treated as lost and retried
+    /// by the detector.
     pub fn probe(&mut self, to: SocketAddr, probe: &Probe) {
-        // A probe always serializes, and it fits in one datagram because a node ID has at most 128 bytes.
-        let Ok(body) = serde_json::to_vec(probe) else { return };
-        let part = Part { counter: self.sealer.take_counters(1), index: 0, count: 0, raw_length: 0 };
+        // A probe always serializes, and it fits in one datagram because a node ID has at most 128
+        // bytes.
+        let Ok(body) = serde_json::to_vec(probe) else {
+            return;
+        };
+
+        let part = Part {
+            counter: self.sealer.take_counters(1),
+            index: 0,
+            count: 0,
+            raw_length: 0,
+        };
         self.sealer.seal(part, &body, &mut self.datagram);
         if self.count(to, self.socket.try_send_to(&self.datagram, to)) {
             self.counters.metrics().probes += 1;
         }
     }
 
-    /// Sends a message as one or more datagrams, and stops at the first failure. `raw_length` is described in [`Part`].
+    /// Sends a message as one or more datagrams, and stops at the first failure. `raw_length` is
+    /// described in [`Part`].
     async fn message(&mut self, to: SocketAddr, bytes: &[u8], raw_length: u32) {
         let bodies = bytes.chunks(self.sealer.max_body());
         let Ok(count) = u16::try_from(bodies.len()) else {
             self.counters.metrics().send_failures += 1;
             return;
         };
+
         let first = self.sealer.take_counters(count);
         for (index, body) in (0..count).zip(bodies) {
-            let part = Part { counter: first + u64::from(index), index, count, raw_length };
+            let part = Part {
+                counter: first + u64::from(index),
+                index,
+                count,
+                raw_length,
+            };
             self.sealer.seal(part, body, &mut self.datagram);
             if !self.count(to, self.socket.send_to(&self.datagram, to).await) {
                 break;
@@ -121,26 +146,56 @@ pub struct SealedSocket {
 
 impl SealedSocket {
     /// Creates the socket. Received probes go to `probes`, and are dropped if that channel is full.
-    pub fn new(out: DatagramSender, me: Sender, opener: Opener, codec: Codec, probes: mpsc::Sender<Received>) -> Self {
+    pub fn new(
+        out: DatagramSender,
+        me: Sender,
+        opener: Opener,
+        codec: Codec,
+        probes: mpsc::Sender<Received>,
+    ) -> Self {
         // The extra byte distinguishes an oversize datagram from one of exactly the maximum size.
         let inbound = vec![0; MAX_DATAGRAM + 1].into();
-        let (senders, counters) = (Senders::default(), Arc::clone(&out.counters));
-        Self { out, me, opener, senders, codec, probes, loss: None, begun: 0, counters, inbound }
+        let senders = Senders::default();
+        let counters = Arc::clone(&out.counters);
+        Self {
+            out,
+            me,
+            opener,
+            senders,
+            codec,
+            probes,
+            loss: None,
+            begun: 0,
+            counters,
+            inbound,
+        }
     }
 
     fn should_skip(&mut self, message: &ChitchatMessage) -> bool {
         if !matches!(message, ChitchatMessage::Syn { .. }) {
             return false;
         }
-        if self.counters.urgent_handshakes.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1)).is_ok() {
+        if self
+            .counters
+            .urgent_handshakes
+            .fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1))
+            .is_ok()
+        {
             return false;
         }
+
         self.begun += 1;
-        !self.begun.is_multiple_of(self.counters.handshakes_to_skip.load(Relaxed) + 1)
+        !self
+            .begun
+            .is_multiple_of(self.counters.handshakes_to_skip.load(Relaxed) + 1)
     }
 
-    /// Processes the datagram in `inbound`. Returns `Ok(None)` for a probe or for a message that is still incomplete.
-    fn read(&mut self, length: usize) -> Result<Option<(SocketAddr, ChitchatMessage)>, RejectReason> {
+    /// Processes the datagram in `inbound`. Returns `Ok(None)` for a probe or for a message that is
+    /// still incomplete.
+    fn read(
+        &mut self,
+        length: usize,
+    ) -> Result<Option<(SocketAddr, ChitchatMessage)>, RejectReason> {
         let datagram = self.opener.open(&mut self.inbound[..length])?;
         let rejected_senders = &self.counters.rejected_senders;
         let note = |why: &RejectReason, sender: &Sender| {
@@ -152,6 +207,7 @@ impl SealedSocket {
             }
             return Err(RejectReason::OwnName);
         }
+
         let note_duplicate = |why: &RejectReason| {
             if *why == RejectReason::DuplicateId {
                 note(why, &datagram.sender);
@@ -160,28 +216,42 @@ impl SealedSocket {
         if datagram.key > 0 {
             self.counters.metrics().opened_with_old_key += 1;
         }
+
         if datagram.part.is_probe() {
-            self.senders.refuse_replay(&datagram, Instant::now()).inspect_err(note_duplicate)?;
-            let probe = serde_json::from_slice(datagram.body).map_err(|_| RejectReason::Unreadable)?;
-            let received = Received { from: datagram.sender, probe };
+            self.senders
+                .refuse_replay(&datagram, Instant::now())
+                .inspect_err(note_duplicate)?;
+            let probe =
+                serde_json::from_slice(datagram.body).map_err(|_| RejectReason::Unreadable)?;
+            let received = Received {
+                from: datagram.sender,
+                probe,
+            };
             self.take_probe(received);
             return Ok(None);
         }
-        let taken = self.senders.take(&datagram, Instant::now(), &self.counters).inspect_err(note_duplicate)?;
+
+        let taken = self
+            .senders
+            .take(&datagram, Instant::now(), &self.counters)
+            .inspect_err(note_duplicate)?;
         let Some(whole) = taken else { return Ok(None) };
-        // Reply to the address in the authenticated header, because the UDP source address can be spoofed.
+
+        // Reply to the address in the authenticated header, because the UDP source address can be
+        // spoofed.
         let from = datagram.sender.address;
         let mut message = self.codec.decode(&whole.bytes, whole.raw_length)?;
         withhold_dead_nodes(&mut message, &self.counters.dead.borrow())?;
         Ok(Some((from, message)))
     }
 
-    /// Answers a ping or forwards another probe. The gossip task answers pings itself, so that a response proves that
-    /// gossip is running.
+    /// Answers a ping or forwards another probe. The gossip task answers pings itself, so that a
+    /// response proves that gossip is running.
     fn take_probe(&mut self, received: Received) {
         if let Probe::Ping { nonce, node } = &received.probe {
             if *node == self.me.node {
-                self.out.probe(received.from.address, &Probe::Pong { nonce: *nonce });
+                self.out
+                    .probe(received.from.address, &Probe::Pong { nonce: *nonce });
             }
             return;
         }
@@ -193,8 +263,11 @@ impl SealedSocket {
     fn refuse(&self, why: RejectReason, from: SocketAddr) {
         let so_far = self.counters.refuse(why);
         if matches!(why, RejectReason::Forged | RejectReason::OtherCluster) {
-            self.counters.rejected_senders.note(Instant::now(), why, from, None);
+            self.counters
+                .rejected_senders
+                .note(Instant::now(), why, from, None);
         }
+
         // Log only at powers of two, so that a flood cannot fill the log.
         if so_far.is_power_of_two() {
             let advice = advice(why);
@@ -206,25 +279,30 @@ impl SealedSocket {
 fn advice(why: RejectReason) -> &'static str {
     match why {
         RejectReason::Forged => {
-            "it is not encrypted with this cluster's key; if the sender is one of your nodes, give it the \
-             same key"
+            "it is not encrypted with this cluster's key; if the sender is one of your nodes, \
+             give it the same key"
         }
-        RejectReason::OtherCluster => "it belongs to a cluster with a different name; check the seeds of both nodes",
+        RejectReason::OtherCluster => {
+            "it belongs to a cluster with a different name; check the seeds of both nodes"
+        }
         RejectReason::Replayed => {
-            "it is a duplicate, or its sender restarted with its clock set back; if that node does not \
-             join, correct its clock and restart it"
+            "it is a duplicate, or its sender restarted with its clock set back; if that node \
+             does not join, correct its clock and restart it"
         }
         RejectReason::Truncated | RejectReason::Oversize => {
             "it is not mtxfleet gossip; another program is sending to this port"
         }
         RejectReason::OwnName => {
-            "it carries this node's own ID; if another machine has the same ID, give it a unique one"
+            "it carries this node's own ID; if another machine has the same ID, give it a \
+             unique one"
         }
         RejectReason::DuplicateId => {
-            "its sender has the same ID as a node that started later at another address; if both are \
-             running, give each a unique ID"
+            "its sender has the same ID as a node that started later at another address; if \
+             both are running, give each a unique ID"
         }
-        RejectReason::Reassembly => "fragments of a message were lost; this is harmless unless it persists",
+        RejectReason::Reassembly => {
+            "fragments of a message were lost; this is harmless unless it persists"
+        }
         RejectReason::Unreadable => {
             "its sender runs an incompatible version of mtxfleet; upgrade both to the same version"
         }
@@ -235,11 +313,12 @@ fn advice(why: RejectReason) -> &'static str {
 impl Socket for SealedSocket {
     /// Always returns `Ok`. Failures are counted, and gossip repeats the content in the next round.
     async fn send(&mut self, to: SocketAddr, mut message: ChitchatMessage) -> anyhow::Result<()> {
-        // chitchat treats this agent's previous process as a separate member with the same address, so skip messages to
-        // that address.
+        // chitchat treats this agent's previous process as a separate member with the same address,
+        // so skip messages to that address.
         if to == self.me.address || self.should_skip(&message) {
             return Ok(());
         }
+
         super::unseen_dead_nodes::omit(&mut message, &self.counters.unseen_dead_nodes.borrow());
         let (bytes, raw_length) = self.codec.encode(&message, self.out.sealer.max_body());
         self.out.message(to, bytes, raw_length).await;
@@ -249,7 +328,8 @@ impl Socket for SealedSocket {
         Ok(())
     }
 
-    /// Never returns `Err`. This is cancel-safe, because each datagram is fully processed between two await points.
+    /// Never returns `Err`. This is cancel-safe, because each datagram is fully processed between
+    /// two await points.
     async fn recv(&mut self) -> anyhow::Result<(SocketAddr, ChitchatMessage)> {
         loop {
             let (length, from) = match self.out.socket.recv_from(&mut self.inbound).await {
@@ -261,9 +341,14 @@ impl Socket for SealedSocket {
                     continue;
                 }
             };
-            if self.loss.as_mut().is_some_and(|loss| loss.random.in_1000(loss.in_1000)) {
+            if self
+                .loss
+                .as_mut()
+                .is_some_and(|loss| loss.random.in_1000(loss.in_1000))
+            {
                 continue;
             }
+
             self.counters.metrics().datagrams_in += 1;
             self.counters.metrics().bytes_in += length as u64;
             match self.read(length) {
@@ -285,12 +370,26 @@ mod tests {
         let udp = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let address = udp.local_addr().unwrap();
         let cluster: ClusterName = "fleet".parse().unwrap();
-        let me = Sender { node: "dist-1".parse().unwrap(), address, generation: 1 };
+        let me = Sender {
+            node: "dist-1".parse().unwrap(),
+            address,
+            generation: 1,
+        };
         let sealer = Sealer::new(&cluster, &[7; 32], &me, [0; 16]);
         let (probes, _) = mpsc::channel(1);
         let opener = Opener::new(&cluster, &[[7; 32]]);
         let codec = Codec::new().unwrap();
-        (SealedSocket::new(DatagramSender::new(udp, sealer, Arc::default()), me, opener, codec, probes), address)
+
+        (
+            SealedSocket::new(
+                DatagramSender::new(udp, sealer, Arc::default()),
+                me,
+                opener,
+                codec,
+                probes,
+            ),
+            address,
+        )
     }
 
     /// Starts twelve handshakes and returns how many were sent.
@@ -299,6 +398,7 @@ mod tests {
         let (_other, to) = self::socket().await;
         socket.counters.urgent_handshakes.store(urgent, Relaxed);
         socket.counters.handshakes_to_skip.store(skip, Relaxed);
+
         let mut sent = 0;
         for _ in 0..12 {
             let before = socket.counters.metrics().datagrams_out;

@@ -26,11 +26,12 @@ pub struct GossipSection {
 }
 
 impl GossipSection {
-    /// Resolves the advertised address and calls [`Gossip::start`]. `keys` are the cluster keys, and the first one
-    /// encrypts.
+    /// Resolves the advertised address and calls [`Gossip::start`]. `keys` are the cluster keys,
+    /// and the first one encrypts.
     ///
     /// # Errors
-    /// Fails if gossip cannot start, or if other nodes could not reach this node at `gossip.advertise`.
+    /// Fails if gossip cannot start, or if other nodes could not reach this node at
+    /// `gossip.advertise`.
     pub async fn start(
         &self,
         cluster: ClusterName,
@@ -51,6 +52,7 @@ impl GossipSection {
             seed_refresh: self.seed_refresh,
             lose_in_1000: 0,
         };
+
         Ok(Gossip::start(settings, generation).await?)
     }
 }
@@ -61,51 +63,68 @@ pub fn gossip(section: &Section<'_>, node: Option<&str>) -> GossipSection {
     let listen = section
         .key(
             "listen",
-            "The UDP address to listen on. If `node.advertise` is an IPv6 address, the default host is `[::]`.",
+            "The UDP address to listen on. If `node.advertise` is an IPv6 address, the default \
+             host is `[::]`.",
         )
         .text(&listen_for(node, 7946), socket);
     let gossip = GossipSection {
         listen,
         advertise: section
-            .key("advertise", "The address at which other nodes reach this node's gossip port.")
+            .key(
+                "advertise",
+                "The address at which other nodes reach this node's gossip port.",
+            )
             .otherwise("`node.advertise` and the port of `listen`")
             .optional("10.0.0.7:7946", is_host_port)
             .unwrap_or_else(|| host_port(node.unwrap_or_default(), listen.port())),
         seeds: section
             .key(
                 "seeds",
-                "Nodes to contact at startup, as `HOST:PORT` or SRV names. Without seeds, this node finds \
-                 other nodes in Redis or waits for them to contact it.",
+                "Nodes to contact at startup, as `HOST:PORT` or SRV names. Without seeds, this \
+                 node finds other nodes in Redis or waits for them to contact it.",
             )
             .list(&["10.0.0.5:7946", "_gossip._udp.fleet.example"], |text| {
                 parsed::<Seed>(text).map(|_| text.trim().to_owned())
             }),
-        interval: section.key("interval", "The time between gossip rounds.").duration("200ms", "20ms"..="10s"),
+        interval: section
+            .key("interval", "The time between gossip rounds.")
+            .duration("200ms", "20ms"..="10s"),
         suspect_phi: section
             .key(
                 "suspect_phi",
-                "You should not need to change this. A higher value keeps a node with late heartbeats as a \
-                 gossip partner for longer. It does not affect failure detection.",
+                "You should not need to change this. A higher value keeps a node with late \
+                 heartbeats as a gossip partner for longer. It does not affect failure \
+                 detection.",
             )
             .number(8.0, 1.0..=100.0),
         dead_after: section
             .key(
                 "dead_after",
-                "How long a node must be [suspected](../operate/health.md#failed-nodes) before it is declared \
-                 dead. A second node must also suspect it.",
+                "How long a node must be [suspected](../operate/health.md#failed-nodes) before \
+                 it is declared dead. A second node must also suspect it.",
             )
             .duration("4s", "500ms"..="10m"),
         dead_node_grace: section
-            .key("dead_node_grace", "How long a dead node is remembered. It must be longer than `dead_after`.")
+            .key(
+                "dead_node_grace",
+                "How long a dead node is remembered. It must be longer than `dead_after`.",
+            )
             .duration("15m", "10s"..="7d"),
         seed_refresh: section
-            .key("seed_refresh", "How often the names in `seeds` are resolved again.")
+            .key(
+                "seed_refresh",
+                "How often the names in `seeds` are resolved again.",
+            )
             .duration("30s", "1s"..="1h"),
     };
-    if gossip.dead_node_grace <= gossip.dead_after && section.are_valid(&["dead_after", "dead_node_grace"]) {
+
+    if gossip.dead_node_grace <= gossip.dead_after
+        && section.are_valid(&["dead_after", "dead_node_grace"])
+    {
         section.refuse(
             "dead_node_grace",
-            "must be longer than gossip.dead_after, or nodes are forgotten before they are declared dead",
+            "must be longer than gossip.dead_after, or nodes are forgotten before they are \
+             declared dead",
         );
     }
     gossip
@@ -113,10 +132,17 @@ pub fn gossip(section: &Section<'_>, node: Option<&str>) -> GossipSection {
 
 /// Resolves this machine's advertised name once, because gossip carries an IP address.
 async fn resolve(address: &str, key: &str) -> anyhow::Result<SocketAddr> {
-    let found = tokio::net::lookup_host(address).await.with_context(|| format!("{key}: cannot look up {address}"))?;
+    let found = tokio::net::lookup_host(address)
+        .await
+        .with_context(|| format!("{key}: cannot look up {address}"))?;
     let mut found: Vec<SocketAddr> = found.collect();
     found.sort_by_key(|found| (found.ip().is_loopback(), found.is_ipv6()));
-    let found = found.first().copied().with_context(|| format!("{key}: {address} has no address"))?;
+
+    let found = found
+        .first()
+        .copied()
+        .with_context(|| format!("{key}: {address} has no address"))?;
+
     // Debian maps a machine's own host name to a loopback address, which peers cannot use.
     if found.ip().is_loopback() && address.parse::<SocketAddr>().is_err() {
         bail!(
@@ -133,9 +159,14 @@ mod tests {
 
     #[tokio::test]
     async fn name_that_resolves_to_loopback_is_rejected() {
-        let error =
-            resolve("localhost:7946", "gossip.advertise").await.expect_err("other nodes cannot reach it").to_string();
-        assert!(error.starts_with("gossip.advertise: localhost:7946 is 127.0.0.1:7946 on this machine"), "{error}");
+        let error = resolve("localhost:7946", "gossip.advertise")
+            .await
+            .expect_err("other nodes cannot reach it")
+            .to_string();
+        assert!(
+            error.starts_with("gossip.advertise: localhost:7946 is 127.0.0.1:7946 on this machine"),
+            "{error}"
+        );
         assert!(
             resolve("127.77.0.1:7946", "gossip.advertise").await.is_ok(),
             "a test cluster may use loopback addresses"

@@ -6,37 +6,41 @@
 //!    ^                                                                                       (peers are notified)
 //!    +----------- a newer heartbeat, a direct response, or a helper's acknowledgement ------------------+
 //! ```
-//! As in SWIM (Das, Gupta and Motivala, 2002), a node asks helpers to ping a peer before it declares the peer silent.
-//! There are two additions. A helper starts its own probing immediately, so all nodes reach a decision at about the
-//! same time regardless of when they received the last heartbeat. The first node to decide notifies the others, and
-//! they accept the report if their own pings also went unanswered. Heartbeats are relayed and can be 0.7 s late in a
-//! fleet of 30, so a helper acknowledges a peer only after a direct response.
+//! As in SWIM (Das, Gupta and Motivala, 2002), a node asks helpers to ping a peer before it
+//! declares the peer silent. There are two additions. A helper starts its own probing immediately,
+//! so all nodes reach a decision at about the same time regardless of when they received the last
+//! heartbeat. The first node to decide notifies the others, and they accept the report if their own
+//! pings also went unanswered. Heartbeats are relayed and can be 0.7 s late in a fleet of 30, so a
+//! helper acknowledges a peer only after a direct response.
 //!
-//! Because time is counted in polls, a stall of this process counts as a single poll and cannot make a peer look
-//! silent.
+//! Because time is counted in polls, a stall of this process counts as a single poll and cannot
+//! make a peer look silent.
 
 use super::probe::Nonce;
 
-/// In idle mode (a large fleet without updates), a peer is probed only after this many periods of 0.4 s without a
-/// heartbeat, instead of after one.
+/// In idle mode (a large fleet without updates), a peer is probed only after this many periods of
+/// 0.4 s without a heartbeat, instead of after one.
 ///
 /// Failures are still detected quickly, because one designated node keeps pinging each peer.
 const IDLE_QUIET_PERIODS: u32 = 8;
-/// The number of polls after the first unanswered ping at which other nodes (helpers) are asked to probe the peer.
+/// The number of polls after the first unanswered ping at which other nodes (helpers) are asked to
+/// probe the peer.
 const ASK_HELPERS_AFTER: u32 = 2;
-/// If this node probes a peer because another node asked it to, it waits this many polls before it asks further nodes
-/// for help.
+/// If this node probes a peer because another node asked it to, it waits this many polls before it
+/// asks further nodes for help.
 const HELPER_DELAY: u32 = 6;
 /// The number of polls between asking other nodes to probe the peer and declaring the peer silent.
 const DECLARE_AFTER: u32 = 3;
-/// Another node's failure report is accepted once this node's own pings have gone unanswered for this many polls.
+/// Another node's failure report is accepted once this node's own pings have gone unanswered for
+/// this many polls.
 const ACCEPT_REPORT_AFTER: u32 = 2;
-/// A peer may respond to pings although its gossip heartbeats no longer arrive. After this many polls without a new
-/// heartbeat (5 s, at one poll every 100 ms), its ping responses are ignored, so that it is declared unresponsive.
-/// [`Silence::on_ack`] raises this limit if gossip rounds are long.
+/// A peer may respond to pings although its gossip heartbeats no longer arrive. After this many
+/// polls without a new heartbeat (5 s, at one poll every 100 ms), its ping responses are ignored,
+/// so that it is declared unresponsive. [`Silence::on_ack`] raises this limit if gossip rounds are
+/// long.
 const MAX_POLLS_WITHOUT_HEARTBEAT: u32 = 50;
-/// The interval in polls at which a silent peer is probed again. After [`LONG_SILENCE`] polls, the slower interval
-/// applies.
+/// The interval in polls at which a silent peer is probed again. After [`LONG_SILENCE`] polls, the
+/// slower interval applies.
 const RECHECK_INTERVAL: u32 = 5;
 const SLOW_RECHECK_INTERVAL: u32 = 50;
 const LONG_SILENCE: u32 = 600;
@@ -69,8 +73,8 @@ pub struct Silence<A> {
     silent: bool,
     /// The number of new heartbeats since the peer was declared unresponsive.
     ///
-    /// A single heartbeat does not show that the peer is alive, because it may have been sent before the failure and
-    /// delayed.
+    /// A single heartbeat does not show that the peer is alive, because it may have been sent
+    /// before the failure and delayed.
     rises: u32,
     askers: Vec<(A, Nonce)>,
 }
@@ -96,7 +100,8 @@ impl<A> Silence<A> {
         self.since.is_some() && !self.silent
     }
 
-    /// Whether the peer became silent recently, so that the caller should update its timers more often.
+    /// Whether the peer became silent recently, so that the caller should update its timers more
+    /// often.
     pub fn is_recently_silent(&self) -> bool {
         self.silent && self.since.is_some_and(|since| since < LONG_SILENCE)
     }
@@ -112,15 +117,23 @@ impl<A> Silence<A> {
         None
     }
 
-    /// Handles a poll that found a new heartbeat, when that heartbeat may have been sent before the peer failed.
+    /// Handles a poll that found a new heartbeat, when that heartbeat may have been sent before the
+    /// peer failed.
     pub fn old_heartbeat(&mut self, counts: bool) -> Option<ProbeAction> {
         self.since_heartbeat = 0;
-        if self.silent { Some(ProbeAction::Ping) } else { self.poll(counts, false) }
+        if self.silent {
+            Some(ProbeAction::Ping)
+        } else {
+            self.poll(counts, false)
+        }
     }
 
-    /// Handles a direct or indirect probe response. Returns the nodes that were waiting for an acknowledgement.
+    /// Handles a direct or indirect probe response. Returns the nodes that were waiting for an
+    /// acknowledgement.
     pub fn on_ack(&mut self) -> Vec<(A, Nonce)> {
-        if self.since.is_none() || self.since_heartbeat > MAX_POLLS_WITHOUT_HEARTBEAT.max(12 * self.quiet_at) {
+        if self.since.is_none()
+            || self.since_heartbeat > MAX_POLLS_WITHOUT_HEARTBEAT.max(12 * self.quiet_at)
+        {
             return Vec::new();
         }
         self.mark_alive();
@@ -146,8 +159,8 @@ impl<A> Silence<A> {
         self.asked_for.is_some()
     }
 
-    /// Handles a poll without a new heartbeat. If `counts` is false, the poll is ignored. The caller passes false after
-    /// a stall, or when too many peers are unresponsive at once.
+    /// Handles a poll without a new heartbeat. If `counts` is false, the poll is ignored. The
+    /// caller passes false after a stall, or when too many peers are unresponsive at once.
     pub fn poll(&mut self, counts: bool, is_idle: bool) -> Option<ProbeAction> {
         if !counts {
             return None;
@@ -155,6 +168,7 @@ impl<A> Silence<A> {
         let since = self.since.as_mut()?;
         *since = since.saturating_add(1);
         self.since_heartbeat = self.since_heartbeat.saturating_add(1);
+
         let since = *since;
         if self.silent {
             return self.ask_again(since);
@@ -166,6 +180,7 @@ impl<A> Silence<A> {
             self.asked_for = Some(0);
             return Some(ProbeAction::Ping);
         };
+
         *asked_for += 1;
         if *asked_for >= self.ask_helpers_at + DECLARE_AFTER {
             self.silent = true;
@@ -175,11 +190,20 @@ impl<A> Silence<A> {
             self.silent = true;
             return None;
         }
-        Some(if *asked_for == self.ask_helpers_at { ProbeAction::AskHelpers } else { ProbeAction::Ping })
+
+        Some(if *asked_for == self.ask_helpers_at {
+            ProbeAction::AskHelpers
+        } else {
+            ProbeAction::Ping
+        })
     }
 
     fn ask_again(&self, since: u32) -> Option<ProbeAction> {
-        let pace = if since < LONG_SILENCE { RECHECK_INTERVAL } else { SLOW_RECHECK_INTERVAL };
+        let pace = if since < LONG_SILENCE {
+            RECHECK_INTERVAL
+        } else {
+            SLOW_RECHECK_INTERVAL
+        };
         if !since.is_multiple_of(pace) {
             None
         } else if since.is_multiple_of(2 * pace) {
@@ -189,7 +213,8 @@ impl<A> Silence<A> {
         }
     }
 
-    /// Handles another node's request to probe the peer. Returns true if the peer should be pinged now.
+    /// Handles another node's request to probe the peer. Returns true if the peer should be pinged
+    /// now.
     pub fn on_probe_request(&mut self, asker: A, nonce: Nonce) -> bool {
         if self.since.is_none() {
             return false;
@@ -201,17 +226,22 @@ impl<A> Silence<A> {
         self.begin_to_ask() || self.silent
     }
 
-    /// Handles another node's report that the peer is silent. Returns true if the peer should be pinged now. `trusted`
-    /// is false while too many peers are unresponsive at once.
+    /// Handles another node's report that the peer is silent. Returns true if the peer should be
+    /// pinged now. `trusted` is false while too many peers are unresponsive at once.
     pub fn on_failure_report(&mut self, trusted: bool) -> bool {
         if self.since.is_none() || self.silent {
             return false;
         }
         let begins = self.begin_to_ask();
         self.reported_by_peer |= trusted;
-        if self.reported_by_peer && self.asked_for.is_some_and(|polls| polls >= ACCEPT_REPORT_AFTER) {
+        if self.reported_by_peer
+            && self
+                .asked_for
+                .is_some_and(|polls| polls >= ACCEPT_REPORT_AFTER)
+        {
             self.silent = true;
         }
+
         begins
     }
 
@@ -229,7 +259,8 @@ impl<A> Silence<A> {
 mod tests {
     use super::*;
 
-    /// The number of polls without a heartbeat after which a peer is pinged. It equals two gossip rounds of 200 ms.
+    /// The number of polls without a heartbeat after which a peer is pinged. It equals two gossip
+    /// rounds of 200 ms.
     const QUIET_AT: u32 = 4;
 
     fn alive_peer() -> Silence<u8> {
@@ -275,28 +306,50 @@ mod tests {
     fn silent_peer_needs_an_ack_or_two_heartbeats_to_recover() {
         let mut silence = alive_peer();
         run(&mut silence, 9);
-        assert_eq!(silence.heartbeat(), Some(ProbeAction::Ping), "the heartbeat may predate the failure");
+        assert_eq!(
+            silence.heartbeat(),
+            Some(ProbeAction::Ping),
+            "the heartbeat may predate the failure"
+        );
         assert!(!silence.alive());
+
         silence.on_ack();
         assert!(silence.alive());
         run(&mut silence, 9);
         silence.heartbeat();
         silence.heartbeat();
-        assert!(silence.alive(), "a second heartbeat suffices if pings are blocked");
+        assert!(
+            silence.alive(),
+            "a second heartbeat suffices if pings are blocked"
+        );
     }
 
     #[test]
     fn failure_report_is_accepted_only_after_own_pings_fail() {
         let mut silence = alive_peer();
-        assert!(silence.on_probe_request(7, 1), "the peer is pinged immediately");
-        assert!(!silence.on_probe_request(8, 2), "pings are already in progress");
+        assert!(
+            silence.on_probe_request(7, 1),
+            "the peer is pinged immediately"
+        );
+        assert!(
+            !silence.on_probe_request(8, 2),
+            "pings are already in progress"
+        );
         assert!(!silence.on_failure_report(true));
         assert!(silence.alive(), "the first ping is less than one poll old");
+
         silence.poll(true, false);
         assert!(silence.alive());
         silence.poll(true, false);
-        assert!(!silence.alive(), "reported, and pings went unanswered for two polls");
-        assert_eq!(silence.on_ack(), [(7, 1), (8, 2)], "every requester gets an acknowledgement");
+        assert!(
+            !silence.alive(),
+            "reported, and pings went unanswered for two polls"
+        );
+        assert_eq!(
+            silence.on_ack(),
+            [(7, 1), (8, 2)],
+            "every requester gets an acknowledgement"
+        );
     }
 
     #[test]
@@ -305,7 +358,12 @@ mod tests {
         silence.on_probe_request(7, 1);
         let (silent, acts) = run(&mut silence, 20);
         assert_eq!(silent, Some(HELPER_DELAY + DECLARE_AFTER));
-        assert_eq!(acts.iter().filter(|act| **act == ProbeAction::AskHelpers).count(), 1);
+        assert_eq!(
+            acts.iter()
+                .filter(|act| **act == ProbeAction::AskHelpers)
+                .count(),
+            1
+        );
     }
 
     #[test]
@@ -335,8 +393,12 @@ mod tests {
                 silence.on_ack();
             }
             polls += 1;
-            assert!(polls < 100, "the peer stays alive although no heartbeats arrive");
+            assert!(
+                polls < 100,
+                "the peer stays alive although no heartbeats arrive"
+            );
         }
+
         assert!(polls > MAX_POLLS_WITHOUT_HEARTBEAT);
     }
 

@@ -1,16 +1,16 @@
 //! Keeps this node from gossiping about dead nodes that it knows only from its peers.
 //!
-//! chitchat gossips a dead node for half of `dead_node_grace`, counted from when the *local* node learned of it. With
-//! pods and autoscaling groups, new nodes keep joining. Each one would restart that period and pass the dead node on to
-//! the next new node. The dead node would never be forgotten, and the digest would grow until it no longer fits into a
-//! message.
+//! chitchat gossips a dead node for half of `dead_node_grace`, counted from when the *local* node
+//! learned of it. With pods and autoscaling groups, new nodes keep joining. Each one would restart
+//! that period and pass the dead node on to the next new node. The dead node would never be
+//! forgotten, and the digest would grow until it no longer fits into a message.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use chitchat::{Chitchat, ChitchatId, ChitchatMessage, Deserializable, Serializable as _};
 
-/// A newly discovered node is listed in outgoing gossip digests for this many polls (3 s), even if it shows no sign of
-/// life.
+/// A newly discovered node is listed in outgoing gossip digests for this many polls (3 s), even if
+/// it shows no sign of life.
 ///
 /// This is needed because peers send only the values of nodes that the digest lists.
 const LISTED_POLLS: u32 = 30;
@@ -36,20 +36,27 @@ impl UnseenDeadNodes {
         let states = chitchat.node_states();
         self.nodes.retain(|id, _| states.contains_key(id));
         let mut unseen = BTreeSet::new();
-        for (id, state) in states.iter().filter(|(id, _)| *id != chitchat.self_chitchat_id()) {
+        for (id, state) in states
+            .iter()
+            .filter(|(id, _)| *id != chitchat.self_chitchat_id())
+        {
             let heartbeat = u64::from(state.heartbeat());
-            let record = self.nodes.entry(id.clone()).or_insert(Record { first_heartbeat: heartbeat, polls: 0 });
+            let record = self.nodes.entry(id.clone()).or_insert(Record {
+                first_heartbeat: heartbeat,
+                polls: 0,
+            });
             record.polls = record.polls.saturating_add(1);
             if heartbeat == record.first_heartbeat && record.polls > LISTED_POLLS {
                 unseen.insert(id.clone());
             }
         }
+
         unseen
     }
 }
 
-/// Removes `nodes` from the digest of an outgoing message. Peers still do not send the values of the omitted nodes,
-/// because the peers consider those nodes dead too (see `withhold_dead_nodes`).
+/// Removes `nodes` from the digest of an outgoing message. Peers still do not send the values of
+/// the omitted nodes, because the peers consider those nodes dead too (see `withhold_dead_nodes`).
 pub fn omit(message: &mut ChitchatMessage, nodes: &BTreeSet<ChitchatId>) {
     if let ChitchatMessage::Syn { digest, .. } | ChitchatMessage::SynAck { digest, .. } = message
         && !nodes.is_empty()
@@ -62,7 +69,9 @@ pub fn omit(message: &mut ChitchatMessage, nodes: &BTreeSet<ChitchatId>) {
 
 /// chitchat exposes a digest only as bytes: a 16-bit count followed by the entries.
 fn without(digest: &[u8], nodes: &BTreeSet<ChitchatId>) -> Option<Vec<u8>> {
-    let (mut rest, mut count, mut entries) = (digest.get(2..)?, 0_u16, Vec::new());
+    let mut rest = digest.get(2..)?;
+    let mut count = 0_u16;
+    let mut entries = Vec::new();
     while !rest.is_empty() {
         let id = ChitchatId::deserialize(&mut rest).ok()?;
         let values = rest.split_off(..ENTRY_VALUE_BYTES)?;
@@ -72,5 +81,6 @@ fn without(digest: &[u8], nodes: &BTreeSet<ChitchatId>) -> Option<Vec<u8>> {
             count += 1;
         }
     }
+
     Some([count.serialize_to_vec(), entries].concat())
 }

@@ -1,5 +1,5 @@
-//! The task that sends the orchestrator's lease requests to Redis. It has its own connection, because `WAIT` blocks the
-//! connection and no other command may delay a renewal.
+//! The task that sends the orchestrator's lease requests to Redis. It has its own connection,
+//! because `WAIT` blocks the connection and no other command may delay a renewal.
 
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -14,8 +14,8 @@ use super::scripts::unexpected_reply;
 use super::stats::add;
 use super::{ConnectError, Link, RegistryEvent, within};
 
-/// The capacity of the queue of lease requests. The orchestrator election sends one request at a time, plus an
-/// occasional release.
+/// The capacity of the queue of lease requests. The orchestrator election sends one request at a
+/// time, plus an occasional release.
 const QUEUE_CAPACITY: usize = 16;
 
 static LEASE: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("lease.lua")));
@@ -34,13 +34,27 @@ struct LeaseTask {
 }
 
 impl LeaseTask {
-    async fn run(mut self, mut commands: mpsc::Receiver<LeaseCommand>, out: mpsc::Sender<RegistryEvent>) {
+    async fn run(
+        mut self,
+        mut commands: mpsc::Receiver<LeaseCommand>,
+        out: mpsc::Sender<RegistryEvent>,
+    ) {
         while let Some(command) = commands.recv().await {
             match command {
                 LeaseCommand::Flush(done) => _ = done.send(()),
                 LeaseCommand::Request(request) => {
-                    let (role, number, answer) = (request.role, request.number, self.answer(&request).await);
-                    if out.send(RegistryEvent::Lease { role, number, answer }).await.is_err() {
+                    let role = request.role;
+                    let number = request.number;
+                    let answer = self.answer(&request).await;
+                    if out
+                        .send(RegistryEvent::Lease {
+                            role,
+                            number,
+                            answer,
+                        })
+                        .await
+                        .is_err()
+                    {
                         return;
                     }
                 }
@@ -50,15 +64,17 @@ impl LeaseTask {
 
     async fn answer(&mut self, request: &LeaseRequest) -> LeaseResponse {
         let limit = request.ttl / 3;
-        let answer =
-            tokio::time::timeout(limit, self.send(request)).await.unwrap_or(Err(ConnectError::TimedOut(limit)));
+        let answer = tokio::time::timeout(limit, self.send(request))
+            .await
+            .unwrap_or(Err(ConnectError::TimedOut(limit)));
         answer.unwrap_or_else(|problem| {
             add(&self.link.stats.failures, 1);
             LeaseResponse::Unreachable(problem.to_string())
         })
     }
 
-    /// Sends one request. After any failure the connection is dropped, because a new one may reach a healthier server.
+    /// Sends one request. After any failure the connection is dropped, because a new one may reach
+    /// a healthier server.
     async fn send(&mut self, request: &LeaseRequest) -> Result<LeaseResponse, ConnectError> {
         let mut connection = match self.connection.take() {
             Some(connection) => connection,
@@ -72,6 +88,7 @@ impl LeaseTask {
             tracing::warn!(role = %request.role, replicas = self.replicas, "a lease did not reach enough replicas of Redis");
             answer = LeaseResponse::NotReplicated { epoch };
         }
+
         self.connection = Some(connection);
         Ok(answer)
     }
@@ -89,22 +106,30 @@ impl LeaseTask {
         };
         let mut call = LEASE.key(keys.lease(request.role));
         call.key(keys.term(request.role));
-        call.arg(operation).arg(request.node.as_str()).arg(request.run.to_string()).arg(number);
+        call.arg(operation)
+            .arg(request.node.as_str())
+            .arg(request.run.to_string())
+            .arg(number);
         call.arg(request.ttl.as_millis() as u64);
+
         let reply: Vec<String> = within(self.link.timeout, call.invoke_async(connection)).await?;
         if reply.last().is_some_and(|operation| operation == "blind") {
             tracing::warn!(
                 role = %request.role,
-                "Redis does not allow this agent to run INFO replication, so a failover that loses writes \
-                 could issue a term twice; allow it with `ACL SETUSER NAME +info`"
+                "Redis does not allow this agent to run INFO replication, so a failover that \
+                 loses writes could issue a term twice; allow it with `ACL SETUSER NAME +info`"
             );
         }
         Ok(parse_reply(&reply)?)
     }
 
-    /// Returns whether enough replicas have the lease. `WAIT` counts the replicas that have all of this connection's
-    /// writes.
-    async fn replicated(&self, connection: &mut MultiplexedConnection, limit: Duration) -> Result<bool, ConnectError> {
+    /// Returns whether enough replicas have the lease. `WAIT` counts the replicas that have all of
+    /// this connection's writes.
+    async fn replicated(
+        &self,
+        connection: &mut MultiplexedConnection,
+        limit: Duration,
+    ) -> Result<bool, ConnectError> {
         let mut wait = redis::cmd("WAIT");
         wait.arg(self.replicas).arg(limit.as_millis() as u64);
         let have: u32 = within(limit * 2, wait.query_async(connection)).await?;
@@ -116,15 +141,26 @@ fn parse_reply(reply: &[String]) -> RedisResult<LeaseResponse> {
     let fields: Vec<&str> = reply.iter().map(String::as_str).collect();
     let number = |text: &str| text.parse::<u64>().map_err(|_| unexpected_reply("lease"));
     Ok(match fields[..] {
-        ["granted", epoch, wait] | ["granted", epoch, wait, "blind"] => {
-            LeaseResponse::Granted { epoch: number(epoch)?, wait: Duration::from_millis(number(wait)?) }
-        }
+        ["granted", epoch, wait] | ["granted", epoch, wait, "blind"] => LeaseResponse::Granted {
+            epoch: number(epoch)?,
+            wait: Duration::from_millis(number(wait)?),
+        },
         ["held", node, run, epoch, left] => {
             let node = NodeId::new(node).map_err(|_| unexpected_reply("lease"))?;
             let run = run.parse().map_err(|_| unexpected_reply("lease"))?;
-            let by = LeaseHolder { node, token: Token { epoch: number(epoch)?, run } };
+            let by = LeaseHolder {
+                node,
+                token: Token {
+                    epoch: number(epoch)?,
+                    run,
+                },
+            };
+
             // A value of -1 would mean a lease without a TTL, which the script never creates.
-            LeaseResponse::Held { by, left: Duration::from_millis(left.parse().unwrap_or(0)) }
+            LeaseResponse::Held {
+                by,
+                left: Duration::from_millis(left.parse().unwrap_or(0)),
+            }
         }
         ["lost"] => LeaseResponse::Lost,
         ["released"] => LeaseResponse::Released,
@@ -133,8 +169,19 @@ fn parse_reply(reply: &[String]) -> RedisResult<LeaseResponse> {
 }
 
 /// Spawns the lease task and returns its command queue.
-pub(super) fn start(link: Link, replicas: u32, events: mpsc::Sender<RegistryEvent>) -> mpsc::Sender<LeaseCommand> {
+pub(super) fn start(
+    link: Link,
+    replicas: u32,
+    events: mpsc::Sender<RegistryEvent>,
+) -> mpsc::Sender<LeaseCommand> {
     let (commands, queue) = mpsc::channel(QUEUE_CAPACITY);
-    tokio::spawn(LeaseTask { link, replicas, connection: None }.run(queue, events));
+    tokio::spawn(
+        LeaseTask {
+            link,
+            replicas,
+            connection: None,
+        }
+        .run(queue, events),
+    );
     commands
 }

@@ -1,5 +1,5 @@
-//! Computes which of this node's records in Redis (its projection) have changed, so that only changes are written. This
-//! module does no I/O.
+//! Computes which of this node's records in Redis (its projection) have changed, so that only
+//! changes are written. This module does no I/O.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -10,26 +10,27 @@ use mtxfleet_wire::{LegRecord, NodeRecord, StreamRecord};
 /// The records that Redis last accepted, keyed by name.
 #[derive(Debug, Default)]
 pub(super) struct Written {
-    /// The complete set of this node's records that Redis last accepted, or `None` if there is none.
+    /// The complete set of this node's records that Redis last accepted, or `None` if there is
+    /// none.
     pub held: Option<Arc<Projection>>,
     /// The node record as last written, or an empty string before the first write.
     pub node: String,
     streams: HashMap<String, StreamRecord>,
-    /// The list of stream records from which `streams` was built, if Redis accepted every stream in it. Keeping it
-    /// avoids comparing an unchanged list every second.
+    /// The list of stream records from which `streams` was built, if Redis accepted every stream in
+    /// it. Keeping it avoids comparing an unchanged list every second.
     streams_source: Option<Arc<[StreamRecord]>>,
     legs: HashMap<String, LegRecord>,
     offline: HashMap<String, NodeRecord>,
 }
 
-/// The differences between this node's current records and those that Redis holds. The entries borrow from the current
-/// records.
+/// The differences between this node's current records and those that Redis holds. The entries
+/// borrow from the current records.
 pub(super) struct Delta<'a> {
     pub node: String,
     pub streams: Changes<'a, StreamRecord>,
     pub legs: Changes<'a, LegRecord>,
-    /// Changes to the records that mark dead peers as offline. Such a record is not deleted from Redis when this node
-    /// stops listing the peer.
+    /// Changes to the records that mark dead peers as offline. Such a record is not deleted from
+    /// Redis when this node stops listing the peer.
     pub offline: Changes<'a, NodeRecord>,
 }
 
@@ -44,24 +45,48 @@ impl Written {
     pub(super) fn delta<'a>(&self, wanted: &'a Projection) -> Option<Delta<'a>> {
         let node = json(&wanted.node);
         let streams = match &self.streams_source {
-            Some(streams) if Arc::ptr_eq(streams, &wanted.streams) => Changes { set: Vec::new(), remove: Vec::new() },
-            _ => Changes::between(&self.streams, &wanted.streams, |record| record.stream.as_str()),
+            Some(streams) if Arc::ptr_eq(streams, &wanted.streams) => Changes {
+                set: Vec::new(),
+                remove: Vec::new(),
+            },
+            _ => Changes::between(&self.streams, &wanted.streams, |record| {
+                record.stream.as_str()
+            }),
         };
         let legs = Changes::between(&self.legs, &wanted.legs, |record| record.leg.as_str());
-        let offline = Changes::between(&self.offline, &wanted.offline, |record| record.node.as_str());
-        let is_held = node == self.node && streams.is_empty() && legs.is_empty() && offline.set.is_empty();
-        (!is_held).then_some(Delta { node, streams, legs, offline })
+        let offline = Changes::between(&self.offline, &wanted.offline, |record| {
+            record.node.as_str()
+        });
+        let is_held =
+            node == self.node && streams.is_empty() && legs.is_empty() && offline.set.is_empty();
+
+        (!is_held).then_some(Delta {
+            node,
+            streams,
+            legs,
+            offline,
+        })
     }
 
     /// Records that Redis accepted `delta`.
     ///
-    /// Redis did not write the streams in `kept_by_others`, because other nodes became their owners more recently.
-    /// Those streams will be sent again.
-    pub(super) fn commit(&mut self, wanted: &Arc<Projection>, delta: Delta<'_>, kept_by_others: &[String]) {
-        (self.held, self.node) = (Some(Arc::clone(wanted)), delta.node);
+    /// Redis did not write the streams in `kept_by_others`, because other nodes became their owners
+    /// more recently. Those streams will be sent again.
+    pub(super) fn commit(
+        &mut self,
+        wanted: &Arc<Projection>,
+        delta: Delta<'_>,
+        kept_by_others: &[String],
+    ) {
+        self.held = Some(Arc::clone(wanted));
+        self.node = delta.node;
         delta.streams.apply(&mut self.streams);
-        kept_by_others.iter().for_each(|name| _ = self.streams.remove(name));
-        self.streams_source = kept_by_others.is_empty().then(|| Arc::clone(&wanted.streams));
+        kept_by_others
+            .iter()
+            .for_each(|name| _ = self.streams.remove(name));
+        self.streams_source = kept_by_others
+            .is_empty()
+            .then(|| Arc::clone(&wanted.streams));
         delta.legs.apply(&mut self.legs);
         delta.offline.apply(&mut self.offline);
     }
@@ -72,8 +97,14 @@ impl<'a, R: Clone + PartialEq> Changes<'a, R> {
         let wanted: HashSet<&str> = new.iter().map(name).collect();
         let named = new.iter().map(|record| (name(record), record));
         Self {
-            set: named.filter(|(name, record)| old.get(*name) != Some(*record)).collect(),
-            remove: old.keys().filter(|name| !wanted.contains(name.as_str())).cloned().collect(),
+            set: named
+                .filter(|(name, record)| old.get(*name) != Some(*record))
+                .collect(),
+            remove: old
+                .keys()
+                .filter(|name| !wanted.contains(name.as_str()))
+                .cloned()
+                .collect(),
         }
     }
 
@@ -83,10 +114,15 @@ impl<'a, R: Clone + PartialEq> Changes<'a, R> {
 
     fn apply(self, old: &mut HashMap<String, R>) {
         self.remove.iter().for_each(|name| _ = old.remove(name));
-        old.extend(self.set.into_iter().map(|(name, record)| (name.to_owned(), record.clone())));
+        old.extend(
+            self.set
+                .into_iter()
+                .map(|(name, record)| (name.to_owned(), record.clone())),
+        );
     }
 }
 
 pub(super) fn json(record: &impl serde::Serialize) -> String {
-    serde_json::to_string(record).expect("records have string keys, and non-finite numbers serialize as null")
+    serde_json::to_string(record)
+        .expect("records have string keys, and non-finite numbers serialize as null")
 }

@@ -1,13 +1,13 @@
-//! Stores the encrypted copy of the fleet settings. The key has no expiry, so `volatile-*` eviction policies leave it
-//! alone.
+//! Stores the encrypted copy of the fleet settings. The key has no expiry, so `volatile-*` eviction
+//! policies leave it alone.
 
 use mtxfleet_redis::ConnectError;
 use redis::FromRedisValue;
 
 use super::Link;
 
-/// Reads and writes the encrypted copy of the fleet settings in Redis. Each method opens its own connection, because
-/// they are called only about once a minute.
+/// Reads and writes the encrypted copy of the fleet settings in Redis. Each method opens its own
+/// connection, because they are called only about once a minute.
 #[derive(Debug, Clone)]
 pub struct SettingsCopy(pub(super) Link);
 
@@ -15,13 +15,15 @@ impl SettingsCopy {
     /// # Errors
     /// Fails if Redis is unreachable or rejects the command.
     pub async fn load(&self, name: &str) -> Result<Option<Vec<u8>>, ConnectError> {
-        self.query(redis::cmd("HGET").arg(self.key()).arg(name)).await
+        self.query(redis::cmd("HGET").arg(self.key()).arg(name))
+            .await
     }
 
     /// # Errors
     /// Fails if Redis is unreachable or rejects the command.
     pub async fn save(&self, name: &str, copy: &[u8]) -> Result<(), ConnectError> {
-        self.query(redis::cmd("HSET").arg(self.key()).arg(name).arg(copy)).await
+        self.query(redis::cmd("HSET").arg(self.key()).arg(name).arg(copy))
+            .await
     }
 
     fn key(&self) -> String {

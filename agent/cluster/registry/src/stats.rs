@@ -10,8 +10,8 @@ use mtxfleet_sys::metrics;
 use mtxfleet_sys::metrics::Collector;
 use mtxfleet_wire::NodeId;
 
-/// Redis is reported as slow if a response takes this long. Taking a lease and admitting a drain each need several
-/// round trips.
+/// Redis is reported as slow if a response takes this long. Taking a lease and admitting a drain
+/// each need several round trips.
 const SLOW: Duration = Duration::from_millis(500);
 
 /// Counters since the agent started.
@@ -22,8 +22,8 @@ pub struct RegistryStats {
     /// Commands and connection attempts that failed or timed out.
     pub failures: AtomicU64,
     pub projections: AtomicU64,
-    /// The number of times that all of this node's records were written instead of only the changes. That happens on a
-    /// new connection, or if Redis did not hold the last write.
+    /// The number of times that all of this node's records were written instead of only the
+    /// changes. That happens on a new connection, or if Redis did not hold the last write.
     pub full_projections: AtomicU64,
     pub events_written: AtomicU64,
     /// Events that were dropped because they were too old or the queue was full.
@@ -40,7 +40,10 @@ impl RegistryStats {
         let stats = Arc::clone(self);
         Box::new(move || {
             let problem = stats.problem.lock().unwrap_or_else(PoisonError::into_inner);
-            problem.iter().map(|(kind, why)| kind.found(&node, why.as_str())).collect()
+            problem
+                .iter()
+                .map(|(kind, why)| kind.found(&node, why.as_str()))
+                .collect()
         })
     }
 
@@ -49,7 +52,12 @@ impl RegistryStats {
     }
 
     pub(super) fn record_latency(&self, time: Duration) {
-        let why = || (&kinds::REDIS_SLOW, format!("responses take more than {} ms", SLOW.as_millis()));
+        let why = || {
+            (
+                &kinds::REDIS_SLOW,
+                format!("responses take more than {} ms", SLOW.as_millis()),
+            )
+        };
         self.note((time >= SLOW).then(why));
     }
 
@@ -71,7 +79,10 @@ impl RegistryStats {
                 (&REPORTS, &stats.worker_reports),
                 (&SKIPPED, &stats.records_skipped),
             ];
-            counters.into_iter().map(|(metric, count)| metric.sample(get(count) as f64)).collect()
+            counters
+                .into_iter()
+                .map(|(metric, count)| metric.sample(get(count) as f64))
+                .collect()
         })
     }
 }

@@ -10,11 +10,12 @@ use tokio::sync::Mutex;
 
 use super::{ConnectError, Link, RegistrySettings};
 
-/// The timeout for one read. The registry's own timeout can be longer than a user will wait for a page.
+/// The timeout for one read. The registry's own timeout can be longer than a user will wait for a
+/// page.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The maximum number of hash fields read. The hash can be large, because a killed worker's record stays for a day and
-/// its successor may use a different name.
+/// The maximum number of hash fields read. The hash can be large, because a killed worker's record
+/// stays for a day and its successor may use a different name.
 const MAX_FIELDS: usize = 20_000;
 
 /// Reads the workers' records from Redis. It is cheap to clone.
@@ -36,11 +37,14 @@ impl RecordsInRedis {
     }
 
     pub(super) fn new(link: Link) -> Self {
-        Self { link, connection: Arc::default() }
+        Self {
+            link,
+            connection: Arc::default(),
+        }
     }
 
-    /// Returns the distinct records, and the number of fields that were omitted or unreadable. It takes at most two
-    /// seconds.
+    /// Returns the distinct records, and the number of fields that were omitted or unreadable. It
+    /// takes at most two seconds.
     ///
     /// # Errors
     /// Returns a description of why Redis could not be read.
@@ -67,15 +71,24 @@ impl RecordsInRedis {
     }
 }
 
-async fn scan(link: &Link, connection: &mut MultiplexedConnection) -> Result<(Vec<WorkerRecord>, usize), ConnectError> {
+async fn scan(
+    link: &Link,
+    connection: &mut MultiplexedConnection,
+) -> Result<(Vec<WorkerRecord>, usize), ConnectError> {
     let key = link.keys.workers();
     let all: usize = link.query(connection, redis::cmd("HLEN").arg(&key)).await?;
-    let (mut records, mut fields_seen) = (Vec::<WorkerRecord>::new(), 0);
+    let mut records = Vec::<WorkerRecord>::new();
+    let mut fields_seen = 0;
     let take = |fields: Vec<(String, String)>| {
-        records.extend(fields.iter().filter_map(|(_, text)| serde_json::from_str(text).ok()));
+        records.extend(
+            fields
+                .iter()
+                .filter_map(|(_, text)| serde_json::from_str(text).ok()),
+        );
         fields_seen += fields.len();
         fields_seen < MAX_FIELDS
     };
+
     link.scan(connection, &key, take).await?;
     // `HSCAN` can return a field twice while the hash grows.
     records.sort_by(|a, b| (&a.worker, &a.stream).cmp(&(&b.worker, &b.stream)));

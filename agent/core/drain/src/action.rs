@@ -15,7 +15,8 @@ pub enum Action {
     PhaseEntered(Phase),
     /// The drain was cancelled, and the node returns to service.
     Cancelled(DrainRecord),
-    /// The drain aborted for the given reason. The node should refuse the orchestrator's drain requests for a while.
+    /// The drain aborted for the given reason. The node should refuse the orchestrator's drain
+    /// requests for a while.
     Decline(String),
     /// All five phases have finished, and the node is out of service.
     Ended(DrainRecord),

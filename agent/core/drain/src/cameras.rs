@@ -1,15 +1,18 @@
-//! Tracks each camera of an ingestion node during a drain, and builds the per-camera results for the drain record.
+//! Tracks each camera of an ingestion node during a drain, and builds the per-camera results for
+//! the drain record.
 
 use std::time::Duration;
 
-use mtxfleet_wire::{CameraEnd, CameraOutcome, CameraSource, LegEnd, LegId, Mono, Phase, StreamName, UnixMillis};
+use mtxfleet_wire::{
+    CameraEnd, CameraOutcome, CameraSource, LegEnd, LegId, Mono, Phase, StreamName, UnixMillis,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::drain::Drain;
 use crate::observation::{IngestionSide, ObservedLeg};
 
-/// The time that a worker needs to move from the camera's next owner back to a distribution node. That node may have to
-/// wait for a keyframe.
+/// The time that a worker needs to move from the camera's next owner back to a distribution node.
+/// That node may have to wait for a keyframe.
 const BRIDGE_RETURN_GRACE: Duration = Duration::from_secs(10);
 
 /// The progress of one camera's handover.
@@ -23,8 +26,8 @@ pub(crate) struct CameraProgress {
     /// When a publishing camera was disconnected.
     pub(crate) disconnected: Option<UnixMillis>,
     pub(crate) away_ms: Option<u64>,
-    /// The longest gap in video, in milliseconds, that any worker reported for this camera. `frame_interval_us` comes
-    /// from the same report.
+    /// The longest gap in video, in milliseconds, that any worker reported for this camera.
+    /// `frame_interval_us` comes from the same report.
     pub(crate) worker_misses_ms: Option<u64>,
     pub(crate) frame_interval_us: u64,
     #[serde(skip)]
@@ -34,8 +37,8 @@ pub(crate) struct CameraProgress {
 /// Camera state that is not saved, because a restarted agent rebuilds it from observations.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct LiveCamera {
-    /// The camera publishes through `mtxfleet balancer`, which sends its stream to both this node and another node. The
-    /// camera therefore moves without a disconnect, like a pulled camera.
+    /// The camera publishes through `mtxfleet balancer`, which sends its stream to both this node
+    /// and another node. The camera therefore moves without a disconnect, like a pulled camera.
     pub(crate) is_held: bool,
     /// When another node was first seen to have the camera.
     pub(crate) owner_seen: Option<Mono>,
@@ -43,10 +46,11 @@ pub(crate) struct LiveCamera {
     pub(crate) silent_since: Option<Mono>,
     /// When this node stopped advertising itself as the owner of a publishing camera's stream.
     pub(crate) withdrawn: Option<Mono>,
-    /// When a publishing camera was disconnected: [`CameraProgress::disconnected`] in monotonic time. After an agent
-    /// restart, this is the time of the restart.
+    /// When a publishing camera was disconnected: [`CameraProgress::disconnected`] in monotonic
+    /// time. After an agent restart, this is the time of the restart.
     pub(crate) disconnected_at: Option<Mono>,
-    /// When a publishing camera was last disconnected a second time, because it had reconnected to this node.
+    /// When a publishing camera was last disconnected a second time, because it had reconnected to
+    /// this node.
     pub(crate) disconnected_again: Option<Mono>,
 }
 
@@ -71,10 +75,14 @@ impl CameraProgress {
 
     fn outcome(&self, stream: &StreamName) -> CameraOutcome {
         let frames = |ms: u64| (ms * 1000).checked_div(self.frame_interval_us);
-        // Split the worker's gap in two. The camera sent nothing while it was disconnected, so only the rest of the gap
-        // counts as missed frames.
-        let not_sent = self.worker_misses_ms.and_then(|ms| frames(ms.min(self.away_ms?)));
-        let missed = self.worker_misses_ms.and_then(|ms| frames(ms.saturating_sub(self.away_ms?)));
+        // Split the worker's gap in two. The camera sent nothing while it was disconnected, so only
+        // the rest of the gap counts as missed frames.
+        let not_sent = self
+            .worker_misses_ms
+            .and_then(|ms| frames(ms.min(self.away_ms?)));
+        let missed = self
+            .worker_misses_ms
+            .and_then(|ms| frames(ms.saturating_sub(self.away_ms?)));
         CameraOutcome {
             stream: stream.clone(),
             source: self.source,
@@ -89,18 +97,25 @@ impl CameraProgress {
 impl Drain {
     /// The streams that MediaMTX on this node must drop, even if they are configured.
     pub fn released(&self) -> Vec<StreamName> {
-        self.cameras.iter().filter(|(_, camera)| camera.released).map(|(stream, _)| stream.clone()).collect()
+        self.cameras
+            .iter()
+            .filter(|(_, camera)| camera.released)
+            .map(|(stream, _)| stream.clone())
+            .collect()
     }
 
-    /// Whether MediaMTX may drop the camera's stream, because no worker reads it from this node any longer.
+    /// Whether MediaMTX may drop the camera's stream, because no worker reads it from this node any
+    /// longer.
     pub fn is_released(&self, stream: &StreamName) -> bool {
-        self.cameras.get(stream).is_some_and(|camera| camera.released)
+        self.cameras
+            .get(stream)
+            .is_some_and(|camera| camera.released)
     }
 
     /// Whether this node still advertises itself as the stream's owner.
     ///
-    /// It stops doing so when another node has the stream, or shortly before it disconnects the camera. Distribution
-    /// nodes then stop resolving the stream to this node.
+    /// It stops doing so when another node has the stream, or shortly before it disconnects the
+    /// camera. Distribution nodes then stop resolving the stream to this node.
     pub fn claims(&self, stream: &StreamName) -> bool {
         let withdrawn = |camera: &CameraProgress| {
             camera.live.owner_seen.is_some()
@@ -117,24 +132,31 @@ impl Drain {
     }
 
     pub(crate) fn camera_outcomes(&self) -> Vec<CameraOutcome> {
-        self.cameras.iter().map(|(stream, camera)| camera.outcome(stream)).collect()
+        self.cameras
+            .iter()
+            .map(|(stream, camera)| camera.outcome(stream))
+            .collect()
     }
 
-    /// Counts the legs that were disconnected. Their workers may have missed frames that only this node recorded.
+    /// Counts the legs that were disconnected. Their workers may have missed frames that only this
+    /// node recorded.
     pub(crate) fn disconnected_workers(&self) -> u32 {
-        self.legs.values().filter(|leg| leg.end == LegEnd::Disconnected).count() as u32
+        self.legs
+            .values()
+            .filter(|leg| leg.end == LegEnd::Disconnected)
+            .count() as u32
     }
 
-    /// Returns the time since the current phase last made progress. This is the time that counts against the phase's
-    /// deadline.
+    /// Returns the time since the current phase last made progress. This is the time that counts
+    /// against the phase's deadline.
     pub(crate) fn without_progress(&self, now: Mono) -> Duration {
         self.spent_in_phase(now).saturating_sub(self.progress())
     }
 
     /// Returns how long after the start of the current phase its deadline starts to count.
     ///
-    /// This is zero except in phase 3, where the deadline counts from the last camera move or from when disconnects are
-    /// allowed, whichever is later.
+    /// This is zero except in phase 3, where the deadline counts from the last camera move or from
+    /// when disconnects are allowed, whichever is later.
     pub(crate) fn progress(&self) -> Duration {
         if self.phase == Phase::WorkerMigration {
             self.moved_after.max(self.disconnect_delay())
@@ -147,25 +169,43 @@ impl Drain {
         self.legs.get(leg).is_some_and(|known| known.bridge)
     }
 
-    /// Returns the extra time after the deadline for workers that still read directly from a camera's next owner. Only
-    /// this drain can tell them to return to a distribution node.
+    /// Returns the extra time after the deadline for workers that still read directly from a
+    /// camera's next owner. Only this drain can tell them to return to a distribution node.
     pub(crate) fn grace_for_bridges(&self) -> Duration {
-        let bridges = self.legs.values().any(|leg| leg.bridge && leg.end == LegEnd::Here);
-        if bridges { BRIDGE_RETURN_GRACE } else { Duration::ZERO }
+        let bridges = self
+            .legs
+            .values()
+            .any(|leg| leg.bridge && leg.end == LegEnd::Here);
+        if bridges {
+            BRIDGE_RETURN_GRACE
+        } else {
+            Duration::ZERO
+        }
     }
 
-    /// Returns the legs that this drain affects. These are the legs on this node, the legs on nodes that pull from this
-    /// node, and workers' temporary legs (bridges) on a camera's next owner.
-    pub(crate) fn affected_legs(&self, here: &[ObservedLeg], side: Option<&IngestionSide>) -> Vec<ObservedLeg> {
+    /// Returns the legs that this drain affects. These are the legs on this node, the legs on nodes
+    /// that pull from this node, and workers' temporary legs (bridges) on a camera's next owner.
+    pub(crate) fn affected_legs(
+        &self,
+        here: &[ObservedLeg],
+        side: Option<&IngestionSide>,
+    ) -> Vec<ObservedLeg> {
         let mut legs = here.to_vec();
         let Some(side) = side else { return legs };
         legs.extend(side.legs_elsewhere.iter().cloned());
         let bridges = side.legs_at_owners.iter().filter(|leg| {
             let left_for_it = self.legs.iter().any(|(id, known)| {
-                !known.bridge && known.asked_once && known.at.is_some() && *id != leg.leg && same_reader(known, leg)
+                !known.bridge
+                    && known.asked_once
+                    && known.at.is_some()
+                    && *id != leg.leg
+                    && same_reader(known, leg)
             });
-            self.legs.get(&leg.leg).map_or(left_for_it, |known| known.bridge)
+            self.legs
+                .get(&leg.leg)
+                .map_or(left_for_it, |known| known.bridge)
         });
+
         legs.extend(bridges.cloned());
         legs
     }
@@ -175,19 +215,26 @@ impl Drain {
         self.ingestion = true;
         for seen in &side.cameras {
             let new = || CameraProgress::new(seen.source);
-            self.cameras.entry(seen.stream.clone()).or_insert_with(new).source = seen.source;
+            self.cameras
+                .entry(seen.stream.clone())
+                .or_insert_with(new)
+                .source = seen.source;
         }
+
         let mut has_moved = false;
         for (stream, camera) in &mut self.cameras {
             let owner = side.owners.get(stream);
             let here = side.has(stream);
             if here {
-                // A publishing camera that is on both this node and another must be publishing through `mtxfleet
-                // balancer`, which sends its stream to both. That does not apply if the drain has disconnected the
-                // camera. It has then come back here, and the other node's claim to it is stale.
-                camera.live.is_held =
-                    camera.source == CameraSource::Pushed && owner.is_some() && camera.disconnected.is_none();
+                // A publishing camera that is on both this node and another must be publishing
+                // through `mtxfleet balancer`, which sends its stream to both. That does not apply
+                // if the drain has disconnected the camera. It has then come back here, and the
+                // other node's claim to it is stale.
+                camera.live.is_held = camera.source == CameraSource::Pushed
+                    && owner.is_some()
+                    && camera.disconnected.is_none();
             }
+
             let is_elsewhere = owner.is_some() && !(here && camera.must_reconnect());
             camera.live.owner_seen = is_elsewhere.then(|| camera.live.owner_seen.unwrap_or(now));
             if let (Some(owner), false) = (owner, here) {
@@ -195,7 +242,9 @@ impl Drain {
                 camera.end = CameraEnd::At(owner.node.clone());
             }
         }
-        // A camera that moves restarts the phase's deadline, but only if the deadline has not passed yet.
+
+        // A camera that moves restarts the phase's deadline, but only if the deadline has not
+        // passed yet.
         let in_time = self.without_progress(now) < self.settings.camera_deadline;
         if has_moved && in_time && self.phase == Phase::WorkerMigration {
             self.moved_after = self.spent_in_phase(now);

@@ -15,12 +15,12 @@ pub struct LegProgress {
     pub stream: StreamName,
     /// The node that the leg is connected to, or `None` for this node.
     pub at: Option<NodeId>,
-    /// True if the leg is a bridge: it reads directly from the camera's next owner until the worker can return to a
-    /// distribution node.
+    /// True if the leg is a bridge: it reads directly from the camera's next owner until the worker
+    /// can return to a distribution node.
     pub bridge: bool,
     pub acknowledged: bool,
-    /// Whether this leg's worker has been sent the drain notice since the agent started. This is not saved, because an
-    /// agent may be killed between saving a leg and notifying its worker.
+    /// Whether this leg's worker has been sent the drain notice since the agent started. This is
+    /// not saved, because an agent may be killed between saving a leg and notifying its worker.
     #[serde(skip)]
     pub notified: bool,
     /// The leg has been told to move since the agent started.
@@ -31,8 +31,8 @@ pub struct LegProgress {
     pub moved_to: Option<NodeId>,
     pub end: LegEnd,
     pub counters: Option<StitchCounters>,
-    /// `lost_before` is the number of packets that the worker had already lost before the drain. `missed_before` is the
-    /// number of frames that it had already missed.
+    /// `lost_before` is the number of packets that the worker had already lost before the drain.
+    /// `missed_before` is the number of frames that it had already missed.
     pub lost_before: Option<u64>,
     pub missed_before: Option<u64>,
     pub extra_pause_ms: Option<u64>,
@@ -43,10 +43,15 @@ pub struct LegProgress {
 }
 
 impl LegProgress {
-    /// Allows a failed move to be retried after a delay, because the destination may have been down only briefly.
+    /// Allows a failed move to be retried after a delay, because the destination may have been down
+    /// only briefly.
     pub(crate) fn retry_if_due(&mut self, now: Mono) {
-        if self.failed.is_some() && now.since(*self.failed_since.get_or_insert(now)) >= MOVE_RETRY_DELAY {
-            (self.asked, self.failed, self.failed_since) = (false, None, None);
+        if self.failed.is_some()
+            && now.since(*self.failed_since.get_or_insert(now)) >= MOVE_RETRY_DELAY
+        {
+            self.asked = false;
+            self.failed = None;
+            self.failed_since = None;
         }
     }
 }

@@ -1,5 +1,5 @@
-//! The drain state machine, which takes a node out of service in five phases without making workers lose frames. The
-//! node crate drives it and carries out the actions that it returns.
+//! The drain state machine, which takes a node out of service in five phases without making workers
+//! lose frames. The node crate drives it and carries out the actions that it returns.
 //!
 //! ```text
 //!  request
@@ -18,12 +18,13 @@
 //! | 4 | [`phase_4_viewer_draining`] | Lets viewers leave, then disconnects the rest | No viewer remains |
 //! | 5 | [`phase_5_cleanup`] | Checks for sessions, produces the record | No session remains |
 //!
-//! [`CameraMove`] runs phase 3 of an ingestion node on its own, to hand over some cameras while the node stays in
-//! service.
+//! [`CameraMove`] runs phase 3 of an ingestion node on its own, to hand over some cameras while the
+//! node stays in service.
 //!
-//! A phase that reaches its deadline ends anyway and records what it was waiting for ([`Blocker`]). The state machine
-//! performs no I/O. It receives an [`Observation`], which includes the time, and returns [`Action`]s. Its state is
-//! serializable, so a restarted agent can continue the drain ([`Drain::resume`]).
+//! A phase that reaches its deadline ends anyway and records what it was waiting for ([`Blocker`]).
+//! The state machine performs no I/O. It receives an [`Observation`], which includes the time, and
+//! returns [`Action`]s. Its state is serializable, so a restarted agent can continue the drain
+//! ([`Drain::resume`]).
 
 mod action;
 mod blockers;
@@ -51,7 +52,8 @@ pub use camera_move::CameraMove;
 pub use drain::{Drain, DrainSpec};
 pub use leg::LegProgress;
 pub use observation::{
-    Archived, IngestionSide, Observation, ObservedCamera, ObservedLeg, Owner, Polls, Pull, Reader, Successor,
+    Archived, IngestionSide, Observation, ObservedCamera, ObservedLeg, Owner, Polls, Pull, Reader,
+    Successor,
 };
 pub use ranking::rank;
 pub use settings::DrainSettings;

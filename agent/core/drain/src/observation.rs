@@ -1,17 +1,19 @@
-//! The input of the drain state machine. The node builds an [`Observation`] from MediaMTX samples, load balancer polls
-//! and gossip.
+//! The input of the drain state machine. The node builds an [`Observation`] from MediaMTX samples,
+//! load balancer polls and gossip.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mtxfleet_wire::{Bitrate, CameraSource, Candidate, LegId, Mono, NodeId, StreamName, UnixMillis, WorkerId};
+use mtxfleet_wire::{
+    Bitrate, CameraSource, Candidate, LegId, Mono, NodeId, StreamName, UnixMillis, WorkerId,
+};
 
 /// A snapshot of the draining node and of the nodes that can take over.
 #[derive(Debug, Clone, Default)]
 pub struct Observation {
     pub now: Mono,
     pub wall: UnixMillis,
-    /// When the connection lists below were sampled. This is `None` while MediaMTX is not responding. The lists are
-    /// then empty, which does not mean that the clients have left.
+    /// When the connection lists below were sampled. This is `None` while MediaMTX is not
+    /// responding. The lists are then empty, which does not mean that the clients have left.
     pub sampled_at: Option<Mono>,
     pub legs: Vec<ObservedLeg>,
     /// RTSP readers that count as workers but have no leg ID, so they cannot be told to move.
@@ -23,13 +25,15 @@ pub struct Observation {
     pub known_pollers: BTreeSet<String>,
     /// When a new session last appeared.
     pub last_new_session: Option<Mono>,
-    /// Load balancers may route new connections here until this time, although they have received the `drain` state.
+    /// Load balancers may route new connections here until this time, although they have received
+    /// the `drain` state.
     pub new_clients_until: Option<Mono>,
     /// The other healthy nodes with the same role, which can take over this node's clients.
     pub candidates: Vec<Successor>,
     /// The upload progress of recordings, if an archive is configured.
     pub archived: Option<Archived>,
-    /// The state of this node's cameras and their readers. It is `None` unless this is an ingestion node.
+    /// The state of this node's cameras and their readers. It is `None` unless this is an ingestion
+    /// node.
     pub ingestion: Option<IngestionSide>,
 }
 
@@ -42,14 +46,22 @@ impl Observation {
     /// The IDs of all sessions on this node.
     pub(crate) fn sessions(&self) -> impl Iterator<Item = &String> {
         let legs = self.legs.iter().map(|leg| &leg.session);
-        let others = self.readers.iter().chain(&self.viewers).map(|reader| &reader.session);
-        let theirs = self.cameras().flat_map(|it| it.session.iter().chain(it.pulls.iter().map(|pull| &pull.session)));
+        let others = self
+            .readers
+            .iter()
+            .chain(&self.viewers)
+            .map(|reader| &reader.session);
+        let theirs = self.cameras().flat_map(|it| {
+            it.session
+                .iter()
+                .chain(it.pulls.iter().map(|pull| &pull.session))
+        });
         legs.chain(others).chain(theirs)
     }
 }
 
-/// The progress of uploading recordings to object storage. The default value means that the upload status has not been
-/// checked yet.
+/// The progress of uploading recordings to object storage. The default value means that the upload
+/// status has not been checked yet.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Archived {
     /// When the upload status was checked. The check covers the recordings written up to this time.
@@ -73,8 +85,8 @@ pub struct IngestionSide {
     pub distribution: Vec<Successor>,
     /// For each stream, another healthy ingestion node that also receives and serves it.
     pub owners: BTreeMap<StreamName, Owner>,
-    /// The number of workers that are reading this node's recordings or may need them. A worker may need them if it has
-    /// lost its connection to one of this node's cameras.
+    /// The number of workers that are reading this node's recordings or may need them. A worker may
+    /// need them if it has lost its connection to one of this node's cameras.
     pub recording_readers: u32,
 }
 
@@ -89,9 +101,11 @@ impl IngestionSide {
 pub struct ObservedCamera {
     pub stream: StreamName,
     pub source: CameraSource,
-    /// Whether the stream can be read on this node. An unreachable pulled camera is listed but not available.
+    /// Whether the stream can be read on this node. An unreachable pulled camera is listed but not
+    /// available.
     pub available: bool,
-    /// Whether media has arrived recently. A camera can be connected, and therefore available, while it sends nothing.
+    /// Whether media has arrived recently. A camera can be connected, and therefore available,
+    /// while it sends nothing.
     pub sending: bool,
     /// The session ID, if the camera is a publisher.
     pub session: Option<String>,
@@ -104,8 +118,8 @@ pub struct ObservedCamera {
 pub struct Pull {
     pub session: String,
     pub node: NodeId,
-    /// True if the connection belongs to the distribution node's relay. A relay switches to the next owner
-    /// automatically, so it should not be disconnected before it has done so.
+    /// True if the connection belongs to the distribution node's relay. A relay switches to the
+    /// next owner automatically, so it should not be disconnected before it has done so.
     pub moves: bool,
 }
 
@@ -160,6 +174,10 @@ pub struct Successor {
 impl Successor {
     /// Describes this node as a move target in a drain notice for a worker that reads `stream`.
     pub(crate) fn to_candidate(&self, stream: &StreamName) -> Candidate {
-        Candidate { node: self.node.clone(), rtsp: self.rtsp.clone(), warm: self.warm.contains(stream) }
+        Candidate {
+            node: self.node.clone(),
+            rtsp: self.rtsp.clone(),
+            warm: self.warm.contains(stream),
+        }
     }
 }

@@ -1,9 +1,11 @@
-//! Phase 3, worker migration: each worker opens a leg on another node before it closes its leg on this node.
+//! Phase 3, worker migration: each worker opens a leg on another node before it closes its leg on
+//! this node.
 //!
-//! The overlap doubles a stream's bandwidth, so legs move in batches that fit the other nodes' spare bandwidth. Readers
-//! that count as workers but have no leg ID cannot be told to move, and are disconnected at a limited rate after all
-//! legs have moved. At the deadline the remaining legs are disconnected too, so that they reconnect through the stable
-//! URL. No client is disconnected while load balancers may still route it back here (see `newcomers`).
+//! The overlap doubles a stream's bandwidth, so legs move in batches that fit the other nodes'
+//! spare bandwidth. Readers that count as workers but have no leg ID cannot be told to move, and
+//! are disconnected at a limited rate after all legs have moved. At the deadline the remaining legs
+//! are disconnected too, so that they reconnect through the stable URL. No client is disconnected
+//! while load balancers may still route it back here (see `newcomers`).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -45,48 +47,86 @@ pub(crate) fn disconnect_readers_after_legs(
     if seen.legs.is_empty() {
         disconnect_readers(drain, seen, actions);
     }
-    (!seen.readers.is_empty()).then_some(Blocker::Readers { left: seen.readers.len() })
+    (!seen.readers.is_empty()).then_some(Blocker::Readers {
+        left: seen.readers.len(),
+    })
 }
 
-fn move_next_batch(drain: &mut Drain, seen: &Observation, actions: &mut Vec<Action>) -> Vec<Blocker> {
+fn move_next_batch(
+    drain: &mut Drain,
+    seen: &Observation,
+    actions: &mut Vec<Action>,
+) -> Vec<Blocker> {
     let mut blockers = Vec::new();
     let mut spare = SpareBandwidth::for_batch(drain, &seen.candidates);
     let mut batch: Vec<LegNotice> = Vec::new();
-    let (asked, waiting): (Vec<&ObservedLeg>, Vec<&ObservedLeg>) = seen
-        .legs
-        .iter()
-        .partition(|leg| drain.legs.get(&leg.leg).is_some_and(|progress| progress.asked && progress.failed.is_none()));
+    let (asked, waiting): (Vec<&ObservedLeg>, Vec<&ObservedLeg>) =
+        seen.legs.iter().partition(|leg| {
+            drain
+                .legs
+                .get(&leg.leg)
+                .is_some_and(|progress| progress.asked && progress.failed.is_none())
+        });
     for leg in asked {
         spare.take(leg);
-        blockers.push(Blocker::Moving { worker: leg.worker.clone(), stream: leg.stream.clone() });
+        blockers.push(Blocker::Moving {
+            worker: leg.worker.clone(),
+            stream: leg.stream.clone(),
+        });
     }
+
     for leg in waiting {
-        if let Some(why) = drain.legs.get(&leg.leg).and_then(|progress| progress.failed.clone()) {
-            blockers.push(Blocker::CannotMove { worker: leg.worker.clone(), stream: leg.stream.clone(), why });
+        if let Some(why) = drain
+            .legs
+            .get(&leg.leg)
+            .and_then(|progress| progress.failed.clone())
+        {
+            blockers.push(Blocker::CannotMove {
+                worker: leg.worker.clone(),
+                stream: leg.stream.clone(),
+                why,
+            });
             continue;
         }
-        let Some(mut notice) = drain.notice(&leg.leg, &seen.candidates) else { continue };
+
+        let Some(mut notice) = drain.notice(&leg.leg, &seen.candidates) else {
+            continue;
+        };
         let may_wait = seen.now.since(drain.live.begun) < drain.settings.warm_timeout;
         let warm = notice.candidates.iter().any(|c| c.warm);
         if (may_wait && !warm) || notice.candidates.is_empty() {
             let first_choice = notice.candidates.first().map(|c| c.node.clone());
-            blockers.push(Blocker::NotWarm { stream: leg.stream.clone(), first_choice });
+            blockers.push(Blocker::NotWarm {
+                stream: leg.stream.clone(),
+                first_choice,
+            });
             continue;
         }
+
         if !spare.fits(leg) {
-            blockers.push(Blocker::InNextBatch { worker: leg.worker.clone(), stream: leg.stream.clone() });
+            blockers.push(Blocker::InNextBatch {
+                worker: leg.worker.clone(),
+                stream: leg.stream.clone(),
+            });
             continue;
         }
+
         spare.take(leg);
         if let Some(progress) = drain.legs.get_mut(&leg.leg) {
-            (progress.asked, progress.asked_once) = (true, true);
+            progress.asked = true;
+            progress.asked_once = true;
         }
-        blockers.push(Blocker::Moving { worker: leg.worker.clone(), stream: leg.stream.clone() });
-        // The ranking of nodes has been fixed since the first notice, but another node may have opened the stream since
-        // then. List the nodes that have it open first.
+        blockers.push(Blocker::Moving {
+            worker: leg.worker.clone(),
+            stream: leg.stream.clone(),
+        });
+
+        // The ranking of nodes has been fixed since the first notice, but another node may have
+        // opened the stream since then. List the nodes that have it open first.
         notice.candidates.sort_by_key(|candidate| !candidate.warm);
         batch.push(notice);
     }
+
     if !batch.is_empty() {
         actions.push(Action::Move(batch));
     }
@@ -101,15 +141,24 @@ pub(crate) struct SpareBandwidth {
 
 impl SpareBandwidth {
     pub(crate) fn for_batch(drain: &Drain, candidates: &[Successor]) -> Self {
-        let spare: Option<u64> = candidates.iter().map(|c| c.spare.map(|spare| spare.0)).sum();
-        Self { bandwidth: spare.map(|spare| (spare as f64 * drain.settings.batch) as u64), legs: 0 }
+        let spare: Option<u64> = candidates
+            .iter()
+            .map(|c| c.spare.map(|spare| spare.0))
+            .sum();
+        Self {
+            bandwidth: spare.map(|spare| (spare as f64 * drain.settings.batch) as u64),
+            legs: 0,
+        }
     }
 
-    /// Whether the leg fits the bandwidth budget. The first leg always fits, so that a drain also finishes when all
-    /// other nodes are at capacity.
+    /// Whether the leg fits the bandwidth budget. The first leg always fits, so that a drain also
+    /// finishes when all other nodes are at capacity.
     pub(crate) fn fits(&self, leg: &ObservedLeg) -> bool {
         let needed = leg.bitrate.unwrap_or(DEFAULT_BITRATE).0;
-        self.legs == 0 || self.bandwidth.map_or(self.legs < DEFAULT_BATCH_SIZE, |left| left >= needed)
+        self.legs == 0
+            || self
+                .bandwidth
+                .map_or(self.legs < DEFAULT_BATCH_SIZE, |left| left >= needed)
     }
 
     pub(crate) fn take(&mut self, leg: &ObservedLeg) {
@@ -125,10 +174,21 @@ fn disconnect_the_rest(drain: &mut Drain, seen: &Observation, actions: &mut Vec<
             progress.end = LegEnd::Disconnected;
         }
     }
-    disconnect_some(drain, seen.now, seen.legs.iter().map(|leg| leg.session.clone()), actions);
+
+    disconnect_some(
+        drain,
+        seen.now,
+        seen.legs.iter().map(|leg| leg.session.clone()),
+        actions,
+    );
     disconnect_readers(drain, seen, actions);
+
     let left = seen.legs.len() + seen.readers.len();
-    if left == 0 { Step::Done } else { Step::Wait(vec![Blocker::Connections { left }]) }
+    if left == 0 {
+        Step::Done
+    } else {
+        Step::Wait(vec![Blocker::Connections { left }])
+    }
 }
 
 pub(crate) fn disconnect_readers(drain: &mut Drain, seen: &Observation, actions: &mut Vec<Action>) {
@@ -136,8 +196,8 @@ pub(crate) fn disconnect_readers(drain: &mut Drain, seen: &Observation, actions:
     drain.readers_disconnected += disconnect_some(drain, seen.now, sessions, actions);
 }
 
-/// Disconnects as many sessions as the rate limit allows now. Returns the number of sessions that were disconnected for
-/// the first time, which excludes retries.
+/// Disconnects as many sessions as the rate limit allows now. Returns the number of sessions that
+/// were disconnected for the first time, which excludes retries.
 pub(crate) fn disconnect_some(
     drain: &mut Drain,
     now: Mono,
@@ -146,9 +206,15 @@ pub(crate) fn disconnect_some(
 ) -> u32 {
     let pace = drain.settings.pace();
     let window = pace_window(pace);
-    let lately = drain.live.disconnecting.values().filter(|asked| now.since(**asked) < window).count();
+    let lately = drain
+        .live
+        .disconnecting
+        .values()
+        .filter(|asked| now.since(**asked) < window)
+        .count();
     let mut budget = (pace.max(1.0) as usize).saturating_sub(lately);
     let mut first_time = 0;
+
     // Retries go last, so that a session that refuses to close cannot starve the others.
     let (again, never): (Vec<String>, Vec<String>) =
         sessions.partition(|session| drain.live.disconnecting.contains_key(session));
@@ -160,16 +226,18 @@ pub(crate) fn disconnect_some(
         if asked.is_some_and(|asked| now.since(asked) < DISCONNECT_RETRY_DELAY) {
             continue;
         }
+
         budget -= 1;
         first_time += u32::from(asked.is_none());
         drain.live.disconnecting.insert(session.clone(), now);
         actions.push(Action::Disconnect { session });
     }
+
     first_time
 }
 
-/// The time window over which the disconnect rate is limited: one second, or longer for rates below one disconnect per
-/// second.
+/// The time window over which the disconnect rate is limited: one second, or longer for rates below
+/// one disconnect per second.
 fn pace_window(pace: f64) -> Duration {
     Duration::from_secs_f64((1.0 / pace).max(1.0))
 }
@@ -178,5 +246,8 @@ fn pace_window(pace: f64) -> Duration {
 pub(crate) fn forget_disconnected(drain: &mut Drain, seen: &Observation) {
     let window = pace_window(drain.settings.pace());
     let listed: BTreeSet<&String> = seen.sessions().collect();
-    drain.live.disconnecting.retain(|session, at| seen.now.since(*at) < window || listed.contains(session));
+    drain
+        .live
+        .disconnecting
+        .retain(|session, at| seen.now.since(*at) < window || listed.contains(session));
 }

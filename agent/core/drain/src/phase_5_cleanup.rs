@@ -1,11 +1,11 @@
-//! Phase 5, cleanup: verifies that no sessions remain, after which the drain produces its record and the node is out of
-//! service.
+//! Phase 5, cleanup: verifies that no sessions remain, after which the drain produces its record
+//! and the node is out of service.
 //!
-//! An ingestion node also waits for a limited time for workers that may need its recordings. It waits without a
-//! deadline for recordings to be archived.
+//! An ingestion node also waits for a limited time for workers that may need its recordings. It
+//! waits without a deadline for recordings to be archived.
 //!
-//! Clients that connected anyway, for example through a cached address, are disconnected. The phase also waits briefly
-//! for loss reports from workers that were disconnected while moving.
+//! Clients that connected anyway, for example through a cached address, are disconnected. The phase
+//! also waits briefly for loss reports from workers that were disconnected while moving.
 
 use std::time::Duration;
 
@@ -18,17 +18,26 @@ use crate::observation::Observation;
 use crate::phase_3_worker_migration::disconnect_some;
 use crate::transition::Step;
 
-/// How long to wait for a loss report from a worker that was disconnected while moving. The worker reports on the first
-/// frame of its new leg, or one second after opening that leg.
+/// How long to wait for a loss report from a worker that was disconnected while moving. The worker
+/// reports on the first frame of its new leg, or one second after opening that leg.
 const LOSS_REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(crate) fn step(drain: &mut Drain, seen: &Observation, actions: &mut Vec<Action>) -> Step {
     if !drain.has_fresh_sample(seen) {
-        return Step::Wait(drain.sample_blockers(seen.now).into_iter().chain(unarchived(drain, seen)).collect());
+        return Step::Wait(
+            drain
+                .sample_blockers(seen.now)
+                .into_iter()
+                .chain(unarchived(drain, seen))
+                .collect(),
+        );
     }
+
     let left = seen.sessions().count();
-    let mut blockers: Vec<Blocker> =
-        wanted_recordings(drain, seen).into_iter().chain(unarchived(drain, seen)).collect();
+    let mut blockers: Vec<Blocker> = wanted_recordings(drain, seen)
+        .into_iter()
+        .chain(unarchived(drain, seen))
+        .collect();
     blockers.extend(pending_loss_reports(drain, seen));
     if left > 0 {
         blockers.push(Blocker::Connections { left });
@@ -37,26 +46,35 @@ pub(crate) fn step(drain: &mut Drain, seen: &Observation, actions: &mut Vec<Acti
     Step::wait_unless_empty(blockers)
 }
 
-/// Returns a blocker until all recordings are archived. The last frames are written when this phase begins, so an
-/// earlier archive check does not count.
+/// Returns a blocker until all recordings are archived. The last frames are written when this phase
+/// begins, so an earlier archive check does not count.
 fn unarchived(drain: &Drain, seen: &Observation) -> Option<Blocker> {
     let archived = seen.archived.as_ref()?;
     let is_all = archived.left == 0 && archived.sampled_at >= drain.live.phase_entered;
-    (!is_all).then(|| Blocker::NotArchived { recordings: archived.left, why: archived.why.clone() })
+    (!is_all).then(|| Blocker::NotArchived {
+        recordings: archived.left,
+        why: archived.why.clone(),
+    })
 }
 
-/// Returns a blocker during the grace period in which workers that lost their connection can fetch missed frames from
-/// this node's recordings.
+/// Returns a blocker during the grace period in which workers that lost their connection can fetch
+/// missed frames from this node's recordings.
 fn wanted_recordings(drain: &Drain, seen: &Observation) -> Option<Blocker> {
     let side = seen.ingestion.as_ref()?;
     let workers = side.recording_readers.max(drain.disconnected_workers());
-    let left = drain.settings.recording_grace.saturating_sub(drain.spent_in_phase(seen.now));
+    let left = drain
+        .settings
+        .recording_grace
+        .saturating_sub(drain.spent_in_phase(seen.now));
     let wanted = workers > 0 && !left.is_zero();
-    wanted.then_some(Blocker::Recordings { workers, left_ms: left.as_millis() as u64 })
+    wanted.then_some(Blocker::Recordings {
+        workers,
+        left_ms: left.as_millis() as u64,
+    })
 }
 
-/// Returns a blocker for each worker that has not yet reported how many frames it lost. A worker that never
-/// acknowledged the drain is not expected to report.
+/// Returns a blocker for each worker that has not yet reported how many frames it lost. A worker
+/// that never acknowledged the drain is not expected to report.
 fn pending_loss_reports(drain: &Drain, seen: &Observation) -> Vec<Blocker> {
     if drain.spent_in_phase(seen.now) >= LOSS_REPORT_TIMEOUT.min(drain.settings.cleanup_deadline) {
         return Vec::new();
@@ -65,5 +83,10 @@ fn pending_loss_reports(drain: &Drain, seen: &Observation) -> Vec<Blocker> {
         let was_moving = leg.acknowledged && leg.asked && leg.failed.is_none();
         leg.end == LegEnd::Disconnected && was_moving && leg.counters.is_none()
     });
-    awaited.map(|leg| Blocker::LossReportPending { worker: leg.worker.clone(), stream: leg.stream.clone() }).collect()
+    awaited
+        .map(|leg| Blocker::LossReportPending {
+            worker: leg.worker.clone(),
+            stream: leg.stream.clone(),
+        })
+        .collect()
 }

@@ -8,9 +8,9 @@ use crate::observation::Successor;
 
 /// Ranks the candidate nodes for a stream, best first.
 ///
-/// Nodes that have the stream open come first. Ties are broken by rendezvous hashing, weighted by spare bandwidth. All
-/// legs of a stream get the same ranking, so only one node has to pull the stream from its owner. Different streams
-/// spread across the nodes.
+/// Nodes that have the stream open come first. Ties are broken by rendezvous hashing, weighted by
+/// spare bandwidth. All legs of a stream get the same ranking, so only one node has to pull the
+/// stream from its owner. Different streams spread across the nodes.
 pub fn rank<'a>(stream: &StreamName, candidates: &'a [Successor]) -> Vec<&'a Successor> {
     let score = |c: &Successor| rendezvous_score(stream.as_str(), c.node.as_str(), weight(c));
     let mut ranked: Vec<&Successor> = candidates.iter().collect();
@@ -21,14 +21,19 @@ pub fn rank<'a>(stream: &StreamName, candidates: &'a [Successor]) -> Vec<&'a Suc
     ranked
 }
 
-/// The node's spare bandwidth in Mbit/s, at least 1. A node that reports no value counts as average rather than idle.
+/// The node's spare bandwidth in Mbit/s, at least 1. A node that reports no value counts as average
+/// rather than idle.
 fn weight(candidate: &Successor) -> f64 {
     const UNKNOWN: f64 = 100.0;
-    candidate.spare.map_or(UNKNOWN, |spare| spare.0 as f64 / 1e6).max(1.0)
+    candidate
+        .spare
+        .map_or(UNKNOWN, |spare| spare.0 as f64 / 1e6)
+        .max(1.0)
 }
 
-/// Ranks the candidates while preserving the stream's earlier ranking, so that a change in load does not redirect a
-/// stream that a node has already opened. Nodes that have left are removed, and new nodes are appended.
+/// Ranks the candidates while preserving the stream's earlier ranking, so that a change in load
+/// does not redirect a stream that a node has already opened. Nodes that have left are removed, and
+/// new nodes are appended.
 pub(crate) fn keep_order<'a>(
     kept: &mut BTreeMap<StreamName, Vec<NodeId>>,
     stream: &StreamName,
@@ -42,5 +47,9 @@ pub(crate) fn keep_order<'a>(
             order.push(candidate.node.clone());
         }
     }
-    order.iter().filter_map(|node| candidates.iter().find(|c| c.node == *node)).collect()
+
+    order
+        .iter()
+        .filter_map(|node| candidates.iter().find(|c| c.node == *node))
+        .collect()
 }

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// The deadlines and rate limits of a drain. A drain keeps the settings it started with, even across an agent restart.
-/// Fields that an older release did not save get their defaults.
+/// The deadlines and rate limits of a drain. A drain keeps the settings it started with, even
+/// across an agent restart. Fields that an older release did not save get their defaults.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DrainSettings {
@@ -15,16 +15,18 @@ pub struct DrainSettings {
     pub balancer_deadline: Duration,
     /// Phase 2 treats the balancers as done once no new session has started for this long.
     pub quiet: Duration,
-    /// The load balancers that must poll the agent during phase 2, identified by the name that they send with each
-    /// poll. If the list is empty, the drain waits for the load balancers that polled before it began.
+    /// The load balancers that must poll the agent during phase 2, identified by the name that they
+    /// send with each poll. If the list is empty, the drain waits for the load balancers that
+    /// polled before it began.
     pub expected_pollers: Vec<String>,
     /// Phase 3 disconnects the legs that remain after this long.
     pub worker_deadline: Duration,
-    /// The maximum time that a leg waits for another node to open its stream. After that, the leg is told to move
-    /// anyway.
+    /// The maximum time that a leg waits for another node to open its stream. After that, the leg
+    /// is told to move anyway.
     #[serde(rename = "warm_patience")]
     pub warm_timeout: Duration,
-    /// The share of the other nodes' spare bandwidth that moving legs may use concurrently, from 0.0 to 1.0.
+    /// The share of the other nodes' spare bandwidth that moving legs may use concurrently, from
+    /// 0.0 to 1.0.
     pub batch: f64,
     /// The time that viewers get to leave in phase 4, including `viewer_cut`.
     pub viewer_window: Duration,
@@ -34,13 +36,13 @@ pub struct DrainSettings {
     pub disconnects_per_second: f64,
     /// Phase 5 waits this long for the last connection to close.
     pub cleanup_deadline: Duration,
-    /// The phase 3 deadline on an ingestion node, used instead of `worker_deadline`. When no camera has moved for this
-    /// long, the remaining cameras are dropped.
+    /// The phase 3 deadline on an ingestion node, used instead of `worker_deadline`. When no camera
+    /// has moved for this long, the remaining cameras are dropped.
     pub camera_deadline: Duration,
     /// Phase 5 of an ingestion node waits this long for workers that may still need its recordings.
     pub recording_grace: Duration,
-    /// How long the next owner must have received a pulled camera before this node stops pulling it. Until the next
-    /// owner receives a keyframe, only this node records the camera.
+    /// How long the next owner must have received a pulled camera before this node stops pulling
+    /// it. Until the next owner receives a keyframe, only this node records the camera.
     #[serde(rename = "let_go_after")]
     pub release_after: Duration,
 }
@@ -72,13 +74,18 @@ impl DrainSettings {
         self.disconnects_per_second.max(0.1)
     }
 
-    /// Returns the sum of all phase deadlines. It excludes the extra time that is allowed after a deadline for
-    /// disconnecting clients.
+    /// Returns the sum of all phase deadlines. It excludes the extra time that is allowed after a
+    /// deadline for disconnecting clients.
     pub fn total(&self, is_ingestion: bool) -> Duration {
         let (third, grace) = match is_ingestion {
             true => (self.camera_deadline, self.recording_grace),
             false => (self.worker_deadline, Duration::ZERO),
         };
-        self.notice + self.balancer_deadline + third + self.viewer_window + self.cleanup_deadline + grace
+        self.notice
+            + self.balancer_deadline
+            + third
+            + self.viewer_window
+            + self.cleanup_deadline
+            + grace
     }
 }

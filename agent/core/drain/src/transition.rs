@@ -9,8 +9,8 @@ use crate::blockers::Blocker;
 use crate::drain::Drain;
 use crate::observation::Observation;
 use crate::{
-    phase_1_pre_notification, phase_2_load_balancer, phase_3_camera_migration, phase_3_worker_migration,
-    phase_4_viewer_draining, phase_5_cleanup,
+    phase_1_pre_notification, phase_2_load_balancer, phase_3_camera_migration,
+    phase_3_worker_migration, phase_4_viewer_draining, phase_5_cleanup,
 };
 
 /// The result of one step of a phase.
@@ -25,7 +25,11 @@ pub enum Step {
 
 impl Step {
     pub(crate) fn wait_unless_empty(blockers: Vec<Blocker>) -> Self {
-        if blockers.is_empty() { Self::Done } else { Self::Wait(blockers) }
+        if blockers.is_empty() {
+            Self::Done
+        } else {
+            Self::Wait(blockers)
+        }
     }
 }
 
@@ -40,14 +44,14 @@ pub(crate) const fn next_phase(phase: Phase) -> Option<Phase> {
     }
 }
 
-/// Returns whether a drain can be cancelled in this phase. Cleanup cannot be cancelled, because all clients have left
-/// and the drain record may already have been published.
+/// Returns whether a drain can be cancelled in this phase. Cleanup cannot be cancelled, because all
+/// clients have left and the drain record may already have been published.
 pub(crate) const fn can_be_cancelled(phase: Phase) -> bool {
     !matches!(phase, Phase::Cleanup)
 }
 
-/// The maximum duration of a phase. In phase 3 it counts from the last camera move or from when disconnects are
-/// allowed, whichever is later.
+/// The maximum duration of a phase. In phase 3 it counts from the last camera move or from when
+/// disconnects are allowed, whichever is later.
 pub(crate) fn deadline(drain: &Drain, phase: Phase) -> Duration {
     let settings = &drain.settings;
     match phase {
@@ -63,7 +67,8 @@ pub(crate) fn deadline(drain: &Drain, phase: Phase) -> Duration {
     }
 }
 
-/// Advances the drain as far as possible. One call can pass through several phases if they have nothing to wait for.
+/// Advances the drain as far as possible. One call can pass through several phases if they have
+/// nothing to wait for.
 pub(crate) fn advance(drain: &mut Drain, seen: &Observation, actions: &mut Vec<Action>) {
     loop {
         let step = match drain.phase {
@@ -79,28 +84,40 @@ pub(crate) fn advance(drain: &mut Drain, seen: &Observation, actions: &mut Vec<A
             Phase::ViewerDraining => phase_4_viewer_draining::step(drain, seen, actions),
             Phase::Cleanup => phase_5_cleanup::step(drain, seen, actions),
         };
+
         let spent = drain.spent_in_phase(seen.now);
         match step {
             Step::Wait(blockers)
                 if drain.without_progress(seen.now) < deadline(drain, drain.phase)
-                    || !drain.is_out_of_time(seen.now) && blockers.iter().any(Blocker::outlasts_deadline) =>
+                    || !drain.is_out_of_time(seen.now)
+                        && blockers.iter().any(Blocker::outlasts_deadline) =>
             {
                 drain.live.blockers = blockers;
                 return;
             }
             Step::GiveUp(blockers) => {
-                let why = blockers.first().map(ToString::to_string).unwrap_or_default();
+                let why = blockers
+                    .first()
+                    .map(ToString::to_string)
+                    .unwrap_or_default();
                 drain.live.blockers = blockers;
                 actions.extend(drain.cancel(seen.now, seen.wall).unwrap_or_default());
-                actions.push(Action::Decline(format!("no other node can take its cameras: {why}")));
+                actions.push(Action::Decline(format!(
+                    "no other node can take its cameras: {why}"
+                )));
                 return;
             }
-            // The phase ends at its deadline anyway, and the record lists what it was still waiting for.
-            Step::Wait(blockers) => {
-                record_phase(drain, spent, true, blockers.iter().map(ToString::to_string).collect())
-            }
+            // The phase ends at its deadline anyway, and the record lists what it was still waiting
+            // for.
+            Step::Wait(blockers) => record_phase(
+                drain,
+                spent,
+                true,
+                blockers.iter().map(ToString::to_string).collect(),
+            ),
             Step::Done => record_phase(drain, spent, false, Vec::new()),
         }
+
         drain.live.blockers.clear();
         match next_phase(drain.phase) {
             Some(next) => {
@@ -109,7 +126,9 @@ pub(crate) fn advance(drain: &mut Drain, seen: &Observation, actions: &mut Vec<A
             }
             None => {
                 drain.live.over = true;
-                actions.push(Action::Ended(drain.record(seen.wall, mtxfleet_wire::DrainOutcome::Completed)));
+                actions.push(Action::Ended(
+                    drain.record(seen.wall, mtxfleet_wire::DrainOutcome::Completed),
+                ));
                 return;
             }
         }
@@ -118,11 +137,22 @@ pub(crate) fn advance(drain: &mut Drain, seen: &Observation, actions: &mut Vec<A
 
 fn enter(drain: &mut Drain, phase: Phase, seen: &Observation) {
     drain.phase = phase;
-    (drain.live.phase_entered, drain.phase_entered_wall) = (seen.now, seen.wall);
+    drain.live.phase_entered = seen.now;
+    drain.phase_entered_wall = seen.wall;
     drain.live.spent_before = Duration::ZERO;
     drain.live.peak_connections = 0;
 }
 
-pub(crate) fn record_phase(drain: &mut Drain, spent: Duration, timed_out: bool, waiting_for: Vec<String>) {
-    drain.phases.push(PhaseTime { phase: drain.phase, seconds: spent.as_secs_f64(), timed_out, waiting_for });
+pub(crate) fn record_phase(
+    drain: &mut Drain,
+    spent: Duration,
+    timed_out: bool,
+    waiting_for: Vec<String>,
+) {
+    drain.phases.push(PhaseTime {
+        phase: drain.phase,
+        seconds: spent.as_secs_f64(),
+        timed_out,
+        waiting_for,
+    });
 }

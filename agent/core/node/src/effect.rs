@@ -1,5 +1,5 @@
-//! The effects that the node asks the agent to perform. The agent's event loop passes each effect to the adapter that
-//! does the I/O.
+//! The effects that the node asks the agent to perform. The agent's event loop passes each effect
+//! to the adapter that does the I/O.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,8 +10,8 @@ use mtxfleet_leader::cloud::CloudRequest;
 use mtxfleet_leader::election::LeaseRequest;
 use mtxfleet_leader::lifecycle::HookRequest;
 use mtxfleet_wire::{
-    DrainId, DrainRefusal, DrainView, FleetEvent, LegRecord, NodeId, NodeRecord, Role, StreamName, StreamRecord, Terms,
-    Token, WorkerReport,
+    DrainId, DrainRefusal, DrainView, FleetEvent, LegRecord, NodeId, NodeRecord, Role, StreamName,
+    StreamRecord, Terms, Token, WorkerReport,
 };
 
 use super::drain::Saved;
@@ -27,12 +27,13 @@ pub enum Effect {
     Publish(OwnReport),
     /// Write the operator controls to disk, so that they survive an agent restart.
     PersistControls(SavedControls),
-    /// Write this node's records to Redis. This includes the records that mark dead peers as offline, if this node is
-    /// responsible for them.
+    /// Write this node's records to Redis. This includes the records that mark dead peers as
+    /// offline, if this node is responsible for them.
     Project(Box<Projection>),
     /// Publish an event to Redis (pub/sub and event log), server-sent events and webhooks.
     Announce(FleetEvent),
-    /// Send an event only to this agent's server-sent event clients. The event was derived from another node's gossip.
+    /// Send an event only to this agent's server-sent event clients. The event was derived from
+    /// another node's gossip.
     Echo(FleetEvent),
     /// Run the Redis script that admits or refuses a drain.
     Admit {
@@ -41,50 +42,54 @@ pub enum Effect {
         role: Role,
         serving: Vec<NodeId>,
         minimum: u32,
-        /// The fencing token of the scaling plan that requested the drain, or `None` if no plan requested it. Redis
-        /// refuses the drain if the token is not from the current orchestrator term.
+        /// The fencing token of the scaling plan that requested the drain, or `None` if no plan
+        /// requested it. Redis refuses the drain if the token is not from the current orchestrator
+        /// term.
         plan: Option<Token>,
     },
     /// Release the node's permission to drain (its drain slot) in Redis. Sent when a drain ends.
-    ReleaseAdmission {
-        node: NodeId,
-    },
-    /// Write the drain state to disk, or remove the file if `None`. This must finish before any later effect is
-    /// performed, except [`OwnReport::Drain`].
+    ReleaseAdmission { node: NodeId },
+    /// Write the drain state to disk, or remove the file if `None`. This must finish before any
+    /// later effect is performed, except [`OwnReport::Drain`].
     Persist(Option<Saved>),
     /// Send a lease request to Redis. Always answered by [`super::event::Event::LeaseAnswered`].
     Lease(LeaseRequest),
-    /// Write to the registry as the orchestrator. Always answered by [`super::event::Event::FencedWritten`].
+    /// Write to the registry as the orchestrator. Always answered by
+    /// [`super::event::Event::FencedWritten`].
     WriteFenced(FencedWrites),
     /// Call the cloud API. Always answered by [`super::event::Event::CloudAnswered`].
     Cloud(CloudRequest),
-    /// Respond to a lifecycle hook of this instance's scaling group. Answered by [`super::event::Event::HookAnswered`].
+    /// Respond to a lifecycle hook of this instance's scaling group. Answered by
+    /// [`super::event::Event::HookAnswered`].
     AnswerHook(HookRequest),
-    /// Write the orchestrator election's terms to disk. [`super::event::Event::TermsSaved`] reports whether that
-    /// succeeded.
+    /// Write the orchestrator election's terms to disk. [`super::event::Event::TermsSaved`] reports
+    /// whether that succeeded.
     SaveTerms(Terms),
-    /// Set the state (such as up, drain or down) that the agent reports from now on when a load balancer polls it.
+    /// Set the state (such as up, drain or down) that the agent reports from now on when a load
+    /// balancer polls it.
     BackendState(BackendState),
-    /// Set the other availability zones that have enough capacity of their own. Their load balancers should send almost
-    /// no clients to this node (see [`super::publishing`]).
+    /// Set the other availability zones that have enough capacity of their own. Their load
+    /// balancers should send almost no clients to this node (see [`super::publishing`]).
     ServedZones(BTreeSet<String>),
-    /// Update the table of stream owners in the resolver, which tells MediaMTX which ingestion node to pull a stream
-    /// from.
+    /// Update the table of stream owners in the resolver, which tells MediaMTX which ingestion node
+    /// to pull a stream from.
     Owners(Vec<(StreamName, StreamOwner)>),
     /// Keep these streams open by reading them locally. The list replaces the previous one.
     KeepWarm(Vec<StreamName>),
-    /// Remove the paths of these pulled streams from MediaMTX, because another node owns them now. The list replaces
-    /// the previous one, and paths that are no longer on it are restored.
+    /// Remove the paths of these pulled streams from MediaMTX, because another node owns them now.
+    /// The list replaces the previous one, and paths that are no longer on it are restored.
     RemovePaths(Vec<StreamName>),
-    /// Apply the last `RemovePaths` list again. MediaMTX still has one of the listed paths, because MediaMTX restarted
-    /// or the path was added back.
+    /// Apply the last `RemovePaths` list again. MediaMTX still has one of the listed paths, because
+    /// MediaMTX restarted or the path was added back.
     CheckRemovedPaths,
-    /// Set the pulled cameras. MediaMTX must have exactly these paths in addition to the operator's own.
+    /// Set the pulled cameras. MediaMTX must have exactly these paths in addition to the operator's
+    /// own.
     Pull(DesiredPulls),
     /// Apply the last `Pull` effect again, because MediaMTX lacks one of its paths.
     CheckPulls,
-    /// Probe a camera whose path has been removed from MediaMTX, to find out why it delivers nothing. Wait for `after`
-    /// first, so that MediaMTX has disconnected. Always answered by [`super::event::Event::CamerasProbed`].
+    /// Probe a camera whose path has been removed from MediaMTX, to find out why it delivers
+    /// nothing. Wait for `after` first, so that MediaMTX has disconnected. Always answered by
+    /// [`super::event::Event::CamerasProbed`].
     ProbeCamera {
         camera: Arc<Camera>,
         after: Duration,
@@ -92,20 +97,23 @@ pub enum Effect {
     Disconnect {
         protocol: Protocol,
         session: String,
-        /// The stream that the session publishes. `None` for readers, and for names that are not plain paths.
+        /// The stream that the session publishes. `None` for readers, and for names that are not
+        /// plain paths.
         publishes: Option<StreamName>,
     },
     /// Check whether these RTSP servers respond.
     Check(CheckList),
     /// Run `mediamtx.restart_command`.
     RestartServer,
-    /// Write the availability history ([`super::Node::availability_record`]) to disk. This is not urgent.
+    /// Write the availability history ([`super::Node::availability_record`]) to disk. This is not
+    /// urgent.
     SaveAvailability,
-    /// Forward a worker's report to the agent at this URL, which runs the drain that the report is about.
+    /// Forward a worker's report to the agent at this URL, which runs the drain that the report is
+    /// about.
     ForwardReport {
         http: String,
-        /// Whether the target agent accepts the agent-to-agent credential. Older agents require a worker's credential
-        /// instead. See [`mtxfleet_wire::NodeFacts::knows_agents`].
+        /// Whether the target agent accepts the agent-to-agent credential. Older agents require a
+        /// worker's credential instead. See [`mtxfleet_wire::NodeFacts::knows_agents`].
         knows_agents: bool,
         report: WorkerReport,
     },
@@ -146,15 +154,17 @@ pub enum Pace {
 /// The backend state that the agent reports to a load balancer's agent-check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BackendState {
-    /// In service. Sends `up` with a weight of 1 to 100 %. The weight is always 100 % if the load balancer chooses
-    /// nodes by hashing.
+    /// In service. Sends `up` with a weight of 1 to 100 %. The weight is always 100 % if the load
+    /// balancer chooses nodes by hashing.
     Up { weight: u8 },
-    /// In service. Sends `ready up`, which makes the load balancer stop treating the node as draining. It goes to a
-    /// load balancer that is new or that last received `drain`. See [`super::publishing::ready_tracker`].
+    /// In service. Sends `ready up`, which makes the load balancer stop treating the node as
+    /// draining. It goes to a load balancer that is new or that last received `drain`. See
+    /// [`super::publishing::ready_tracker`].
     Ready { weight: u8 },
     /// The node takes no new connections. Sends `drain`.
     Drain,
-    /// The node cannot serve, for example because MediaMTX is down or the recording disk is full. Sends `down`.
+    /// The node cannot serve, for example because MediaMTX is down or the recording disk is full.
+    /// Sends `down`.
     Down,
 }
 
@@ -165,8 +175,8 @@ pub struct Projection {
     pub streams: Arc<[StreamRecord]>,
     /// The worker legs connected to this node.
     pub legs: Vec<LegRecord>,
-    /// Records that mark dead peers as `offline`. Only two nodes write these records: the orchestrator, and the live
-    /// node with the lowest ID.
+    /// Records that mark dead peers as `offline`. Only two nodes write these records: the
+    /// orchestrator, and the live node with the lowest ID.
     pub offline: Vec<NodeRecord>,
 }
 
@@ -184,7 +194,10 @@ pub struct DesiredPulls {
 impl DesiredPulls {
     /// Returns the cameras that MediaMTX pulls or the agent probes.
     pub(crate) fn tried(&self) -> impl Iterator<Item = &StreamName> {
-        self.pull.iter().map(|camera| &camera.name).chain(&self.probing)
+        self.pull
+            .iter()
+            .map(|camera| &camera.name)
+            .chain(&self.probing)
     }
 }
 

@@ -1,5 +1,5 @@
-//! The events that adapters deliver to the node. They are the node's only input: samples, gossip, answers to effects,
-//! API requests and the passing of time.
+//! The events that adapters deliver to the node. They are the node's only input: samples, gossip,
+//! answers to effects, API requests and the passing of time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,8 +11,8 @@ use mtxfleet_leader::election::LeaseResponse;
 use mtxfleet_leader::lifecycle::{HookResponse, TerminationNotice};
 use mtxfleet_leader::term_check::FencedResponse;
 use mtxfleet_wire::{
-    CameraFault, ControlCommand, DrainCommand, DrainId, DrainRefusal, NodeId, ProblemReport, RenewalCommand, Role,
-    SettingsReport, StreamName, Terms, WorkerReport,
+    CameraFault, ControlCommand, DrainCommand, DrainId, DrainRefusal, NodeId, ProblemReport,
+    RenewalCommand, Role, SettingsReport, StreamName, Terms, WorkerReport,
 };
 
 use super::NodeSettings;
@@ -33,11 +33,13 @@ pub enum Event {
     Stored(Option<std::collections::BTreeMap<StreamName, super::server::retention::StoredStream>>),
     /// The complete list of problems that the adapters currently detect on this node.
     Diagnostics(Vec<ProblemReport>),
-    /// The addresses that the fleet's DNS names resolve to, and the addresses that load balancers poll from.
+    /// The addresses that the fleet's DNS names resolve to, and the addresses that load balancers
+    /// poll from.
     Names(StableNames),
     /// The number of downloads of this node's recordings that are in progress.
     RecordingsFetched(u32),
-    /// MediaMTX asked the agent where to pull a stream from, and the agent directed it to the stream's owner.
+    /// MediaMTX asked the agent where to pull a stream from, and the agent directed it to the
+    /// stream's owner.
     SentToOwner,
     /// The results of the RTSP health checks that [`super::effect::Effect::Check`] requested.
     Checked(Checked),
@@ -74,10 +76,11 @@ pub enum Event {
         number: u64,
         answer: Result<CloudResponse, CloudError>,
     },
-    /// The cloud's termination notice for this instance, if there is one. Sent on every change, and once at startup if
-    /// the cloud has lifecycle hooks.
+    /// The cloud's termination notice for this instance, if there is one. Sent on every change, and
+    /// once at startup if the cloud has lifecycle hooks.
     TerminationNotice(Option<TerminationNotice>),
-    /// Whether this instance is in standby. Sent when the cloud first reports it and on every change.
+    /// Whether this instance is in standby. Sent when the cloud first reports it and on every
+    /// change.
     Standby(bool),
     /// The agent must exit within this time, and is to drain the node first.
     ShutdownRequested(std::time::Duration),
@@ -98,10 +101,11 @@ pub enum Event {
     Inventory(InventoryUpdate),
     /// The camera paths that MediaMTX has. Sent after each comparison with the desired paths.
     PathsCompared(PullsReport),
-    /// The results of camera probes. They are batched, because each event makes the node reconsider every camera.
+    /// The results of camera probes. They are batched, because each event makes the node reconsider
+    /// every camera.
     CamerasProbed(Vec<ProbeResult>),
-    /// A load balancer polled this agent for the node's state and received `state`. `poller` is the name that the load
-    /// balancer sent (HAProxy's `agent-send`).
+    /// A load balancer polled this agent for the node's state and received `state`. `poller` is the
+    /// name that the load balancer sent (HAProxy's `agent-send`).
     BalancerPolled {
         poller: String,
         state: BackendState,
@@ -116,8 +120,8 @@ pub enum Event {
         report: WorkerReport,
         via: Via,
     },
-    /// An API request to drain this node. The node replies with [`super::effect::Effect::Answer`], which carries the
-    /// same `ticket` to identify the request.
+    /// An API request to drain this node. The node replies with [`super::effect::Effect::Answer`],
+    /// which carries the same `ticket` to identify the request.
     DrainRequested {
         ticket: Ticket,
         order: DrainCommand,
@@ -145,8 +149,8 @@ pub enum Event {
     ForgetRequested {
         stream: StreamName,
     },
-    /// Another agent's availability history, from which this node learns which cameras exist and when they are usually
-    /// up.
+    /// Another agent's availability history, from which this node learns which cameras exist and
+    /// when they are usually up.
     PeerAvailability(Record),
     /// The version of the fleet settings that this node has.
     Settings(SettingsReport),
@@ -180,11 +184,11 @@ pub enum Admission {
 pub struct PullsReport {
     /// The paths that an agent added.
     pub ours: BTreeSet<StreamName>,
-    /// Two hashes of the inventory entry that each path was added from: one of the whole entry, and one without the
-    /// credentials.
+    /// Two hashes of the inventory entry that each path was added from: one of the whole entry, and
+    /// one without the credentials.
     pub hashes: BTreeMap<StreamName, (String, String)>,
-    /// Agent-managed paths that MediaMTX restored from an old configuration file, and that the last `DesiredPulls` did
-    /// not list. They are removed unless the next `DesiredPulls` includes them.
+    /// Agent-managed paths that MediaMTX restored from an old configuration file, and that the last
+    /// `DesiredPulls` did not list. They are removed unless the next `DesiredPulls` includes them.
     pub unordered: BTreeSet<StreamName>,
     /// Cameras that cannot be pulled because the operator has a path with the same name.
     pub conflicting: BTreeSet<StreamName>,
@@ -196,8 +200,8 @@ pub struct PullsReport {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Checked {
     pub own: Option<bool>,
-    /// Whether each peer's RTSP port responded. A peer is omitted if its agent is unreachable too, because the failed
-    /// check then reveals nothing about its MediaMTX.
+    /// Whether each peer's RTSP port responded. A peer is omitted if its agent is unreachable too,
+    /// because the failed check then reveals nothing about its MediaMTX.
     pub peers: Vec<(NodeId, bool)>,
     /// Whether the RTSP port of each suspect or dead member responded.
     pub silent: Vec<(NodeId, bool)>,

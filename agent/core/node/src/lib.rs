@@ -1,9 +1,10 @@
-//! The core of the agent: a state machine that turns each event into a list of effects (`Node::apply`). Adapters in
-//! other crates do all I/O. They deliver the events and perform the effects.
+//! The core of the agent: a state machine that turns each event into a list of effects
+//! (`Node::apply`). Adapters in other crates do all I/O. They deliver the events and perform the
+//! effects.
 //!
-//! One task owns the [`Node`], and nothing in this crate awaits, takes a lock or reads a clock. Each component owns its
-//! state and reads the rest through a [`View`]. Components send requests to each other as values, which `apply` passes
-//! on.
+//! One task owns the [`Node`], and nothing in this crate awaits, takes a lock or reads a clock.
+//! Each component owns its state and reads the rest through a [`View`]. Components send requests to
+//! each other as values, which `apply` passes on.
 //!
 //! | Module | Responsibility |
 //! |---|---|
@@ -38,7 +39,8 @@ use mtxfleet_leader::fleet_view::Change;
 use mtxfleet_leader::termination::WhenDrained;
 use mtxfleet_leader::{Fleet, Member, OwnReport, Peer, tracking};
 use mtxfleet_wire::{
-    EventKind, HealthReport, Mono, NodeState, Role, ServerHealth, StreamName, UnixMillis, WorkerReport,
+    EventKind, HealthReport, Mono, NodeState, Role, ServerHealth, StreamName, UnixMillis,
+    WorkerReport,
 };
 
 use cameras::Cameras;
@@ -84,7 +86,8 @@ pub struct Node {
     out: Outbox,
 }
 
-/// Builds a `View` from individual fields, so that the caller can still borrow one component mutably.
+/// Builds a `View` from individual fields, so that the caller can still borrow one component
+/// mutably.
 macro_rules! view {
     ($node:ident, $now:expr) => {
         View {
@@ -100,9 +103,14 @@ macro_rules! view {
 }
 
 impl Node {
-    /// Creates the node. `saved` is the state that [`Effect::Persist`] wrote last: a saved drain resumes, and a drained
-    /// node stays out of service. If the saved state is unreadable, the caller reports that and passes `None`.
-    pub fn start(mut settings: NodeSettings, saved: Option<Saved>, now: Now) -> (Self, Vec<Effect>) {
+    /// Creates the node. `saved` is the state that [`Effect::Persist`] wrote last: a saved drain
+    /// resumes, and a drained node stays out of service. If the saved state is unreadable, the
+    /// caller reports that and passes `None`.
+    pub fn start(
+        mut settings: NodeSettings,
+        saved: Option<Saved>,
+        now: Now,
+    ) -> (Self, Vec<Effect>) {
         let mut node = Self {
             started: now.mono,
             fleet: Fleet::new(settings.id.clone(), settings.dead_after),
@@ -119,8 +127,11 @@ impl Node {
             out: Outbox::new(settings.id.clone(), settings.facts.started),
             settings,
         };
+
         node.out.begin(now);
-        node.out.announce(EventKind::NodeJoined { role: node.settings.facts.role });
+        node.out.announce(EventKind::NodeJoined {
+            role: node.settings.facts.role,
+        });
         node.drain.resume(saved, view!(node, now), &mut node.out);
         node.sizing.elect(now.mono, node.drain.state, &mut node.out);
         node.fleet.me_mut().peer.facts = Some(node.settings.facts.clone());
@@ -145,6 +156,7 @@ impl Node {
         self.handle_drain_requests(now, requested);
         self.refresh_record(now);
         self.sizing.decide(view!(self, now), &mut self.out);
+
         let drain_requests = self.drain_requests(now);
         self.handle_drain_requests(now, drain_requests);
         self.step_drain(now);
@@ -154,24 +166,36 @@ impl Node {
             self.out.push(Effect::Exit);
         }
         if self.cameras.is_due() {
-            self.cameras.reconcile(view!(self, now), &self.drain, &mut self.out);
+            self.cameras
+                .reconcile(view!(self, now), &self.drain, &mut self.out);
             self.refresh_cameras();
         }
         if is_tick && self.problems.is_due(now.mono) {
             self.update_problems(now);
         }
+
         self.publish(now)
     }
 
-    /// Passes the event to the component that handles it. Returns any drain request that results from the event, and
-    /// the peers that have just become suspect or dead.
+    /// Passes the event to the component that handles it. Returns any drain request that results
+    /// from the event, and the peers that have just become suspect or dead.
     fn dispatch(&mut self, now: Now, event: Event) -> (Option<DrainRequest>, Vec<Change>) {
-        let (mut requested, mut changes) = (None, Vec::new());
+        let mut requested = None;
+        let mut changes = Vec::new();
         match event {
             Event::Tick => {
-                let machines = self.sizing.cloud.as_ref().map(|cloud| cloud.machines(now.mono));
-                self.health.tick(view!(self, now), machines.unwrap_or_default(), &mut self.out);
-                self.sizing.probe_dead_members(view!(self, now), &mut self.out);
+                let machines = self
+                    .sizing
+                    .cloud
+                    .as_ref()
+                    .map(|cloud| cloud.machines(now.mono));
+                self.health.tick(
+                    view!(self, now),
+                    machines.unwrap_or_default(),
+                    &mut self.out,
+                );
+                self.sizing
+                    .probe_dead_members(view!(self, now), &mut self.out);
                 self.cameras.mark_dirty();
             }
             Event::Checked(seen) => {
@@ -180,15 +204,27 @@ impl Node {
                 self.cameras.silent_checked(&seen.silent);
             }
             Event::Server(sample) => {
-                let Self { drain, cameras, settings, fleet, .. } = self;
+                let Self {
+                    drain,
+                    cameras,
+                    settings,
+                    fleet,
+                    ..
+                } = self;
                 let is_claimed = |stream: &StreamName| {
-                    drain.drain.as_ref().is_none_or(|drain| drain.claims(stream))
+                    drain
+                        .drain
+                        .as_ref()
+                        .is_none_or(|drain| drain.claims(stream))
                         && !cameras.is_withdrawn(stream, &settings.id, fleet)
                 };
-                self.server.update(now.mono, sample, settings, fleet, is_claimed);
+
+                self.server
+                    .update(now.mono, sample, settings, fleet, is_claimed);
                 self.refresh_streams();
                 let of_drain = self.drain.drain.iter().flat_map(Drain::cameras);
-                self.cameras.note_readers(view!(self, now), of_drain, &self.publishing.balancers);
+                self.cameras
+                    .note_readers(view!(self, now), of_drain, &self.publishing.balancers);
                 Cameras::disconnect_placeholder_pulls(view!(self, now), &mut self.out);
                 self.cameras.mark_dirty();
             }
@@ -209,9 +245,16 @@ impl Node {
                 self.cameras.mark_dirty();
             }
             Event::Registry { reachable } => self.reaches_registry = reachable,
-            Event::Admission { drain, answer } => requested = Some(DrainRequest::Admission { drain, answer }),
-            Event::LeaseAnswered { role, number, answer } => {
-                self.sizing.lease_answered(view!(self, now), role, number, answer);
+            Event::Admission { drain, answer } => {
+                requested = Some(DrainRequest::Admission { drain, answer })
+            }
+            Event::LeaseAnswered {
+                role,
+                number,
+                answer,
+            } => {
+                self.sizing
+                    .lease_answered(view!(self, now), role, number, answer);
             }
             Event::Registered(members) => {
                 self.machine.has_others = Some(!members.is_empty());
@@ -219,61 +262,101 @@ impl Node {
             }
             Event::FencedWritten { number, answer } => self.sizing.fenced(now.mono, number, answer),
             Event::CloudAnswered { number, answer } => {
-                let kept = self.sizing.cloud.as_mut().and_then(|cloud| cloud.answered(now.mono, number, answer));
-                // If the cloud refused to terminate this node's instance, pass that on to the drain. Returning early
-                // skips the update of the peers' liveness below, which the next event performs.
-                return (kept.map(|why| DrainRequest::TerminationRefused { why }), changes);
+                let kept = self
+                    .sizing
+                    .cloud
+                    .as_mut()
+                    .and_then(|cloud| cloud.answered(now.mono, number, answer));
+
+                // If the cloud refused to terminate this node's instance, pass that on to the
+                // drain. Returning early skips the update of the peers' liveness below, which the
+                // next event performs.
+                return (
+                    kept.map(|why| DrainRequest::TerminationRefused { why }),
+                    changes,
+                );
             }
             Event::CloudCallPending { number } => {
-                self.sizing.cloud.iter_mut().for_each(|cloud| cloud.calls.keep_alive(now.mono, number));
+                self.sizing
+                    .cloud
+                    .iter_mut()
+                    .for_each(|cloud| cloud.calls.keep_alive(now.mono, number));
             }
             Event::Archived(archived) => self.archived = Some(archived),
             Event::TerminationNotice(notice) => self.machine.lifecycle.update(now.mono, notice),
             Event::ShutdownRequested(timeout) => {
-                requested = Some(DrainRequest::ShutDown { deadline: now.mono + timeout })
+                requested = Some(DrainRequest::ShutDown {
+                    deadline: now.mono + timeout,
+                })
             }
             Event::Standby(is_in_standby) => self.machine.is_in_standby = Some(is_in_standby),
-            Event::NewClientsExpected(left) => self.machine.new_clients_until = Some(now.mono + left),
-            Event::HookAnswered { number, answer } => self.machine.lifecycle.answered(now.mono, number, &answer),
+            Event::NewClientsExpected(left) => {
+                self.machine.new_clients_until = Some(now.mono + left)
+            }
+            Event::HookAnswered { number, answer } => {
+                self.machine.lifecycle.answered(now.mono, number, &answer)
+            }
             Event::TermsSaved { terms, done } => self.sizing.election.saved(now.mono, terms, done),
             Event::Inventory(news) => self.cameras.update_inventory(news, &mut self.out),
             Event::PathsCompared(paths) => self.cameras.paths_compared(paths),
             Event::CamerasProbed(results) => {
                 for result in results {
-                    self.cameras.camera_probed(now.mono, &result.stream, &result.hash, result.answer);
+                    self.cameras.camera_probed(
+                        now.mono,
+                        &result.stream,
+                        &result.hash,
+                        result.answer,
+                    );
                 }
             }
-            Event::BalancerPolled { poller, state } => self.publishing.balancers.polled(now.mono, poller, state),
-            Event::BalancerReported { poller, state } => {
-                self.publishing.balancers.state_reported(now.mono, &poller, state)
+            Event::BalancerPolled { poller, state } => {
+                self.publishing.balancers.polled(now.mono, poller, state)
             }
+            Event::BalancerReported { poller, state } => self
+                .publishing
+                .balancers
+                .state_reported(now.mono, &poller, state),
             Event::WorkerReport { report, via } => self.worker_reported(report, via),
             Event::DrainRequested { ticket, order } if order.dry_run => {
-                let answer = self.drain.dry_run(&order, &self.observation(now), self.view(now));
+                let answer = self
+                    .drain
+                    .dry_run(&order, &self.observation(now), self.view(now));
                 self.out.push(Effect::Answer { ticket, answer });
             }
             Event::DrainRequested { ticket, mut order } => {
-                // A drained node terminates its own instance. That must not discard recordings unless the operator
-                // passed `--force`.
-                let is_planned_stop = order.ordered_by.is_operator() && order.within_seconds.is_none();
+                // A drained node terminates its own instance. That must not discard recordings
+                // unless the operator passed `--force`.
+                let is_planned_stop =
+                    order.ordered_by.is_operator() && order.within_seconds.is_none();
                 let is_instance = self.settings.facts.instance.is_some();
-                if is_planned_stop && is_instance && !order.force && !order.keep && self.must_keep_recordings() {
+                if is_planned_stop
+                    && is_instance
+                    && !order.force
+                    && !order.keep
+                    && self.must_keep_recordings()
+                {
                     tracing::warn!(
                         "the instance is kept after this drain, because {}",
                         server::retention::HOLDS_RECORDINGS
                     );
                     order.keep = true;
                 }
+
                 requested = Some(DrainRequest::DrainByOperator { ticket, order });
             }
             Event::UndrainRequested { ticket } => {
-                requested = Some(DrainRequest::UndrainByOperator { ticket: Some(ticket) })
+                requested = Some(DrainRequest::UndrainByOperator {
+                    ticket: Some(ticket),
+                })
             }
             Event::ControlRequested { order, paused } => {
-                self.sizing.controls.set_paused(now, &self.settings.id, order, paused);
+                self.sizing
+                    .controls
+                    .set_paused(now, &self.settings.id, order, paused);
             }
             Event::RenewalRequested { order } => {
-                let (me, own) = (&self.settings.id, self.settings.facts.role);
+                let me = &self.settings.id;
+                let own = self.settings.facts.role;
                 self.sizing.controls.renew(now, me, own, order, &self.fleet);
             }
             Event::ProtectRequested { protected } => self.sizing.controls.protect(protected),
@@ -290,7 +373,13 @@ impl Node {
             }
             Event::Reloaded(settings) => self.apply_settings(*settings),
         }
-        self.fleet.set_missing_role(self.sizing.cloud.as_ref().and_then(|cloud| cloud.leaderless.missed(now.mono)));
+
+        self.fleet.set_missing_role(
+            self.sizing
+                .cloud
+                .as_ref()
+                .and_then(|cloud| cloud.leaderless.missed(now.mono)),
+        );
         changes.extend(self.fleet.tick(now.mono));
         (requested, changes)
     }
@@ -298,9 +387,13 @@ impl Node {
     /// Applies reloaded settings. A drain in progress keeps the settings that it started with.
     fn apply_settings(&mut self, mut settings: NodeSettings) {
         self.sizing.set_orchestrator(settings.orchestrator.take());
-        self.sizing.election.set_candidate(settings.leadership.candidate);
+        self.sizing
+            .election
+            .set_candidate(settings.leadership.candidate);
         let new = |cloud| Cloud::new(cloud, settings.replace, &self.settings.facts);
-        self.sizing.cloud = settings.cloud.map(|cloud| self.sizing.cloud.take().unwrap_or_else(|| new(cloud)));
+        self.sizing.cloud = settings
+            .cloud
+            .map(|cloud| self.sizing.cloud.take().unwrap_or_else(|| new(cloud)));
         self.settings = settings.with_identity_of(&self.settings);
     }
 
@@ -308,49 +401,96 @@ impl Node {
         let changes = self.fleet.update(now.mono, peers);
         self.health.probing.update_peers(now.mono, &self.fleet);
         self.sizing.update_terms(now.mono, &self.fleet);
-        self.publishing.neighbours.forward_all(view!(self, now), &mut self.out);
-        self.sizing.controls.merge_from_peers(now.mono, self.settings.facts.role, &self.fleet);
+        self.publishing
+            .neighbours
+            .forward_all(view!(self, now), &mut self.out);
+        self.sizing
+            .controls
+            .merge_from_peers(now.mono, self.settings.facts.role, &self.fleet);
         changes
     }
 
-    /// Handles a worker's report. If the report concerns another node's drain and arrived over HTTP, only this agent
-    /// has it, so it is forwarded to that node.
+    /// Handles a worker's report. If the report concerns another node's drain and arrived over
+    /// HTTP, only this agent has it, so it is forwarded to that node.
     fn worker_reported(&mut self, report: WorkerReport, via: Via) {
-        if self.drain.worker_reported(&report) || self.cameras.worker_reported(&report) || via != Via::Http {
+        if self.drain.worker_reported(&report)
+            || self.cameras.worker_reported(&report)
+            || via != Via::Http
+        {
             return;
         }
-        // The worker may learn of a drain before this node does, so also match on the drain ID, which is `NODE.TIME` or
-        // `NODE.cameras.TIME`.
-        let node = report.drain().as_str().rsplit_once('.').map(|(node, _)| node.trim_end_matches(".cameras"));
+
+        // The worker may learn of a drain before this node does, so also match on the drain ID,
+        // which is `NODE.TIME` or `NODE.cameras.TIME`.
+        let node = report
+            .drain()
+            .as_str()
+            .rsplit_once('.')
+            .map(|(node, _)| node.trim_end_matches(".cameras"));
         let concerns = |member: &&Member| {
             Some(member.peer.node.as_str()) == node
-                || member.peer.drain.iter().chain(&member.peer.moves).any(|drain| drain.id == *report.drain())
+                || member
+                    .peer
+                    .drain
+                    .iter()
+                    .chain(&member.peer.moves)
+                    .any(|drain| drain.id == *report.drain())
         };
-        let facts = self.fleet.others().find(concerns).and_then(|member| member.peer.facts.as_ref());
+
+        let facts = self
+            .fleet
+            .others()
+            .find(concerns)
+            .and_then(|member| member.peer.facts.as_ref());
         self.out.extend(facts.map(|facts| {
-            let (http, knows_agents) = (facts.agent_url(), facts.knows_agents);
-            Effect::ForwardReport { http, knows_agents, report }
+            let http = facts.agent_url();
+            let knows_agents = facts.knows_agents;
+            Effect::ForwardReport {
+                http,
+                knows_agents,
+                report,
+            }
         }));
     }
 
-    /// Collects the drain requests that do not come from an operator, but from a scaling plan, the cloud, a shutdown or
-    /// the replacement of this node.
+    /// Collects the drain requests that do not come from an operator, but from a scaling plan, the
+    /// cloud, a shutdown or the replacement of this node.
     fn drain_requests(&mut self, now: Now) -> Vec<DrainRequest> {
         let role = self.settings.facts.role;
-        let is_kept = self.sizing.controls.is_protected() || self.sizing.controls.paused(role).is_some();
-        // A node that is being replaced drains first if it still delivers frames or has recordings to archive.
+        let is_kept =
+            self.sizing.controls.is_protected() || self.sizing.controls.paused(role).is_some();
+
+        // A node that is being replaced drains first if it still delivers frames or has recordings
+        // to archive.
         let is_needed = self.health.serves() || self.unarchived() > 0;
         let is_replaced = !is_kept && is_needed && self.is_replaced();
-        let faults = || self.health.report.faults.iter().map(|fault| fault.as_str()).collect::<Vec<_>>().join(", ");
-        let replaced = is_replaced.then(|| format!("the instance is being replaced ({})", faults()));
-        // With autoscaling, the orchestrator first launches a replacement and then drains this node through its scaling
-        // plan. A plan cannot drain a protected node, so such a node must request its own drain.
+        let faults = || {
+            self.health
+                .report
+                .faults
+                .iter()
+                .map(|fault| fault.as_str())
+                .collect::<Vec<_>>()
+                .join(", ")
+        };
+
+        let replaced =
+            is_replaced.then(|| format!("the instance is being replaced ({})", faults()));
+        // With autoscaling, the orchestrator first launches a replacement and then drains this node
+        // through its scaling plan. A plan cannot drain a protected node, so such a node must
+        // request its own drain.
         let is_planned = self.sizing.grows(role) && !self.sizing.controls.is_protected();
-        let vacate_reason = replaced.or_else(|| self.machine.vacate_reason(now.wall).filter(|_| !is_planned));
-        let mut drain_requests = self.drain.requests(view!(self, now), &self.sizing, vacate_reason);
+        let vacate_reason =
+            replaced.or_else(|| self.machine.vacate_reason(now.wall).filter(|_| !is_planned));
+        let mut drain_requests = self
+            .drain
+            .requests(view!(self, now), &self.sizing, vacate_reason);
         let keep = self.machine.is_in_standby == Some(true);
         let is_urgent = self.machine.is_leaving() && self.machine.vacate_reason(now.wall).is_none();
-        if self.drain.state == NodeState::Draining && (keep || is_urgent || self.is_listed_as_terminating()) {
+
+        if self.drain.state == NodeState::Draining
+            && (keep || is_urgent || self.is_listed_as_terminating())
+        {
             drain_requests.insert(0, DrainRequest::ContinueByCloud { keep });
         }
         if self.drain.state == NodeState::Active && self.is_listed_as_terminating() {
@@ -360,66 +500,101 @@ impl Node {
                 keep: false,
             });
         }
-        // Request the shutdown's drain again if the node is still in service. A drain that was waiting for permission
-        // to start when the shutdown began may have been refused since.
-        let shutdown = self.drain.shutdown_deadline().filter(|_| self.drain.state == NodeState::Active);
+
+        // Request the shutdown's drain again if the node is still in service. A drain that was
+        // waiting for permission to start when the shutdown began may have been refused since.
+        let shutdown = self
+            .drain
+            .shutdown_deadline()
+            .filter(|_| self.drain.state == NodeState::Active);
         drain_requests.extend(shutdown.map(|deadline| DrainRequest::ShutDown { deadline }));
-        drain_requests.extend(self.machine.drain_request(view!(self, now), self.drain.is_kept_by_cloud()));
+        drain_requests.extend(
+            self.machine
+                .drain_request(view!(self, now), self.drain.is_kept_by_cloud()),
+        );
         drain_requests
     }
 
     /// Handles each drain request, whatever its source.
-    fn handle_drain_requests(&mut self, now: Now, drain_requests: impl IntoIterator<Item = DrainRequest>) {
+    fn handle_drain_requests(
+        &mut self,
+        now: Now,
+        drain_requests: impl IntoIterator<Item = DrainRequest>,
+    ) {
         for request in drain_requests {
             let constraints = Constraints {
                 holds_recordings: self.must_keep_recordings(),
                 is_protected: self.sizing.controls.is_protected(),
-                is_withdrawn_by_cloud: self.machine.is_in_standby == Some(true) || self.is_listed_as_terminating(),
+                is_withdrawn_by_cloud: self.machine.is_in_standby == Some(true)
+                    || self.is_listed_as_terminating(),
                 is_terminating: self.is_shutting_down()
-                    || self.sizing.cloud.as_ref().is_some_and(Cloud::is_terminating)
+                    || self
+                        .sizing
+                        .cloud
+                        .as_ref()
+                        .is_some_and(Cloud::is_terminating)
                     || self.machine.is_leaving(),
             };
-            self.drain.handle(request, view!(self, now), constraints, &mut self.out);
+
+            self.drain
+                .handle(request, view!(self, now), constraints, &mut self.out);
         }
     }
 
-    /// Advances this node's drain, based on the clients that are currently connected. A node that is already drained
-    /// disconnects new clients instead.
+    /// Advances this node's drain, based on the clients that are currently connected. A node that
+    /// is already drained disconnects new clients instead.
     fn step_drain(&mut self, now: Now) {
         self.drain.expire_admission(now.mono, &mut self.out);
         self.publishing.balancers.follow(self.drain.state);
         if self.drain.drain.is_some() {
             let seen = self.observation(now);
-            let terminates_when_drained =
-                self.sizing.cloud.as_ref().is_some_and(Cloud::terminates_when_drained) || self.machine.is_leaving();
-            self.drain.step(&seen, view!(self, now), terminates_when_drained, &mut self.out);
+            let terminates_when_drained = self
+                .sizing
+                .cloud
+                .as_ref()
+                .is_some_and(Cloud::terminates_when_drained)
+                || self.machine.is_leaving();
+            self.drain.step(
+                &seen,
+                view!(self, now),
+                terminates_when_drained,
+                &mut self.out,
+            );
             self.publishing.balancers.follow(self.drain.state);
         } else {
-            let request = self.drain.disconnect_strays(view!(self, now), &mut self.out);
+            let request = self
+                .drain
+                .disconnect_strays(view!(self, now), &mut self.out);
             self.handle_drain_requests(now, request);
         }
     }
 
-    /// Issues cloud requests for this node's own instance and, if this node is the orchestrator, for the other
-    /// instances.
+    /// Issues cloud requests for this node's own instance and, if this node is the orchestrator,
+    /// for the other instances.
     fn manage_instances(&mut self, now: Now) {
         let is_sized = self.sizing.grows(self.settings.facts.role);
         let when_drained = self.machine.when_drained(self.when_drained(), is_sized);
-        self.sizing.execute(view!(self, now), when_drained, &mut self.out);
+        self.sizing
+            .execute(view!(self, now), when_drained, &mut self.out);
         let serves = self.serves(now);
-        self.machine.answer_hooks(view!(self, now), serves, &mut self.out);
+        self.machine
+            .answer_hooks(view!(self, now), serves, &mut self.out);
     }
 
     fn is_listed_as_terminating(&self) -> bool {
         let own = self.settings.facts.instance.as_ref();
-        // A termination notice that the cloud sends directly to the instance is more recent than an orchestrator's
-        // report. Use the report only if this instance gets no such notices.
+        // A termination notice that the cloud sends directly to the instance is more recent than an
+        // orchestrator's report. Use the report only if this instance gets no such notices.
         !self.machine.gets_notices()
-            && own.is_some_and(|own| self.health_reports().any(|report| report.ending.contains(own)))
+            && own.is_some_and(|own| {
+                self.health_reports()
+                    .any(|report| report.ending.contains(own))
+            })
     }
 
     fn observation(&self, now: Now) -> Observation {
-        let (view, balancers) = (self.view(now), &self.publishing.balancers);
+        let view = self.view(now);
+        let balancers = &self.publishing.balancers;
         let readers = &self.server.readers;
         let cameras = self.drain.drain.iter().flat_map(Drain::cameras);
         Observation {
@@ -435,35 +610,49 @@ impl Node {
             new_clients_until: self.machine.new_clients_until,
             candidates: view.candidates(view.role()),
             archived: self.archived.clone(),
-            ingestion: (view.role() == Role::Ingestion).then(|| self.cameras.ingestion_side(view, cameras)),
+            ingestion: (view.role() == Role::Ingestion)
+                .then(|| self.cameras.ingestion_side(view, cameras)),
         }
     }
 
-    /// Whether this node has asked to be replaced and an orchestrator has ordered the replacement. That orchestrator
-    /// also terminates the instance.
+    /// Whether this node has asked to be replaced and an orchestrator has ordered the replacement.
+    /// That orchestrator also terminates the instance.
     fn is_replaced(&self) -> bool {
         let own = self.settings.facts.instance.as_ref();
-        let names = |report: &HealthReport| report.replaced.iter().any(|replaced| Some(&replaced.instance) == own);
+        let names = |report: &HealthReport| {
+            report
+                .replaced
+                .iter()
+                .any(|replaced| Some(&replaced.instance) == own)
+        };
         self.health.report.needs_replacement && self.health_reports().any(names)
     }
 
-    /// Whether another node on the same instance is protected or not yet drained. The last node to drain terminates the
-    /// instance.
+    /// Whether another node on the same instance is protected or not yet drained. The last node to
+    /// drain terminates the instance.
     fn shares_instance(&self) -> bool {
         let own = self.settings.facts.instance.as_ref();
-        let is_kept = |member: &Member| member.peer.load.as_ref().is_some_and(|load| load.protected);
+        let is_kept =
+            |member: &Member| member.peer.load.as_ref().is_some_and(|load| load.protected);
         let needs_it = |member: &Member| !member.is_in(NodeState::Offline) || is_kept(member);
-        own.is_some() && self.fleet.others().any(|member| member.instance() == own && needs_it(member))
+        own.is_some()
+            && self
+                .fleet
+                .others()
+                .any(|member| member.instance() == own && needs_it(member))
     }
 
     /// Whether this node holds the only copy of recordings that an operator asked to keep.
     ///
-    /// Returns false if an operator has forced the replacement of the instances (`mtxfleet renew --force`), or if the
-    /// cloud is terminating the instance regardless.
+    /// Returns false if an operator has forced the replacement of the instances
+    /// (`mtxfleet renew --force`), or if the cloud is terminating the instance regardless.
     fn must_keep_recordings(&self) -> bool {
         self.server.kept.is_some()
             && !self.machine.is_leaving()
-            && !self.sizing.controls.is_renewed_by_force(&self.settings.facts)
+            && !self
+                .sizing
+                .controls
+                .is_renewed_by_force(&self.settings.facts)
     }
 
     fn unarchived(&self) -> u32 {
@@ -475,12 +664,19 @@ impl Node {
         self.fleet.everyone().filter_map(Member::health)
     }
 
-    /// Decides whether this node terminates its instance after the drain. It does not if the instance must be kept, an
-    /// orchestrator will terminate it, or another node still runs on it.
+    /// Decides whether this node terminates its instance after the drain. It does not if the
+    /// instance must be kept, an orchestrator will terminate it, or another node still runs on it.
     fn when_drained(&self) -> WhenDrained {
         let is_protected = self.sizing.controls.is_protected() && !self.drain.was_manual();
-        let stays = is_protected || self.drain.keeps_machine() || self.is_replaced() || self.shares_instance();
-        if stays || self.is_shutting_down() { WhenDrained::Keep } else { WhenDrained::Terminate }
+        let stays = is_protected
+            || self.drain.keeps_machine()
+            || self.is_replaced()
+            || self.shares_instance();
+        if stays || self.is_shutting_down() {
+            WhenDrained::Keep
+        } else {
+            WhenDrained::Terminate
+        }
     }
 
     /// Whether a reader that connects now would receive frames.
@@ -490,16 +686,35 @@ impl Node {
 
     /// Updates the fleet's health summary from what this node knows.
     fn update_problems(&mut self, now: Now) {
-        let parts = Parts { drain: &self.drain, cameras: &self.cameras, sizing: &self.sizing, health: &self.health };
-        let archive_fails = self.archived.as_ref().and_then(|archived| archived.why.as_deref());
-        self.problems.find_own(view!(self, now), parts, &self.publishing.balancers, archive_fails);
+        let parts = Parts {
+            drain: &self.drain,
+            cameras: &self.cameras,
+            sizing: &self.sizing,
+            health: &self.health,
+        };
+        let archive_fails = self
+            .archived
+            .as_ref()
+            .and_then(|archived| archived.why.as_deref());
+        self.problems.find_own(
+            view!(self, now),
+            parts,
+            &self.publishing.balancers,
+            archive_fails,
+        );
         self.problems.update(view!(self, now), parts, &mut self.out);
     }
 
     /// Publishes whatever has changed and returns all effects of the current event.
     fn publish(&mut self, now: Now) -> Vec<Effect> {
-        let parts = Parts { drain: &self.drain, cameras: &self.cameras, sizing: &self.sizing, health: &self.health };
-        self.publishing.publish(view!(self, now), parts, &mut self.out);
+        let parts = Parts {
+            drain: &self.drain,
+            cameras: &self.cameras,
+            sizing: &self.sizing,
+            health: &self.health,
+        };
+        self.publishing
+            .publish(view!(self, now), parts, &mut self.out);
         self.sizing.controls.publish(&mut self.out);
         self.out.take()
     }
@@ -517,14 +732,19 @@ impl Node {
         self.sizing.is_orchestrator(now)
     }
 
-    /// The latest time at which the node needs the next [`Event::Tick`]. `None` means that the regular tick interval is
-    /// enough.
+    /// The latest time at which the node needs the next [`Event::Tick`]. `None` means that the
+    /// regular tick interval is enough.
     pub fn next_wake(&self) -> Option<Mono> {
-        let parts = [self.sizing.election.wake(), self.sizing.next_decision(), self.publishing.next_wake()];
+        let parts = [
+            self.sizing.election.wake(),
+            self.sizing.next_decision(),
+            self.publishing.next_wake(),
+        ];
         parts.into_iter().flatten().min()
     }
 
-    /// Prepares for shutdown by releasing the orchestrator lease, so that another node can take over immediately.
+    /// Prepares for shutdown by releasing the orchestrator lease, so that another node can take
+    /// over immediately.
     pub fn stop(&mut self, now: Now) -> Vec<Effect> {
         self.out.begin(now);
         self.sizing.resign(now.mono, &mut self.out);

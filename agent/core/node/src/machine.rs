@@ -1,7 +1,7 @@
 //! Tracks what the cloud plans to do with this node's instance.
 //!
-//! It requests a drain when the instance gets a termination notice or is put in standby, and responds to the scaling
-//! group's lifecycle hooks.
+//! It requests a drain when the instance gets a termination notice or is put in standby, and
+//! responds to the scaling group's lifecycle hooks.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,8 +16,8 @@ use super::effect::Effect;
 use super::outbox::Outbox;
 use super::{Node, View};
 
-/// A termination that is further away than this is not urgent. The node then waits until enough other nodes are in
-/// service before it drains.
+/// A termination that is further away than this is not urgent. The node then waits until enough
+/// other nodes are in service before it drains.
 const URGENT_WITHIN: Duration = Duration::from_secs(600);
 
 #[derive(Debug, Default)]
@@ -27,8 +27,8 @@ pub struct OwnMachine {
     pub has_others: Option<bool>,
     /// Whether the instance is in standby. `None` if the cloud does not report that.
     pub is_in_standby: Option<bool>,
-    /// The time until which new clients may still arrive, because load balancers need a while to act on the node's
-    /// `drain` state.
+    /// The time until which new clients may still arrive, because load balancers need a while to
+    /// act on the node's `drain` state.
     pub new_clients_until: Option<Mono>,
 }
 
@@ -43,47 +43,64 @@ impl OwnMachine {
         self.lifecycle.termination_notice().is_some()
     }
 
-    /// Returns the reason for the instance's termination, if the termination is far enough away that the drain can wait
-    /// until enough other nodes are in service.
+    /// Returns the reason for the instance's termination, if the termination is far enough away
+    /// that the drain can wait until enough other nodes are in service.
     pub fn vacate_reason(&self, wall: UnixMillis) -> Option<String> {
-        let notice = self.lifecycle.termination_notice().filter(|notice| !notice.by_group)?;
-        notice.by.is_none_or(|by| by.since(wall) > URGENT_WITHIN).then(|| notice.why.clone())
+        let notice = self
+            .lifecycle
+            .termination_notice()
+            .filter(|notice| !notice.by_group)?;
+        notice
+            .by
+            .is_none_or(|by| by.since(wall) > URGENT_WITHIN)
+            .then(|| notice.why.clone())
     }
 
-    /// Returns the drain request that follows from the instance's state, if any. `is_kept` means that the node is
-    /// draining or drained because the instance was put in standby.
+    /// Returns the drain request that follows from the instance's state, if any. `is_kept` means
+    /// that the node is draining or drained because the instance was put in standby.
     pub fn drain_request(&mut self, view: View<'_>, is_kept: bool) -> Option<DrainRequest> {
         match self.is_in_standby {
             Some(true) if view.state == NodeState::Active => {
                 let why = "the instance was put in standby".to_owned();
-                return Some(DrainRequest::DrainByCloud { why, left: None, keep: true });
+                return Some(DrainRequest::DrainByCloud {
+                    why,
+                    left: None,
+                    keep: true,
+                });
             }
             Some(false) if is_kept && !self.is_leaving() => {
                 return Some(DrainRequest::UndrainByOperator { ticket: None });
             }
             _ => {}
         }
+
         if view.state == NodeState::Active && self.vacate_reason(view.now.wall).is_some() {
             return None;
         }
         let (why, left) = self.lifecycle.drain_update(view.now.wall, view.state)?;
-        Some(DrainRequest::DrainByCloud { why, left, keep: false })
+        Some(DrainRequest::DrainByCloud {
+            why,
+            left,
+            keep: false,
+        })
     }
 
-    /// Decides what happens to the instance after a drain. `usual` applies if there is no termination notice.
-    /// `is_sized` means that an orchestrator launches new instances as the load requires.
+    /// Decides what happens to the instance after a drain. `usual` applies if there is no
+    /// termination notice. `is_sized` means that an orchestrator launches new instances as the load
+    /// requires.
     pub fn when_drained(&self, usual: WhenDrained, is_sized: bool) -> WhenDrained {
         match self.lifecycle.termination_notice() {
             Some(notice) if notice.by_group => WhenDrained::Keep,
-            // The cloud is removing the instance although the load has not dropped, so a replacement is needed. Also, a
-            // scaling group at its minimum size allows termination only with a replacement.
+            // The cloud is removing the instance although the load has not dropped, so a
+            // replacement is needed. Also, a scaling group at its minimum size allows termination
+            // only with a replacement.
             Some(_) if usual == WhenDrained::Terminate && !is_sized => WhenDrained::Replace,
             _ => usual,
         }
     }
 
-    /// Responds to lifecycle hooks. Call this after the drain step, so that the end of a drain is reported immediately.
-    /// `serves` means that the node is ready for clients.
+    /// Responds to lifecycle hooks. Call this after the drain step, so that the end of a drain is
+    /// reported immediately. `serves` means that the node is ready for clients.
     pub fn answer_hooks(&mut self, view: View<'_>, serves: bool, out: &mut Outbox) {
         // The first node of a fleet has no peers to wait for.
         let is_first = self.has_others == Some(false) || !view.settings.has_registry;
@@ -92,33 +109,59 @@ impl OwnMachine {
             is_ready: serves && (is_first || view.fleet.has_live_peer()),
             boot_deadline: view.settings.replace.boot_deadline,
         };
-        out.extend(self.lifecycle.tick(view.now.mono, standing).map(Effect::AnswerHook));
+        out.extend(
+            self.lifecycle
+                .tick(view.now.mono, standing)
+                .map(Effect::AnswerHook),
+        );
     }
 }
 
 impl Node {
     /// Returns the instances of all live peers.
     pub fn live_instances(&self) -> BTreeSet<InstanceId> {
-        self.fleet.others_alive().filter_map(Member::instance).cloned().collect()
+        self.fleet
+            .others_alive()
+            .filter_map(Member::instance)
+            .cloned()
+            .collect()
     }
 
-    /// Returns the instances that other nodes, alive or dead, have replaced while acting as orchestrator. Instances
-    /// whose agents may still be running are excluded.
+    /// Returns the instances that other nodes, alive or dead, have replaced while acting as
+    /// orchestrator. Instances whose agents may still be running are excluded.
     pub fn replaced_instances(&self) -> BTreeSet<InstanceId> {
-        let may_live = self.fleet.everyone().filter(|member| member.liveness != Liveness::Dead);
+        let may_live = self
+            .fleet
+            .everyone()
+            .filter(|member| member.liveness != Liveness::Dead);
         let spoken_for: BTreeSet<_> = may_live.filter_map(Member::instance).collect();
         let reports = self.fleet.others().filter_map(Member::health);
-        let replaced = reports.flat_map(|report| &report.replaced).map(|replaced| &replaced.instance);
-        replaced.filter(|instance| !spoken_for.contains(instance)).cloned().collect()
+        let replaced = reports
+            .flat_map(|report| &report.replaced)
+            .map(|replaced| &replaced.instance);
+        replaced
+            .filter(|instance| !spoken_for.contains(instance))
+            .cloned()
+            .collect()
     }
 
-    /// Returns whether this unhealthy node should get new clients anyway, because no other node is in service.
+    /// Returns whether this unhealthy node should get new clients anyway, because no other node is
+    /// in service.
     ///
-    /// This applies only to faults that a load balancer's port check cannot detect. Returns `None` if the node has no
-    /// such fault.
+    /// This applies only to faults that a load balancer's port check cannot detect. Returns `None`
+    /// if the node has no such fault.
     pub fn is_needed_though_unhealthy(&self) -> Option<bool> {
-        let is_unseen =
-            self.health.report.faults.iter().any(|fault| matches!(fault, HealthFault::Streams | HealthFault::Disk));
-        is_unseen.then(|| self.fleet.others_serving(self.settings.facts.role).next().is_none())
+        let is_unseen = self
+            .health
+            .report
+            .faults
+            .iter()
+            .any(|fault| matches!(fault, HealthFault::Streams | HealthFault::Disk));
+        is_unseen.then(|| {
+            self.fleet
+                .others_serving(self.settings.facts.role)
+                .next()
+                .is_none()
+        })
     }
 }

@@ -1,5 +1,5 @@
-//! Collects the effects of one event, in the order in which they must be performed. It also assigns IDs to the events
-//! that the node announces.
+//! Collects the effects of one event, in the order in which they must be performed. It also assigns
+//! IDs to the events that the node announces.
 
 use mtxfleet_wire::{EventId, EventKind, FleetEvent, NodeId, SCHEMA, UnixMillis};
 
@@ -17,10 +17,17 @@ pub struct Outbox {
 
 impl Outbox {
     pub(super) const fn new(node: NodeId, started: UnixMillis) -> Self {
-        Self { node, started, events: 0, wall: UnixMillis(0), effects: Vec::new() }
+        Self {
+            node,
+            started,
+            events: 0,
+            wall: UnixMillis(0),
+            effects: Vec::new(),
+        }
     }
 
-    /// Starts collecting the effects of a new event. The previous event's effects must have been taken.
+    /// Starts collecting the effects of a new event. The previous event's effects must have been
+    /// taken.
     pub(super) const fn begin(&mut self, now: Now) {
         self.wall = now.wall;
     }
@@ -54,12 +61,19 @@ impl Outbox {
         self.push(Effect::Echo(event));
     }
 
-    /// Builds an event. Its ID consists of the node ID, the start time and a counter, so that no randomness is needed.
+    /// Builds an event. Its ID consists of the node ID, the start time and a counter, so that no
+    /// randomness is needed.
     fn event(&mut self, node: NodeId, what: EventKind) -> FleetEvent {
         self.events += 1;
         let id = EventId::new(format!("{}.{}.{}", self.node, self.started.0, self.events));
         let id = id.expect("a node ID and two numbers joined by dots form a valid event ID");
-        FleetEvent { schema: SCHEMA, id, at: self.wall, node, what }
+        FleetEvent {
+            schema: SCHEMA,
+            id,
+            at: self.wall,
+            node,
+            what,
+        }
     }
 }
 

@@ -1,5 +1,5 @@
-//! The configuration that the node's state machine needs. The agent builds it from its configuration file and the fleet
-//! settings.
+//! The configuration that the node's state machine needs. The agent builds it from its
+//! configuration file and the fleet settings.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -24,20 +24,22 @@ pub struct NodeSettings {
     pub facts: NodeFacts,
     /// The maximum outbound bit rate that the node should carry.
     pub capacity: Bitrate,
-    /// The number of cameras or readers at which a node is full. This applies with or without autoscaling.
+    /// The number of cameras or readers at which a node is full. This applies with or without
+    /// autoscaling.
     pub full_at: (Metric, f64),
     /// The number of nodes of this role that must stay in service during a drain.
     pub minimum: u32,
     pub anonymous_rtsp: AnonymousRtsp,
     /// The minimum free bytes on the recording disk. Below this, the node takes no new connections.
     pub min_disk_free: u64,
-    /// Whether Redis is configured. Without Redis, the node uses gossip to check that enough other nodes remain in
-    /// service before it drains.
+    /// Whether Redis is configured. Without Redis, the node uses gossip to check that enough other
+    /// nodes remain in service before it drains.
     pub has_registry: bool,
     pub drain: mtxfleet_drain::DrainSettings,
     /// Whether MediaMTX should record. This applies only to ingestion nodes.
     pub records: bool,
-    /// The directory from which this agent reads recordings. If `None`, it fetches them from MediaMTX.
+    /// The directory from which this agent reads recordings. If `None`, it fetches them from
+    /// MediaMTX.
     pub recording_dir: Option<PathBuf>,
     /// Whether recordings must be uploaded to the archive before the instance is terminated.
     pub archives: bool,
@@ -52,7 +54,8 @@ pub struct NodeSettings {
     pub cameras: Option<CameraSettings>,
     /// The orchestrator with the scaling policy of this node's role. `None` disables autoscaling.
     pub orchestrator: Option<Orchestrator>,
-    /// The operator's autoscaling overrides, such as a paused role or a protected node, as loaded from disk at startup.
+    /// The operator's autoscaling overrides, such as a paused role or a protected node, as loaded
+    /// from disk at startup.
     pub controls: SavedControls,
     /// The cloud settings. If `None`, the fleet does not launch or terminate instances.
     pub cloud: Option<CloudSettings>,
@@ -63,17 +66,30 @@ pub struct NodeSettings {
     pub replace: ReplaceSettings,
     pub expected: Expected,
     pub supervisor: crate::problems::Supervisor,
-    /// The networks that users in `[access]` are restricted to, excluding the load balancers listed in that section.
+    /// The networks that users in `[access]` are restricted to, excluding the load balancers listed
+    /// in that section.
     pub client_networks: Vec<Network>,
 }
 
 impl NodeSettings {
-    /// Returns these reloaded settings with the node's identity taken from `before`, because a reload cannot change
-    /// that.
+    /// Returns these reloaded settings with the node's identity taken from `before`, because a
+    /// reload cannot change that.
     #[must_use]
     pub fn with_identity_of(self, before: &Self) -> Self {
-        let (id, facts) = (before.id.clone(), NodeFacts { tls: self.facts.tls.clone(), ..before.facts.clone() });
-        let leadership = LeadershipSettings { candidate: self.leadership.candidate, ..before.leadership };
-        Self { id, facts, leadership, ..self }
+        let id = before.id.clone();
+        let facts = NodeFacts {
+            tls: self.facts.tls.clone(),
+            ..before.facts.clone()
+        };
+        let leadership = LeadershipSettings {
+            candidate: self.leadership.candidate,
+            ..before.leadership
+        };
+        Self {
+            id,
+            facts,
+            leadership,
+            ..self
+        }
     }
 }

@@ -1,4 +1,5 @@
-//! A test harness that drives a single node with events on virtual time. Tests in other crates use it too.
+//! A test harness that drives a single node with events on virtual time. Tests in other crates use
+//! it too.
 
 use std::time::Duration;
 
@@ -104,7 +105,10 @@ impl World {
     }
 
     pub fn with(settings: NodeSettings, saved: Option<Saved>) -> (Self, Vec<Effect>) {
-        let now = Now { mono: Mono(Duration::from_secs(10)), wall: UnixMillis(1_000_000) };
+        let now = Now {
+            mono: Mono(Duration::from_secs(10)),
+            wall: UnixMillis(1_000_000),
+        };
         let (node, effects) = Node::start(settings, saved, now);
         (Self { node, now }, effects)
     }

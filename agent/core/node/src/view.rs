@@ -1,5 +1,5 @@
-//! The read-only view that each of the node's components has of the shared state. A component that needs to change
-//! another returns a value, which `Node::apply` passes on.
+//! The read-only view that each of the node's components has of the shared state. A component that
+//! needs to change another returns a value, which `Node::apply` passes on.
 
 use std::time::Duration;
 
@@ -19,7 +19,8 @@ pub struct View<'a> {
     /// This node's service state.
     pub state: NodeState,
     pub reaches_registry: bool,
-    /// All known nodes. This node's own record was last refreshed during the current or the previous event.
+    /// All known nodes. This node's own record was last refreshed during the current or the
+    /// previous event.
     pub fleet: &'a Fleet,
     pub server: &'a Server,
 }
@@ -37,32 +38,56 @@ impl View<'_> {
         self.settings.facts.role
     }
 
-    /// Whether this node has lost contact with all peers although some should be running. The fault is then probably on
-    /// this node, so the nodes and streams that it cannot see must not be reported as missing.
+    /// Whether this node has lost contact with all peers although some should be running. The fault
+    /// is then probably on this node, so the nodes and streams that it cannot see must not be
+    /// reported as missing.
     pub fn is_cut_off(&self) -> bool {
         !self.fleet.has_live_peer() && self.fleet.others().any(|member| !member.has_left())
     }
 
     /// Returns the free bytes on the recording disk if they are below the configured minimum.
     pub fn too_little_disk(&self) -> Option<u64> {
-        self.server.machine.disk_free.filter(|free| *free < self.settings.min_disk_free)
+        self.server
+            .machine
+            .disk_free
+            .filter(|free| *free < self.settings.min_disk_free)
     }
 
     /// Describes the shortage on the recording disk, if there is one.
     pub fn full_disk(&self) -> Option<String> {
         let gib = |bytes: u64| format!("{:.1} GiB", bytes as f64 / f64::from(1 << 30));
-        let (free, directory) = (self.too_little_disk()?, self.settings.recording_dir.as_ref()?);
-        Some(format!("{} free at {}, {} required", gib(free), directory.display(), gib(self.settings.min_disk_free)))
+        let free = self.too_little_disk()?;
+        let directory = self.settings.recording_dir.as_ref()?;
+        Some(format!(
+            "{} free at {}, {} required",
+            gib(free),
+            directory.display(),
+            gib(self.settings.min_disk_free)
+        ))
     }
 
     /// Returns the nodes of `role` that can take over from this node.
     pub fn candidates(&self, role: Role) -> Vec<Successor> {
         let candidate = |member: &Member| {
             let facts = member.peer.facts.as_ref()?;
-            let warm = member.peer.streams.iter().filter(|s| s.ready).map(|s| s.name.clone());
+            let warm = member
+                .peer
+                .streams
+                .iter()
+                .filter(|s| s.ready)
+                .map(|s| s.name.clone());
             let node = member.peer.node.clone();
-            Some(Successor { node, rtsp: facts.rtsp.clone(), spare: member.spare(), warm: warm.collect() })
+            Some(Successor {
+                node,
+                rtsp: facts.rtsp.clone(),
+                spare: member.spare(),
+                warm: warm.collect(),
+            })
         };
-        self.fleet.others_serving(role).filter_map(candidate).collect()
+
+        self.fleet
+            .others_serving(role)
+            .filter_map(candidate)
+            .collect()
     }
 }

@@ -1,26 +1,29 @@
-//! Request and response bodies with which a balancer authenticates clients and learns of revoked access.
+//! Request and response bodies with which a balancer authenticates clients and learns of revoked
+//! access.
 //!
-//! A balancer exchanges a client's password for a ticket, which is a credential that MediaMTX can verify cheaply. The
-//! balancer also asks the agents which of its client sessions have had their access revoked.
+//! A balancer exchanges a client's password for a ticket, which is a credential that MediaMTX can
+//! verify cheaply. The balancer also asks the agents which of its client sessions have had their
+//! access revoked.
 
 use serde::{Deserialize, Serialize};
 
 use crate::UnixMillis;
 
-/// Separates the real user name from the tag that identifies the password, in the substitute credentials (a ticket)
-/// that a balancer sends to MediaMTX.
+/// Separates the real user name from the tag that identifies the password, in the substitute
+/// credentials (a ticket) that a balancer sends to MediaMTX.
 const TICKET_SEPARATOR: &str = ".ticket-";
 
-/// Returns the user name for a ticket, the substitute credentials that a balancer sends to MediaMTX. `tag` identifies
-/// which of the user's passwords it was issued for.
+/// Returns the user name for a ticket, the substitute credentials that a balancer sends to
+/// MediaMTX. `tag` identifies which of the user's passwords it was issued for.
 pub fn ticket_user(name: &str, tag: &str) -> String {
     format!("{name}{TICKET_SEPARATOR}{tag}")
 }
 
-/// Splits a session's user name into the real user name and the tag that identifies the password. Only a balancer's
-/// substitute credentials (a ticket) have a tag.
+/// Splits a session's user name into the real user name and the tag that identifies the password.
+/// Only a balancer's substitute credentials (a ticket) have a tag.
 pub fn split_ticket_user(user: &str) -> (&str, Option<&str>) {
-    user.rsplit_once(TICKET_SEPARATOR).map_or((user, None), |(name, tag)| (name, Some(tag)))
+    user.rsplit_once(TICKET_SEPARATOR)
+        .map_or((user, None), |(name, tag)| (name, Some(tag)))
 }
 
 /// A user name and a password.
@@ -35,17 +38,19 @@ pub struct BasicCredentials {
 
 impl std::fmt::Debug for BasicCredentials {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("BasicCredentials").field("user", &self.user).finish_non_exhaustive()
+        f.debug_struct("BasicCredentials")
+            .field("user", &self.user)
+            .finish_non_exhaustive()
     }
 }
 
-/// The response of `POST /v1/tickets`, with which a balancer exchanges a client's password for credentials that
-/// MediaMTX can verify cheaply.
+/// The response of `POST /v1/tickets`, with which a balancer exchanges a client's password for
+/// credentials that MediaMTX can verify cheaply.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct TicketView {
-    /// The credentials that the balancer sends to this node's MediaMTX in place of the client's. If absent, it sends
-    /// the client's own credentials.
+    /// The credentials that the balancer sends to this node's MediaMTX in place of the client's. If
+    /// absent, it sends the client's own credentials.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ticket: Option<BasicCredentials>,
 }
@@ -66,8 +71,8 @@ pub struct BalancerSession {
     pub age_ms: u64,
 }
 
-/// The body of `POST /v1/revocations/check`, with which a balancer asks which of its clients have had their access
-/// revoked.
+/// The body of `POST /v1/revocations/check`, with which a balancer asks which of its clients have
+/// had their access revoked.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct SessionCheck {
@@ -81,10 +86,11 @@ pub struct SessionCheck {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct SessionCheckResult {
-    /// A number that changes whenever this agent's answer about which sessions are revoked might change. Zero if no
-    /// access was revoked recently.
+    /// A number that changes whenever this agent's answer about which sessions are revoked might
+    /// change. Zero if no access was revoked recently.
     pub revision: u64,
-    /// The sessions that the balancer must disconnect, as indices into the `sessions` list of the request.
+    /// The sessions that the balancer must disconnect, as indices into the `sessions` list of the
+    /// request.
     pub revoked: Vec<usize>,
 }
 
@@ -108,14 +114,15 @@ pub struct EndedSession {
     pub worker: Option<String>,
 }
 
-/// The response of `GET /v1/revocations`, which lists the sessions that were disconnected because their access was
-/// revoked.
+/// The response of `GET /v1/revocations`, which lists the sessions that were disconnected because
+/// their access was revoked.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct RevocationsView {
     /// The current time on this agent's clock.
     pub at: UnixMillis,
-    /// True while the agent may still disconnect more sessions because of the latest change to the access rules.
+    /// True while the agent may still disconnect more sessions because of the latest change to the
+    /// access rules.
     pub in_progress: bool,
     /// The most recently ended sessions, oldest first.
     pub ended: Vec<EndedSession>,

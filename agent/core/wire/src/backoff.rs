@@ -1,7 +1,7 @@
 //! Exponential backoff, shared by every retry loop.
 //!
-//! We do not use `backon`, because the pure crates need the delay as a value, and the other loops wait for it inside a
-//! `select!` and reset it while they run.
+//! We do not use `backon`, because the pure crates need the delay as a value, and the other loops
+//! wait for it inside a `select!` and reset it while they run.
 
 use std::time::Duration;
 
@@ -16,7 +16,12 @@ pub struct Backoff {
 
 impl Backoff {
     pub const fn new(initial: Duration, max: Duration) -> Self {
-        Self { initial, max, factor: 2, failures: 0 }
+        Self {
+            initial,
+            max,
+            factor: 2,
+            failures: 0,
+        }
     }
 
     /// Sets the factor by which each failure multiplies the delay.
@@ -27,7 +32,9 @@ impl Backoff {
 
     /// Returns the delay after `failures` earlier failures, for callers that keep their own count.
     pub fn after(self, failures: u32) -> Duration {
-        self.initial.saturating_mul(self.factor.saturating_pow(failures)).min(self.max)
+        self.initial
+            .saturating_mul(self.factor.saturating_pow(failures))
+            .min(self.max)
     }
 
     /// Returns the current delay.
@@ -35,7 +42,8 @@ impl Backoff {
         self.after(self.failures)
     }
 
-    /// Counts a failure. Returns the delay from before it was counted, so the first call returns the initial delay.
+    /// Counts a failure. Returns the delay from before it was counted, so the first call returns
+    /// the initial delay.
     pub fn fail(&mut self) -> Duration {
         let delay = self.delay();
         self.failures = self.failures.saturating_add(1);
@@ -67,7 +75,8 @@ mod tests {
 
     #[test]
     fn delay_grows_by_the_given_factor() {
-        let mut backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(20)).with_factor(3);
+        let mut backoff =
+            Backoff::new(Duration::from_secs(1), Duration::from_secs(20)).with_factor(3);
         assert_eq!([(); 4].map(|()| backoff.fail().as_secs()), [1, 3, 9, 20]);
     }
 }

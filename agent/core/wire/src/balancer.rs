@@ -1,4 +1,5 @@
-//! The state that `mtxfleet balancer` reports to agents, and the drain requests that agents pass back to it.
+//! The state that `mtxfleet balancer` reports to agents, and the drain requests that agents pass
+//! back to it.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,7 +11,8 @@ pub enum BalancerState {
     /// The balancer is in service.
     #[default]
     Serving,
-    /// `mtxfleet balancer` has been stopped, but its child processes still accept and serve clients.
+    /// `mtxfleet balancer` has been stopped, but its child processes still accept and serve
+    /// clients.
     Stopped,
     /// The readiness check fails, and clients are being disconnected.
     Draining,
@@ -42,7 +44,9 @@ impl BalancerState {
 
     pub fn from_line(line: &str) -> Option<Self> {
         let name = line.trim().strip_prefix(Self::LINE_PREFIX)?;
-        [Self::Serving, Self::Stopped, Self::Draining, Self::Drained].into_iter().find(|state| state.as_str() == name)
+        [Self::Serving, Self::Stopped, Self::Draining, Self::Drained]
+            .into_iter()
+            .find(|state| state.as_str() == name)
     }
 }
 
@@ -66,7 +70,8 @@ pub struct BalancerStatus {
     pub serves_viewers: bool,
     /// Whether the ports are open. They stay open for `--drain-delay` at the start of a drain.
     pub accepts_connections: bool,
-    /// The number of open RTSP connections. Once the ports are closed, it includes HAProxy's connections.
+    /// The number of open RTSP connections. Once the ports are closed, it includes HAProxy's
+    /// connections.
     pub connections: u32,
     /// The number of connections that the current drain has closed.
     pub disconnected: u32,
@@ -80,7 +85,8 @@ pub struct BalancerStatus {
 pub struct BalancerView {
     #[serde(flatten)]
     pub status: BalancerStatus,
-    /// False if the balancer has not reported for 5 s. The other fields then describe its last report.
+    /// False if the balancer has not reported for 5 s. The other fields then describe its last
+    /// report.
     pub responding: bool,
 }
 
@@ -92,8 +98,8 @@ pub struct BalancerReply {
     pub request: Option<BalancerRequest>,
 }
 
-/// An operator's request to drain a balancer or return it to service. The agent repeats it until the balancer reports
-/// its ID in `last_request`.
+/// An operator's request to drain a balancer or return it to service. The agent repeats it until
+/// the balancer reports its ID in `last_request`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct BalancerRequest {

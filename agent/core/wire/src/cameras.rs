@@ -1,5 +1,5 @@
-//! The report that an ingestion node gossips about its pulled cameras, under the key `cameras`. The report contains no
-//! credentials and no camera addresses.
+//! The report that an ingestion node gossips about its pulled cameras, under the key `cameras`. The
+//! report contains no credentials and no camera addresses.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,19 +7,21 @@ use serde::{Deserialize, Serialize};
 
 use crate::{NodeId, StreamName, WorkerId};
 
-/// The size budget, in bytes, for the names in one [`StreamList`]. Further names are only counted. Six lists of this
-/// size fit in one gossip value.
+/// The size budget, in bytes, for the names in one [`StreamList`]. Further names are only counted.
+/// Six lists of this size fit in one gossip value.
 const MAX_NAME_LIST_BYTES: usize = 8 << 10;
 
-/// The JSON overhead, in bytes, of each camera name in a gossiped list, including the camera's [`CameraFault`].
+/// The JSON overhead, in bytes, of each camera name in a gossiped list, including the camera's
+/// [`CameraFault`].
 const BYTES_PER_NAME_OVERHEAD: usize = 20;
 
 /// The state of the cameras that one ingestion node pulls.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct CamerasReport {
-    /// A hash of the node's active camera inventory, keyed with the cluster key. Nodes with identical inventories
-    /// report the same hash. A node without an inventory reports no hash and pulls no cameras.
+    /// A hash of the node's active camera inventory, keyed with the cluster key. Nodes with
+    /// identical inventories report the same hash. A node without an inventory reports no hash and
+    /// pulls no cameras.
     pub inventory: Option<String>,
     /// The number of valid cameras in the inventory.
     pub listed: u32,
@@ -31,26 +33,29 @@ pub struct CamerasReport {
     /// The cause of the failure for each camera in `unreachable` that the agent has probed.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub why: BTreeMap<StreamName, CameraFault>,
-    /// Cameras whose name conflicts with a path that the operator defined in this node's `mediamtx.yml`. The agent does
-    /// not modify such paths.
+    /// Cameras whose name conflicts with a path that the operator defined in this node's
+    /// `mediamtx.yml`. The agent does not modify such paths.
     #[serde(default, skip_serializing_if = "StreamList::is_empty")]
     #[serde(rename = "in_the_way")]
     pub conflicting: StreamList,
-    /// Cameras whose path could not be added, because MediaMTX rejected the path or the API request failed.
+    /// Cameras whose path could not be added, because MediaMTX rejected the path or the API request
+    /// failed.
     #[serde(default, skip_serializing_if = "StreamList::is_empty")]
     pub refused: StreamList,
-    /// Cameras that are skipped because their inventory entry is invalid or duplicated. If such a camera is already
-    /// being pulled, it keeps its previous settings.
+    /// Cameras that are skipped because their inventory entry is invalid or duplicated. If such a
+    /// camera is already being pulled, it keeps its previous settings.
     #[serde(default, skip_serializing_if = "StreamList::is_empty")]
     pub wrong: StreamList,
-    /// Cameras that are still connected with their previous credentials. Changed credentials take effect on the next
-    /// connection.
+    /// Cameras that are still connected with their previous credentials. Changed credentials take
+    /// effect on the next connection.
     #[serde(default, skip_serializing_if = "StreamList::is_empty")]
     pub old_logins: StreamList,
-    /// Opaque hashes of credentials that cameras recently rejected. Other nodes do not try these credentials.
+    /// Opaque hashes of credentials that cameras recently rejected. Other nodes do not try these
+    /// credentials.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub refused_logins: BTreeSet<String>,
-    /// The error in the newest inventory, if the node rejected that inventory or skipped some of its entries.
+    /// The error in the newest inventory, if the node rejected that inventory or skipped some of
+    /// its entries.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
 }
@@ -92,15 +97,19 @@ pub enum CameraFault {
 }
 
 impl CameraFault {
-    /// Whether the camera rejected the credentials. Retrying with the same password may lock the account.
+    /// Whether the camera rejected the credentials. Retrying with the same password may lock the
+    /// account.
     pub const fn is_auth_failure(self) -> bool {
         matches!(self, Self::Password | Self::Forbidden)
     }
 
-    /// Whether the probe got far enough to send credentials. It did not if the camera was unreachable or had no free
-    /// connection.
+    /// Whether the probe got far enough to send credentials. It did not if the camera was
+    /// unreachable or had no free connection.
     pub const fn reached_authentication(self) -> bool {
-        !matches!(self, Self::UnknownHost | Self::Refused | Self::Unreachable | Self::Busy)
+        !matches!(
+            self,
+            Self::UnknownHost | Self::Refused | Self::Unreachable | Self::Busy
+        )
     }
 }
 
@@ -131,7 +140,8 @@ impl std::fmt::Display for CameraFault {
 pub struct HandOverRecord {
     /// The new owner of each camera that moved.
     pub moved: BTreeMap<StreamName, NodeId>,
-    /// Cameras that did not move, because they were assigned to this node again or no other node received their stream.
+    /// Cameras that did not move, because they were assigned to this node again or no other node
+    /// received their stream.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub kept: Vec<StreamName>,
     /// The number of workers that moved to the new owner. A worker counts once per stream.
@@ -143,8 +153,8 @@ pub struct HandOverRecord {
     pub seconds: f64,
 }
 
-/// A list of stream names that is truncated if it is too long. `count` is the total, and `first` holds the names that
-/// fit.
+/// A list of stream names that is truncated if it is too long. `count` is the total, and `first`
+/// holds the names that fit.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[cfg_attr(feature = "schema", schemars(rename = "Named"))]
@@ -168,7 +178,8 @@ impl StreamList {
 
 impl<'a> FromIterator<&'a StreamName> for StreamList {
     fn from_iter<I: IntoIterator<Item = &'a StreamName>>(names: I) -> Self {
-        let (mut named, mut bytes_left) = (Self::default(), MAX_NAME_LIST_BYTES);
+        let mut named = Self::default();
+        let mut bytes_left = MAX_NAME_LIST_BYTES;
         for name in names {
             named.count += 1;
             bytes_left = bytes_left.saturating_sub(name.as_str().len() + BYTES_PER_NAME_OVERHEAD);
@@ -212,12 +223,22 @@ mod tests {
     #[test]
     fn report_with_full_name_lists_fits_in_a_gossip_value() {
         for (length, named) in [(3, 350), (10, 270), (256, 29)] {
-            let name = |number: usize| StreamName::new(format!("{number:0length$}")).expect("valid");
+            let name =
+                |number: usize| StreamName::new(format!("{number:0length$}")).expect("valid");
             let names: Vec<StreamName> = (0..1_000).map(name).collect();
             let all: StreamList = names.iter().collect();
-            assert!(all.count == 1_000 && all.first.len() >= named && all.first == names[..all.first.len()]);
+            assert!(
+                all.count == 1_000
+                    && all.first.len() >= named
+                    && all.first == names[..all.first.len()]
+            );
+
             let report = CamerasReport {
-                why: all.first.iter().map(|name| (name.clone(), CameraFault::NoSuchStream)).collect(),
+                why: all
+                    .first
+                    .iter()
+                    .map(|name| (name.clone(), CameraFault::NoSuchStream))
+                    .collect(),
                 unreachable: all.clone(),
                 conflicting: all.clone(),
                 refused: all.clone(),
@@ -226,8 +247,13 @@ mod tests {
                 refused_logins: (0..32).map(|number| format!("{number:016}")).collect(),
                 ..CamerasReport::default()
             };
+
             let text = serde_json::to_string(&report).expect("JSON");
-            assert!(text.len() < crate::MAX_GOSSIP_VALUE * 4 / 5, "{} bytes", text.len());
+            assert!(
+                text.len() < crate::MAX_GOSSIP_VALUE * 4 / 5,
+                "{} bytes",
+                text.len()
+            );
         }
     }
 }

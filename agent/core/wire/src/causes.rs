@@ -1,10 +1,11 @@
 //! Formats an error together with its chain of sources, for log lines and user-facing messages.
 use std::error::Error;
 
-/// Formats `error` followed by each of its sources, separated by colons. The `Display` output of most errors omits the
-/// sources.
+/// Formats `error` followed by each of its sources, separated by colons. The `Display` output of
+/// most errors omits the sources.
 pub fn with_causes(error: &dyn Error) -> String {
-    let (mut text, mut source) = (error.to_string(), error.source());
+    let mut text = error.to_string();
+    let mut source = error.source();
     while let Some(cause) = source {
         text = format!("{text}: {cause}");
         source = cause.source();
@@ -24,7 +25,10 @@ mod tests {
     fn all_causes_are_listed_in_order() {
         let error = ChainedError(
             "no recording",
-            Some(Box::new(ChainedError("no answer", Some(Box::new(ChainedError("port closed", None)))))),
+            Some(Box::new(ChainedError(
+                "no answer",
+                Some(Box::new(ChainedError("port closed", None))),
+            ))),
         );
         assert_eq!(with_causes(&error), "no recording: no answer: port closed");
     }

@@ -1,19 +1,20 @@
 //! Events that describe changes in the fleet to operators, workers and webhooks.
 //!
-//! The same JSON is published with Redis pub/sub, appended to the capped event log, streamed from `/v1/events` (SSE)
-//! and sent to webhooks.
+//! The same JSON is published with Redis pub/sub, appended to the capped event log, streamed from
+//! `/v1/events` (SSE) and sent to webhooks.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    CameraFault, DrainId, DrainNotice, DrainRecord, EventId, HandOverRecord, HealthReport, InstanceId, LegNotice,
-    MoveCommand, NodeId, NodeState, Phase, Problem, Role, StreamList, StreamName, UnixMillis,
+    CameraFault, DrainId, DrainNotice, DrainRecord, EventId, HandOverRecord, HealthReport,
+    InstanceId, LegNotice, MoveCommand, NodeId, NodeState, Phase, Problem, Role, StreamList,
+    StreamName, UnixMillis,
 };
 
-/// The maximum number of worker IDs that a client of `/v1/events` can filter by. The limit ensures that the IDs fit in
-/// one request.
+/// The maximum number of worker IDs that a client of `/v1/events` can filter by. The limit ensures
+/// that the IDs fit in one request.
 pub const MAX_WORKER_FILTERS: usize = 100;
 
 /// An event, with its ID, its time and the node that it concerns.
@@ -41,20 +42,24 @@ pub enum EventKind {
     NodeJoined { role: Role },
     /// A node entered service, started to drain, or went out of service.
     #[serde(rename = "node.state")]
-    NodeStateChanged { from: NodeState, to: NodeState, why: String },
+    NodeStateChanged {
+        from: NodeState,
+        to: NodeState,
+        why: String,
+    },
     /// A node stopped responding to gossip. No new connections are sent to it.
     #[serde(rename = "node.suspected")]
     NodeSuspected,
-    /// A node's health changed: its agent found different faults, restarted MediaMTX, or asked for the node to be
-    /// replaced.
+    /// A node's health changed: its agent found different faults, restarted MediaMTX, or asked for
+    /// the node to be replaced.
     #[serde(rename = "node.health")]
     NodeHealth(HealthReport),
-    /// The node's instance is being terminated without reducing the group's size, so that the cloud launches a
-    /// replacement.
+    /// The node's instance is being terminated without reducing the group's size, so that the cloud
+    /// launches a replacement.
     #[serde(rename = "node.replaced")]
     NodeReplaced { instance: InstanceId, why: String },
-    /// Announces, in drain phase 1, the worker connections that will have to move. Any that remain after the notice's
-    /// `deadline` are disconnected.
+    /// Announces, in drain phase 1, the worker connections that will have to move. Any that remain
+    /// after the notice's `deadline` are disconnected.
     #[serde(rename = "drain.notice")]
     DrainNotice(DrainNotice),
     /// A drain entered a new phase.
@@ -63,8 +68,8 @@ pub enum EventKind {
     /// Drain phase 3 asks the listed worker connections to move now.
     #[serde(rename = "drain.move")]
     DrainMove(MoveCommand),
-    /// A drain was cancelled and the node is back in service. Other agents also send this event when a fully drained
-    /// node returns to service.
+    /// A drain was cancelled and the node is back in service. Other agents also send this event
+    /// when a fully drained node returns to service.
     #[serde(rename = "drain.cancelled")]
     DrainCancelled { drain: DrainId, why: String },
     /// A drain finished its cleanup phase.
@@ -72,17 +77,23 @@ pub enum EventKind {
     DrainEnded(Box<DrainRecord>),
     /// The node started pulling these cameras. `from` is their previous owner, if known.
     #[serde(rename = "camera.taken")]
-    CamerasTaken { streams: Vec<StreamName>, from: Option<NodeId> },
-    /// The node handed cameras over to other nodes, and their workers have moved. `record` is absent if a different
-    /// agent relays the event. This is the last event of the handover.
+    CamerasTaken {
+        streams: Vec<StreamName>,
+        from: Option<NodeId>,
+    },
+    /// The node handed cameras over to other nodes, and their workers have moved. `record` is
+    /// absent if a different agent relays the event. This is the last event of the handover.
     #[serde(rename = "camera.handed_over")]
-    CamerasHandedOver { hand_over: DrainId, record: Option<Box<HandOverRecord>> },
+    CamerasHandedOver {
+        hand_over: DrainId,
+        record: Option<Box<HandOverRecord>>,
+    },
     /// Cameras that this node pulls have sent no data for 12 s. The node keeps retrying.
     #[serde(rename = "camera.unreachable")]
     CamerasUnreachable {
         streams: Vec<StreamName>,
-        /// The cause for each camera that has been probed. The event is sent again when a cause becomes known or
-        /// changes.
+        /// The cause for each camera that has been probed. The event is sent again when a cause
+        /// becomes known or changes.
         #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
         why: BTreeMap<StreamName, CameraFault>,
     },
@@ -101,8 +112,9 @@ pub enum EventKind {
     /// The node rejected the newest camera inventory and keeps using the previous one.
     #[serde(rename = "inventory.refused")]
     InventoryRefused { problems: u32, first: String },
-    /// The health summary has a new problem, or an existing problem affects more nodes, cameras or other subjects. The
-    /// event lists only the newly affected subjects. The live node with the lowest ID sends it.
+    /// The health summary has a new problem, or an existing problem affects more nodes, cameras or
+    /// other subjects. The event lists only the newly affected subjects. The live node with the
+    /// lowest ID sends it.
     #[serde(rename = "problem.found")]
     ProblemFound(Problem),
     /// A problem is resolved for the listed subjects.
@@ -133,10 +145,12 @@ impl EventKind {
         "problem.solved",
     ];
 
-    /// Returns the worker connections listed in a drain notice or a move command, or `None` for other events.
+    /// Returns the worker connections listed in a drain notice or a move command, or `None` for
+    /// other events.
     pub const fn legs_mut(&mut self) -> Option<&mut Vec<LegNotice>> {
         match self {
-            Self::DrainNotice(DrainNotice { legs, .. }) | Self::DrainMove(MoveCommand { legs, .. }) => Some(legs),
+            Self::DrainNotice(DrainNotice { legs, .. })
+            | Self::DrainMove(MoveCommand { legs, .. }) => Some(legs),
             _ => None,
         }
     }

@@ -1,5 +1,5 @@
-//! The results of a node's own health checks, which it gossips, and the availability statistics that `GET
-//! /v1/availability` returns.
+//! The results of a node's own health checks, which it gossips, and the availability statistics
+//! that `GET /v1/availability` returns.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,8 +13,8 @@ use crate::{InstanceId, NodeId, Role, UnixMillis};
 pub enum HealthFault {
     /// The MediaMTX API does not respond.
     Server,
-    /// The MediaMTX API responds incorrectly, for example because the password is wrong or another program uses the
-    /// port. Streams may be unaffected.
+    /// The MediaMTX API responds incorrectly, for example because the password is wrong or another
+    /// program uses the port. Streams may be unaffected.
     Api,
     /// The RTSP port does not respond.
     Rtsp,
@@ -25,7 +25,13 @@ pub enum HealthFault {
 }
 
 impl HealthFault {
-    pub const ALL: [Self; 5] = [Self::Server, Self::Api, Self::Rtsp, Self::Streams, Self::Disk];
+    pub const ALL: [Self; 5] = [
+        Self::Server,
+        Self::Api,
+        Self::Rtsp,
+        Self::Streams,
+        Self::Disk,
+    ];
 
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -37,8 +43,8 @@ impl HealthFault {
         }
     }
 
-    /// Whether MediaMTX itself is failing, so that a restart may help. With any other fault, connected readers still
-    /// receive frames.
+    /// Whether MediaMTX itself is failing, so that a restart may help. With any other fault,
+    /// connected readers still receive frames.
     pub const fn is_server_failure(self) -> bool {
         matches!(self, Self::Server | Self::Rtsp | Self::Streams)
     }
@@ -65,19 +71,19 @@ pub struct HealthReport {
     #[serde(default)]
     #[serde(rename = "hopeless")]
     pub needs_replacement: bool,
-    /// MediaMTX has not responded yet and may still be starting. This is set for at most one minute after the agent
-    /// starts.
+    /// MediaMTX has not responded yet and may still be starting. This is set for at most one minute
+    /// after the agent starts.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub starting: bool,
     /// Live nodes whose RTSP port this node could not reach.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unreachable: Vec<NodeId>,
-    /// The instance replacements that this node recently requested as orchestrator. The next orchestrator counts them
-    /// against its own limit on replacements.
+    /// The instance replacements that this node recently requested as orchestrator. The next
+    /// orchestrator counts them against its own limit on replacements.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub replaced: Vec<Replaced>,
-    /// Instances that the cloud is terminating on its own initiative. A node reports these while it is the
-    /// orchestrator. The nodes on those instances drain in the remaining time.
+    /// Instances that the cloud is terminating on its own initiative. A node reports these while it
+    /// is the orchestrator. The nodes on those instances drain in the remaining time.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ending: Vec<InstanceId>,
 }
@@ -88,8 +94,8 @@ pub struct HealthReport {
 pub struct Replaced {
     /// The cloud instance ID.
     pub instance: InstanceId,
-    /// How many seconds before this report the replacement was requested. An age is used so that nodes do not depend on
-    /// each other's clocks.
+    /// How many seconds before this report the replacement was requested. An age is used so that
+    /// nodes do not depend on each other's clocks.
     pub seconds_ago: u32,
 }
 
@@ -118,9 +124,11 @@ pub struct Availability {
 }
 
 impl Availability {
-    /// Returns the available fraction of the monitored time, from 0 to 1, or `None` if nothing was monitored.
+    /// Returns the available fraction of the monitored time, from 0 to 1, or `None` if nothing was
+    /// monitored.
     pub fn ratio(&self) -> Option<f64> {
-        (self.watched_seconds > 0).then(|| self.available_seconds as f64 / self.watched_seconds as f64)
+        (self.watched_seconds > 0)
+            .then(|| self.available_seconds as f64 / self.watched_seconds as f64)
     }
 }
 
@@ -130,7 +138,8 @@ impl Availability {
 pub struct AvailabilityLine {
     #[serde(flatten)]
     pub of: AvailabilitySubject,
-    /// The start of the current period of uninterrupted availability. Null if the subject is unavailable now.
+    /// The start of the current period of uninterrupted availability. Null if the subject is
+    /// unavailable now.
     pub up_since: Option<UnixMillis>,
     /// The availability over the last day.
     pub day: Availability,

@@ -1,5 +1,5 @@
-//! Request and response bodies of the agent's HTTP API, which `docs/ref/http-api.md` documents. The doc comments on
-//! these types become the descriptions in the OpenAPI document.
+//! Request and response bodies of the agent's HTTP API, which `docs/ref/http-api.md` documents. The
+//! doc comments on these types become the descriptions in the OpenAPI document.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -7,13 +7,14 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    CameraFault, CameraOutcome, CamerasReport, DrainId, DrainReport, LegNotice, LegOutcome, LoadReport, NodeFacts,
-    NodeId, PhaseTime, SettingsReport, StreamName, StreamReport, UnixMillis, WorkerRecord,
+    CameraFault, CameraOutcome, CamerasReport, DrainId, DrainReport, LegNotice, LegOutcome,
+    LoadReport, NodeFacts, NodeId, PhaseTime, SettingsReport, StreamName, StreamReport, UnixMillis,
+    WorkerRecord,
 };
 
-/// How long a client keeps an idle connection to an agent. This must be shorter than [`SERVER_IDLE_TIMEOUT`]. Otherwise
-/// a request could race with the agent closing the connection, and the client could not tell whether the request was
-/// executed.
+/// How long a client keeps an idle connection to an agent. This must be shorter than
+/// [`SERVER_IDLE_TIMEOUT`]. Otherwise a request could race with the agent closing the connection,
+/// and the client could not tell whether the request was executed.
 pub const CLIENT_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the agent keeps an idle HTTP connection open.
 pub const SERVER_IDLE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -32,8 +33,13 @@ pub enum Phase {
 }
 
 impl Phase {
-    pub const ALL: [Self; 5] =
-        [Self::PreNotification, Self::LoadBalancer, Self::WorkerMigration, Self::ViewerDraining, Self::Cleanup];
+    pub const ALL: [Self; 5] = [
+        Self::PreNotification,
+        Self::LoadBalancer,
+        Self::WorkerMigration,
+        Self::ViewerDraining,
+        Self::Cleanup,
+    ];
 
     pub const fn name(self) -> &'static str {
         match self {
@@ -70,7 +76,8 @@ pub enum Liveness {
     Dead,
 }
 
-/// One node in the response of `GET /v1/fleet`. `GET /v1/node` returns the same object for the agent's own node.
+/// One node in the response of `GET /v1/fleet`. `GET /v1/node` returns the same object for the
+/// agent's own node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct MemberView {
@@ -85,13 +92,15 @@ pub struct MemberView {
     /// The drain in progress, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drain: Option<DrainReport>,
-    /// The handover in progress, if the node is moving cameras to other nodes while it stays in service.
+    /// The handover in progress, if the node is moving cameras to other nodes while it stays in
+    /// service.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moves: Option<DrainReport>,
     /// The state of the pulled cameras. Present only on ingestion nodes that pull cameras.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cameras: Option<CamerasReport>,
-    /// The node's version of the fleet settings. Absent if the agent does not support fleet settings.
+    /// The node's version of the fleet settings. Absent if the agent does not support fleet
+    /// settings.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub settings: Option<SettingsReport>,
 }
@@ -118,26 +127,28 @@ pub struct StreamView {
     pub stream: StreamReport,
     /// The node that has the stream.
     pub node: NodeId,
-    /// The cause of the failure, if the camera has sent no data for a while and the agent has probed it.
+    /// The cause of the failure, if the camera has sent no data for a while and the agent has
+    /// probed it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub why: Option<CameraFault>,
 }
 
-/// The response of `GET /v1/workers`, which lists the status that workers report every 3 s. `GET /v1/worker-records`
-/// returns the same format, but only for workers that report to this agent.
+/// The response of `GET /v1/workers`, which lists the status that workers report every 3 s.
+/// `GET /v1/worker-records` returns the same format, but only for workers that report to this
+/// agent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct WorkersView {
     /// When this response was created.
     pub at: UnixMillis,
-    /// The records, sorted by worker and stream. A killed worker stays in the list until its record expires, but its
-    /// `updated` time stops advancing.
+    /// The records, sorted by worker and stream. A killed worker stays in the list until its record
+    /// expires, but its `updated` time stops advancing.
     pub workers: Vec<WorkerRecord>,
     /// The number of worker records that were omitted to limit the size of the response.
     #[serde(default)]
     pub left_out: usize,
-    /// Whether the list of workers is complete. It is incomplete if Redis cannot be read, or if an agent is not
-    /// responding or does not accept worker records.
+    /// Whether the list of workers is complete. It is incomplete if Redis cannot be read, or if an
+    /// agent is not responding or does not accept worker records.
     #[serde(default)]
     pub whole: bool,
     /// The records of load balancers, sorted by name and process.
@@ -145,13 +156,15 @@ pub struct WorkersView {
     pub balancers: Vec<BalancerRecord>,
 }
 
-/// The RTSP clients that `mtxfleet balancer` serves directly. The balancer reports this record every 2 s.
+/// The RTSP clients that `mtxfleet balancer` serves directly. The balancer reports this record
+/// every 2 s.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct BalancerRecord {
     /// The name of the balancer.
     pub balancer: String,
-    /// Identifies the balancer process. A balancer has two processes while a new one takes over from the old one.
+    /// Identifies the balancer process. A balancer has two processes while a new one takes over
+    /// from the old one.
     pub process: u32,
     /// The number of viewers of each stream.
     pub viewers: BTreeMap<StreamName, u32>,
@@ -160,14 +173,16 @@ pub struct BalancerRecord {
     pub cameras: BTreeSet<StreamName>,
     /// Clients that the nodes repeatedly reject.
     pub refused: Vec<crate::Refusal>,
-    /// Clients that are connected straight through to one node, and that a drain of that node will disconnect.
+    /// Clients that are connected straight through to one node, and that a drain of that node will
+    /// disconnect.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unprotected: Vec<UnprotectedClients>,
     /// When the record was created, according to the balancer's clock.
     pub updated: UnixMillis,
 }
 
-/// Cameras or viewers of one stream that a balancer cannot protect from a drain, all for the same reason.
+/// Cameras or viewers of one stream that a balancer cannot protect from a drain, all for the same
+/// reason.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct UnprotectedClients {
@@ -190,23 +205,44 @@ pub struct BalancerClients<'a> {
 }
 
 impl<'a> BalancerClients<'a> {
-    /// Counts the clients of `stream`, or of all streams if it is `None`. Balancers that do not serve the given stream
-    /// are omitted.
+    /// Counts the clients of `stream`, or of all streams if it is `None`. Balancers that do not
+    /// serve the given stream are omitted.
     pub fn of(records: &'a [BalancerRecord], stream: Option<&StreamName>) -> Self {
         let mut through = Self::default();
-        for BalancerRecord { balancer, viewers, cameras, .. } in records {
+        for BalancerRecord {
+            balancer,
+            viewers,
+            cameras,
+            ..
+        } in records
+        {
             let (viewers, cameras) = match stream {
-                Some(stream) => (viewers.get(stream).copied(), cameras.contains(stream).then_some(1)),
-                None => {
-                    (Some(viewers.values().fold(0, |sum, count| count.saturating_add(sum))), Some(cameras.len() as u32))
-                }
+                Some(stream) => (
+                    viewers.get(stream).copied(),
+                    cameras.contains(stream).then_some(1),
+                ),
+                None => (
+                    Some(
+                        viewers
+                            .values()
+                            .fold(0, |sum, count| count.saturating_add(sum)),
+                    ),
+                    Some(cameras.len() as u32),
+                ),
             };
-            for (sums, count) in [(&mut through.viewers, viewers), (&mut through.cameras, cameras)] {
+
+            for (sums, count) in [
+                (&mut through.viewers, viewers),
+                (&mut through.cameras, cameras),
+            ] {
                 if let Some(count) = count {
-                    sums.entry(balancer).and_modify(|sum| *sum = sum.saturating_add(count)).or_insert(count);
+                    sums.entry(balancer)
+                        .and_modify(|sum| *sum = sum.saturating_add(count))
+                        .or_insert(count);
                 }
             }
         }
+
         through
     }
 }
@@ -214,15 +250,20 @@ impl<'a> BalancerClients<'a> {
 /// Formats the clients of a single stream.
 impl std::fmt::Display for BalancerClients<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let cameras = self.cameras.keys().map(|balancer| format!("camera via {balancer}"));
-        let viewers =
-            self.viewers.iter().map(|(balancer, count)| format!("{} via {balancer}", crate::counted(count, "viewer")));
+        let cameras = self
+            .cameras
+            .keys()
+            .map(|balancer| format!("camera via {balancer}"));
+        let viewers = self
+            .viewers
+            .iter()
+            .map(|(balancer, count)| format!("{} via {balancer}", crate::counted(count, "viewer")));
         f.pad(&cameras.chain(viewers).collect::<Vec<_>>().join(", "))
     }
 }
 
-/// The body of `POST /v1/worker-records`. A program without access to Redis uses it to report the status of all streams
-/// that it reads.
+/// The body of `POST /v1/worker-records`. A program without access to Redis uses it to report the
+/// status of all streams that it reads.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[cfg_attr(feature = "schema", schemars(rename = "ToldRecords"))]
@@ -242,20 +283,23 @@ pub struct ReportedRecords {
 pub struct DrainCommand {
     /// Start the drain even if too few nodes would remain in service or Redis is unreachable.
     pub force: bool,
-    /// Keep the machine running after the drain, until the node is undrained. By default, a drained cloud instance
-    /// terminates itself. This option also applies to a drain that is already in progress.
+    /// Keep the machine running after the drain, until the node is undrained. By default, a drained
+    /// cloud instance terminates itself. This option also applies to a drain that is already in
+    /// progress.
     pub keep: bool,
     /// Free text that is stored in the drain's record.
     pub reason: String,
-    /// Report what the drain would do without starting it. Agents that do not support this field reject the request.
+    /// Report what the drain would do without starting it. Agents that do not support this field
+    /// reject the request.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub dry_run: bool,
-    /// The number of seconds until the machine shuts down. The drain's timeouts are shortened to fit, even if the drain
-    /// is already in progress. Agents that do not support this field reject the request.
+    /// The number of seconds until the machine shuts down. The drain's timeouts are shortened to
+    /// fit, even if the drain is already in progress. Agents that do not support this field reject
+    /// the request.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub within_seconds: Option<u32>,
-    /// Who requested the drain. It is stored in the drain's record so that the requester can recognize its own drains.
-    /// Agents that do not support this field reject the request.
+    /// Who requested the drain. It is stored in the drain's record so that the requester can
+    /// recognize its own drains. Agents that do not support this field reject the request.
     #[serde(skip_serializing_if = "RequestedBy::is_operator")]
     pub ordered_by: RequestedBy,
 }
@@ -281,11 +325,13 @@ impl RequestedBy {
 
 impl DrainCommand {
     pub fn within(&self) -> Option<Duration> {
-        self.within_seconds.map(|seconds| Duration::from_secs(seconds.into()))
+        self.within_seconds
+            .map(|seconds| Duration::from_secs(seconds.into()))
     }
 }
 
-/// The reason why a request to start or cancel a drain was rejected. This is the body of a 409 response.
+/// The reason why a request to start or cancel a drain was rejected. This is the body of a 409
+/// response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(tag = "refused", rename_all = "snake_case")]
@@ -298,37 +344,49 @@ pub enum DrainRefusal {
     AlreadyOffline,
     /// Too few nodes of this role would remain in service.
     #[error(
-        "{} would remain in service, but cluster.min_{role} is {minimum}; add a node, lower that setting with \
-         `mtxfleet settings edit`, or use --force",
+        "{} would remain in service, but cluster.min_{role} is {minimum}; add a node, lower \
+         that setting with `mtxfleet settings edit`, or use --force",
         crate::counted(serving, &format!("{role} node"))
     )]
-    BelowMinimum { role: crate::Role, serving: u32, minimum: u32 },
-    /// Redis is unreachable, so concurrent drains cannot be checked against the minimum number of nodes.
-    #[error("Redis is unreachable, so concurrent drains could leave too few nodes; wait for Redis, or use --force")]
-    NoRegistry,
-    /// A scaling plan requested the drain, but a new orchestrator election has superseded that plan. HTTP requests
-    /// never get this error.
+    BelowMinimum {
+        role: crate::Role,
+        serving: u32,
+        minimum: u32,
+    },
+    /// Redis is unreachable, so concurrent drains cannot be checked against the minimum number of
+    /// nodes.
     #[error(
-        "the plan that requested this drain is from term {epoch}, which has been superseded; waiting for the \
-     next plan"
+        "Redis is unreachable, so concurrent drains could leave too few nodes; wait for Redis, \
+         or use --force"
+    )]
+    NoRegistry,
+    /// A scaling plan requested the drain, but a new orchestrator election has superseded that
+    /// plan. HTTP requests never get this error.
+    #[error(
+        "the plan that requested this drain is from term {epoch}, which has been superseded; \
+         waiting for the next plan"
     )]
     PlanSuperseded { epoch: u64 },
     /// There is no drain to cancel.
     #[error("this node is not draining")]
     NotDraining,
     /// The drain has reached the cleanup phase and can no longer be cancelled.
-    #[error("the drain is in cleanup and cannot be cancelled; run `mtxfleet undrain` after it has finished")]
+    #[error(
+        "the drain is in cleanup and cannot be cancelled; run `mtxfleet undrain` after it has \
+         finished"
+    )]
     TooLate,
     /// The cloud is terminating the node's instance or has put it in standby.
     #[error(
-        "the cloud is terminating this instance or has put it in standby; the node returns to service \
-     automatically when it leaves standby"
+        "the cloud is terminating this instance or has put it in standby; the node returns to \
+         service automatically when it leaves standby"
     )]
     #[serde(rename = "instance_ends")]
     InstanceTerminating,
 }
 
-/// The response of `POST /v1/reload`, which describes the result of reloading a node's configuration.
+/// The response of `POST /v1/reload`, which describes the result of reloading a node's
+/// configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ReloadView {
@@ -345,7 +403,8 @@ pub struct ReloadView {
     pub triggers_restart: Vec<String>,
 }
 
-/// The body of `POST /v1/forget`, which stops reporting a decommissioned camera or load balancer as missing.
+/// The body of `POST /v1/forget`, which stops reporting a decommissioned camera or load balancer as
+/// missing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
@@ -404,14 +463,14 @@ pub struct DrainView {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[cfg_attr(feature = "schema", schemars(rename = "DrainOutlook"))]
 pub struct DrainPreview {
-    /// The worker connections that would move, with the nodes that they could move to. A connection with no such node
-    /// waits until another ingestion node has its camera.
+    /// The worker connections that would move, with the nodes that they could move to. A connection
+    /// with no such node waits until another ingestion node has its camera.
     pub legs: Vec<LegNotice>,
-    /// The number of RTSP readers that do not use the client library. They cannot be notified, and are disconnected
-    /// after the workers have moved.
+    /// The number of RTSP readers that do not use the client library. They cannot be notified, and
+    /// are disconnected after the workers have moved.
     pub readers: u32,
-    /// The number of readers on other nodes that watch this ingestion node's cameras. They are disconnected once, when
-    /// the cameras change owner.
+    /// The number of readers on other nodes that watch this ingestion node's cameras. They are
+    /// disconnected once, when the cameras change owner.
     #[serde(default)]
     pub readers_elsewhere: u32,
     /// How long viewers have to leave before they are disconnected, in seconds.

@@ -1,11 +1,13 @@
-//! Validated identifiers. Each kind has its own type, so that a stream name cannot be passed where a node ID is
-//! expected.
+//! Validated identifiers. Each kind has its own type, so that a stream name cannot be passed where
+//! a node ID is expected.
 
 use serde::{Deserialize, Serialize};
 
 /// The error for a string that is not a valid identifier.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{what} {text:?} is not valid: use 1 to {max} characters from A-Z a-z 0-9 . _ - ~{and_slash}")]
+#[error(
+    "{what} {text:?} is not valid: use 1 to {max} characters from A-Z a-z 0-9 . _ - ~{and_slash}"
+)]
 pub struct InvalidId {
     pub what: &'static str,
     pub text: String,
@@ -22,7 +24,8 @@ macro_rules! id {
 
         impl $name {
             /// # Errors
-            /// Returns [`InvalidId`] if the text is empty, is too long, or contains a character that is not allowed.
+            /// Returns [`InvalidId`] if the text is empty, is too long, or contains a character
+            /// that is not allowed.
             pub fn new(text: impl Into<String>) -> Result<Self, InvalidId> {
                 let text = text.into();
                 let fits = |c: u8| c.is_ascii_alphanumeric() || b"._-~".contains(&c) || ($slash && c == b'/');
@@ -91,8 +94,8 @@ id!(
     StreamName, "stream name", max 256, slash true
 );
 id!(
-    /// Identifies a worker, which is a process that reads streams with the client library. The worker chooses its own
-    /// ID.
+    /// Identifies a worker, which is a process that reads streams with the client library. The
+    /// worker chooses its own ID.
     WorkerId, "worker id", max 128, slash false
 );
 id!(
@@ -100,19 +103,19 @@ id!(
     LegId, "leg id", max 64, slash false
 );
 impl LegId {
-    /// Whether the worker that opened this connection reports its status ([`crate::WorkerRecord`]) to Redis or to an
-    /// agent.
+    /// Whether the worker that opened this connection reports its status ([`crate::WorkerRecord`])
+    /// to Redis or to an agent.
     ///
-    /// The client library indicates that by using a version 8 UUID (RFC 9562, section 5.8) as the connection's ID. The
-    /// status of other workers is unknown.
+    /// The client library indicates that by using a version 8 UUID (RFC 9562, section 5.8) as the
+    /// connection's ID. The status of other workers is unknown.
     pub fn has_record(&self) -> bool {
         self.0.len() == 36 && self.0.as_bytes()[14] == b'8'
     }
 }
 
 id!(
-    /// The cloud provider's ID for a machine, such as `i-0abc`. The fleet identifies the same machine by its
-    /// [`NodeId`].
+    /// The cloud provider's ID for a machine, such as `i-0abc`. The fleet identifies the same
+    /// machine by its [`NodeId`].
     InstanceId, "instance id", max 256, slash true
 );
 id!(
@@ -124,12 +127,12 @@ id!(
     DrainId, "drain id", max 192, slash false
 );
 id!(
-    /// Identifies a version of the fleet settings, such as `7-3fa9c2d1`. The suffix distinguishes versions that have
-    /// the same number.
+    /// Identifies a version of the fleet settings, such as `7-3fa9c2d1`. The suffix distinguishes
+    /// versions that have the same number.
     SettingsId, "version", max 64, slash false
 );
 id!(
-    /// Identifies an event. Receivers use it to drop duplicates, because the same event can arrive through pub/sub, the
-    /// event log and SSE.
+    /// Identifies an event. Receivers use it to drop duplicates, because the same event can arrive
+    /// through pub/sub, the event log and SSE.
     EventId, "event id", max 256, slash false
 );

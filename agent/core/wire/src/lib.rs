@@ -1,15 +1,16 @@
-//! Defines the versioned types that mtxfleet processes exchange: IDs, gossiped node reports, drain notices, events,
-//! registry records and HTTP API bodies.
+//! Defines the versioned types that mtxfleet processes exchange: IDs, gossiped node reports, drain
+//! notices, events, registry records and HTTP API bodies.
 //!
-//! This crate uses no sockets and no clock. Every type is serialized as JSON. Readers ignore unknown fields, so a newer
-//! node can add fields. Increase [`SCHEMA`] only when an older reader would misinterpret a record.
+//! This crate uses no sockets and no clock. Every type is serialized as JSON. Readers ignore
+//! unknown fields, so a newer node can add fields. Increase [`SCHEMA`] only when an older reader
+//! would misinterpret a record.
 //!
 //! The main modules are:
 //!
 //! - Basic types: `ids`, `units` and `term`.
 //! - Gossiped state: `report`, `health`, `cameras` and `settings`.
-//! - Messages and records of workers and balancers: `notice`, `event`, `checkpoint`, `registry`, `balancer` and
-//!   `access`.
+//! - Messages and records of workers and balancers: `notice`, `event`, `checkpoint`, `registry`,
+//!   `balancer` and `access`.
 //! - HTTP API bodies: `http`, `summary`, `orchestration` and `playback`.
 //! - Shared helpers: `backoff`, `rendezvous`, `causes`, `plural` and `text`.
 

@@ -1,5 +1,5 @@
-//! The status of the two orchestrators. This module defines the bodies of `/v1/orchestrators` and `/v1/decisions`, and
-//! the values of two gossip keys.
+//! The status of the two orchestrators. This module defines the bodies of `/v1/orchestrators` and
+//! `/v1/decisions`, and the values of two gossip keys.
 //!
 //! | Key | Published by | Value |
 //! |---|---|---|
@@ -12,12 +12,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::{ImageId, NodeId, Role, UnixMillis};
 
-/// Identifies a scaling plan. Plans are ordered by the election term of the orchestrator that made them, then by their
-/// number within that term.
+/// Identifies a scaling plan. Plans are ordered by the election term of the orchestrator that made
+/// them, then by their number within that term.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PlanId {
-    /// The election term of the orchestrator that made the plan. The number increases with every election.
+    /// The election term of the orchestrator that made the plan. The number increases with every
+    /// election.
     pub epoch: u64,
     /// The sequence number of the plan within the orchestrator's election term.
     pub number: u64,
@@ -50,8 +51,8 @@ pub struct OrchestratorView {
     /// Whether the orchestrator only records its scaling decisions and does not execute them.
     #[serde(default)]
     pub dry_run: bool,
-    /// The operator's pause request, present while autoscaling is paused for the role. It says which node received the
-    /// request and why it was made.
+    /// The operator's pause request, present while autoscaling is paused for the role. It says
+    /// which node received the request and why it was made.
     #[serde(default)]
     pub paused: Option<Control>,
     /// The most recent request to replace all machines of this role.
@@ -60,8 +61,8 @@ pub struct OrchestratorView {
     /// The scaling plan that is in effect.
     #[serde(default)]
     pub plan: Option<PlanView>,
-    /// The most recent scaling decisions, oldest first. `GET /v1/decisions` on the orchestrator's node returns a longer
-    /// history.
+    /// The most recent scaling decisions, oldest first. `GET /v1/decisions` on the orchestrator's
+    /// node returns a longer history.
     #[serde(default)]
     pub decisions: Vec<DecisionView>,
 }
@@ -78,7 +79,8 @@ pub enum ElectionStatusView {
     GrowOnly,
     /// The agent could be elected, but another agent is the orchestrator.
     Following,
-    /// The agent cannot be elected, because it has the other role, is out of service, or has the orchestrator disabled.
+    /// The agent cannot be elected, because it has the other role, is out of service, or has the
+    /// orchestrator disabled.
     Idle,
 }
 
@@ -119,7 +121,8 @@ pub struct PlannedDrain {
     pub why: String,
 }
 
-/// A scaling decision. Consecutive identical decisions are merged into one entry, which shows the inputs of the latest.
+/// A scaling decision. Consecutive identical decisions are merged into one entry, which shows the
+/// inputs of the latest.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct DecisionView {
@@ -127,7 +130,8 @@ pub struct DecisionView {
     pub role: Role,
     /// The node that made the decision.
     pub by: NodeId,
-    /// The election term of the orchestrator that made the decision. The number increases with every election.
+    /// The election term of the orchestrator that made the decision. The number increases with
+    /// every election.
     pub epoch: Option<u64>,
     /// The sequence number of the decision, counted since the deciding node's agent started.
     pub number: u64,
@@ -141,10 +145,11 @@ pub struct DecisionView {
     pub effect: DecisionEffect,
     /// What the orchestrator decided.
     pub outcome: OutcomeView,
-    /// The policy rule that determined the outcome: `range`, `load`, `cpu`, `window`, `hold`, `underway` or `schedule`.
+    /// The policy rule that determined the outcome: `range`, `load`, `cpu`, `window`, `hold`,
+    /// `underway` or `schedule`.
     pub rule: String,
-    /// The number of nodes that the current load requires, limited to the policy's range. Stabilization windows and
-    /// step limits are not applied.
+    /// The number of nodes that the current load requires, limited to the policy's range.
+    /// Stabilization windows and step limits are not applied.
     pub wanted: u32,
     /// The measurements on which the decision was based.
     pub inputs: InputsView,
@@ -210,11 +215,11 @@ pub struct InputsView {
     pub unhealthy: u32,
     /// The load, with one entry for each metric.
     pub loads: Vec<MetricView>,
-    /// The mean CPU utilization of the serving nodes, as a fraction of all cores. Null if any serving node did not
-    /// report it.
+    /// The mean CPU utilization of the serving nodes, as a fraction of all cores. Null if any
+    /// serving node did not report it.
     pub cpu: Option<f64>,
-    /// The measured time from launching a node to its first reader, in seconds. Null if the configured value is used
-    /// instead.
+    /// The measured time from launching a node to its first reader, in seconds. Null if the
+    /// configured value is used instead.
     pub lead_seconds: Option<f64>,
 }
 
@@ -222,7 +227,8 @@ pub struct InputsView {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct MetricView {
-    /// The metric's name: `cameras`, `readers`, `inbound` or `outbound`. The last two are in bits per second.
+    /// The metric's name: `cameras`, `readers`, `inbound` or `outbound`. The last two are in bits
+    /// per second.
     pub metric: String,
     /// The sum of the metric over the nodes that reported it.
     pub known: f64,
@@ -244,8 +250,9 @@ pub struct DecisionsReport {
     pub decisions: Vec<DecisionView>,
 }
 
-/// Whether autoscaling is paused for a role. Every agent stores and gossips this value, and the copy with the highest
-/// (`version`, `by`) pair wins. The value therefore needs no Redis and survives the loss of the node that set it.
+/// Whether autoscaling is paused for a role. Every agent stores and gossips this value, and the
+/// copy with the highest (`version`, `by`) pair wins. The value therefore needs no Redis and
+/// survives the loss of the node that set it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Control {
@@ -262,8 +269,8 @@ pub struct Control {
     pub why: String,
     /// When the request was made.
     pub at: UnixMillis,
-    /// The request to replace all machines of the role (a renewal). It is gossiped together with the pause state, but
-    /// has its own version.
+    /// The request to replace all machines of the role (a renewal). It is gossiped together with
+    /// the pause state, but has its own version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub renewal: Option<Renewal>,
 }
@@ -290,22 +297,23 @@ pub struct ControlCommand {
 
 /// A request to replace all machines of a role, one at a time (a renewal).
 ///
-/// Renewals use version numbers instead of clocks. Each machine remembers the renewal version that was current when it
-/// joined (`joined_after` in its load report), and is replaced if that version is lower than `since`. If the request
-/// names an image, machines are selected by their image instead (see `old_images`).
+/// Renewals use version numbers instead of clocks. Each machine remembers the renewal version that
+/// was current when it joined (`joined_after` in its load report), and is replaced if that version
+/// is lower than `since`. If the request names an image, machines are selected by their image
+/// instead (see `old_images`).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Renewal {
     /// A counter that increases with every change.
     pub version: u64,
-    /// The value of `version` when this replacement of the machines was started. Stopping and continuing the
-    /// replacement do not change it.
+    /// The value of `version` when this replacement of the machines was started. Stopping and
+    /// continuing the replacement do not change it.
     pub since: u64,
     /// Whether an operator has stopped replacing the machines.
     pub stopped: bool,
-    /// Machines with one of these images are replaced, regardless of when they joined. Only images that were in use at
-    /// the time of the request are listed. Any other image counts as new, even if it is not the image that the request
-    /// named.
+    /// Machines with one of these images are replaced, regardless of when they joined. Only images
+    /// that were in use at the time of the request are listed. Any other image counts as new, even
+    /// if it is not the image that the request named.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub old_images: Option<BTreeSet<ImageId>>,
     /// Whether machines are replaced even if they hold the only copy of recordings.
@@ -323,10 +331,11 @@ pub struct Renewal {
 impl Renewal {
     /// Whether this request to replace machines is newer than `other`.
     ///
-    /// For equal versions, the copy with `old_images` or `force` wins, because older agents drop those fields when they
-    /// relay the request.
+    /// For equal versions, the copy with `old_images` or `force` wins, because older agents drop
+    /// those fields when they relay the request.
     pub fn supersedes(&self, other: &Self) -> bool {
-        let (own, others) = ((self.old_images.is_some(), self.force), (other.old_images.is_some(), other.force));
+        let own = (self.old_images.is_some(), self.force);
+        let others = (other.old_images.is_some(), other.force);
         (self.version, &self.by, own) > (other.version, &other.by, others)
     }
 }
@@ -342,12 +351,12 @@ pub struct RenewalCommand {
     /// Whether to start, stop or resume replacing the machines.
     #[serde(default)]
     pub step: RenewalStep,
-    /// For the `begin` step: keep the machines that have this image and replace the others. Agents that do not support
-    /// this field reject the request.
+    /// For the `begin` step: keep the machines that have this image and replace the others. Agents
+    /// that do not support this field reject the request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<ImageId>,
-    /// Replace machines even if their recordings are lost with them. Agents that do not support this field reject the
-    /// request.
+    /// Replace machines even if their recordings are lost with them. Agents that do not support
+    /// this field reject the request.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub force: bool,
     /// A free-text reason, which is stored with the request.

@@ -1,16 +1,16 @@
-//! The response of `GET /v1/recordings/{stream}`, which lists a stream's recordings and the nodes that store them.
-//! Workers use it to recover missed frames.
+//! The response of `GET /v1/recordings/{stream}`, which lists a stream's recordings and the nodes
+//! that store them. Workers use it to recover missed frames.
 
 use serde::{Deserialize, Serialize};
 
 use crate::{NodeId, StreamName, UnixMillis};
 
-/// The header that carries a worker's RTSP credentials in requests for recordings, alongside its API token. The value
-/// has the same format as an `Authorization` header. It is empty if the worker has no credentials, or if no agent has
-/// asked for them yet.
+/// The header that carries a worker's RTSP credentials in requests for recordings, alongside its
+/// API token. The value has the same format as an `Authorization` header. It is empty if the worker
+/// has no credentials, or if no agent has asked for them yet.
 pub const CREDENTIALS_HEADER: &str = "mtxfleet-login";
-/// The header that carries the query string of the worker's stream URL, such as `token=...`, in requests for
-/// recordings.
+/// The header that carries the query string of the worker's stream URL, such as `token=...`, in
+/// requests for recordings.
 pub const QUERY_HEADER: &str = "mtxfleet-query";
 
 /// The recordings of one stream on all ingestion nodes that responded.
@@ -19,12 +19,15 @@ pub const QUERY_HEADER: &str = "mtxfleet-query";
 pub struct RecordingsView {
     /// The name of the stream.
     pub stream: StreamName,
-    /// The recorded spans, sorted by start time. Spans from two nodes can overlap if the camera moved between them.
+    /// The recorded spans, sorted by start time. Spans from two nodes can overlap if the camera
+    /// moved between them.
     pub spans: Vec<RecordedSpan>,
-    /// The recording files, sorted by start time. Only nodes whose agent can read the files list them.
+    /// The recording files, sorted by start time. Only nodes whose agent can read the files list
+    /// them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub segments: Vec<RecordedSegment>,
-    /// The current time on each node that responded. A node's clock can differ from the reader's clock by hours.
+    /// The current time on each node that responded. A node's clock can differ from the reader's
+    /// clock by hours.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub clocks: Vec<NodeClock>,
     /// Ingestion nodes that could not be queried. Their recordings are missing from this response.
@@ -32,17 +35,18 @@ pub struct RecordingsView {
     pub unanswered: Vec<UnansweredNode>,
 }
 
-/// One recording file. Frames are contiguous within a file, and across consecutive files that have the same `run`
-/// value.
+/// One recording file. Frames are contiguous within a file, and across consecutive files that have
+/// the same `run` value.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct RecordedSegment {
     /// The node that has the file.
     pub node: NodeId,
-    /// Identifies the period of uninterrupted recording that the file belongs to. The value changes whenever recording
-    /// restarts.
+    /// Identifies the period of uninterrupted recording that the file belongs to. The value changes
+    /// whenever recording restarts.
     pub run: String,
-    /// The position of the file among the files of one uninterrupted recording (those with the same `run`).
+    /// The position of the file among the files of one uninterrupted recording (those with the same
+    /// `run`).
     pub number: u64,
     /// The start time, according to the node's clock.
     pub start: UnixMillis,
@@ -64,7 +68,11 @@ impl RecordedSpan {
     /// Returns the end time, according to the node's clock.
     pub fn end(&self) -> UnixMillis {
         // A negative or NaN duration counts as an empty span.
-        UnixMillis(self.start.0.saturating_add((self.seconds.max(0.0) * 1000.0) as u64))
+        UnixMillis(
+            self.start
+                .0
+                .saturating_add((self.seconds.max(0.0) * 1000.0) as u64),
+        )
     }
 }
 
@@ -93,8 +101,8 @@ pub struct UnansweredNode {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default)]
 pub struct RecordingReport {
-    /// How long MediaMTX keeps the recordings of cameras that have no retention of their own. 0 means forever. Absent
-    /// if unknown.
+    /// How long MediaMTX keeps the recordings of cameras that have no retention of their own. 0
+    /// means forever. Absent if unknown.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retention_seconds: Option<u64>,
     /// Whether `[recording]` sets a retention for any camera.
@@ -114,9 +122,11 @@ pub struct KeptRecordings {
     pub streams: u32,
     /// The names of the first ten streams whose recordings exist only on this node.
     pub first: Vec<StreamName>,
-    /// The approximate start of the period that the recordings cover. Absent if the agent cannot read the files.
+    /// The approximate start of the period that the recordings cover. Absent if the agent cannot
+    /// read the files.
     pub from: Option<UnixMillis>,
-    /// The approximate end of the period that the recordings cover. Absent if the agent cannot read the files.
+    /// The approximate end of the period that the recordings cover. Absent if the agent cannot read
+    /// the files.
     pub to: Option<UnixMillis>,
 }
 
@@ -126,8 +136,24 @@ impl KeptRecordings {
 
 impl std::fmt::Display for KeptRecordings {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "recordings of {}", crate::StreamList { count: self.streams, first: self.first.clone() })?;
-        let minute = |time: UnixMillis| time.to_rfc3339().chars().take(16).collect::<String>().replace('T', " ");
-        self.from.zip(self.to).map_or(Ok(()), |(from, to)| write!(f, " from {} to {} UTC", minute(from), minute(to)))
+        write!(
+            f,
+            "recordings of {}",
+            crate::StreamList {
+                count: self.streams,
+                first: self.first.clone()
+            }
+        )?;
+
+        let minute = |time: UnixMillis| {
+            time.to_rfc3339()
+                .chars()
+                .take(16)
+                .collect::<String>()
+                .replace('T', " ")
+        };
+        self.from.zip(self.to).map_or(Ok(()), |(from, to)| {
+            write!(f, " from {} to {} UTC", minute(from), minute(to))
+        })
     }
 }

@@ -1,5 +1,5 @@
-//! Tracks clients that recently failed authentication, and the reason. Without this information, a camera that every
-//! node rejects would look the same as a camera that is offline.
+//! Tracks clients that recently failed authentication, and the reason. Without this information, a
+//! camera that every node rejects would look the same as a camera that is offline.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,12 +10,13 @@ use crate::Mono;
 
 /// A client that failed authentication is forgotten if it has not retried for this long.
 const RETENTION: Duration = Duration::from_secs(300);
-/// A client is reported after this many authentication failures. A single failure may be a typo, and RTSP clients
-/// always send their first request without credentials.
+/// A client is reported after this many authentication failures. A single failure may be a typo,
+/// and RTSP clients always send their first request without credentials.
 const MIN_FAILURES: u32 = 4;
 const MAX_TRACKED: usize = 1000;
 const MAX_REPORTED: usize = 50;
-/// The maximum length, in characters, of a stream or user name supplied by an unauthenticated client.
+/// The maximum length, in characters, of a stream or user name supplied by an unauthenticated
+/// client.
 const MAX_TEXT_CHARS: usize = 200;
 
 /// A client's attempt to publish or read a stream.
@@ -38,7 +39,8 @@ pub struct Refusal {
     pub why: String,
 }
 
-/// Recent authentication failures, keyed by client address, whether the client publishes, and stream.
+/// Recent authentication failures, keyed by client address, whether the client publishes, and
+/// stream.
 #[derive(Debug, Default)]
 pub struct Refusals(BTreeMap<(String, bool, String), Refused>);
 
@@ -46,18 +48,32 @@ pub struct Refusals(BTreeMap<(String, bool, String), Refused>);
 struct Refused {
     at: Mono,
     times: u32,
-    /// The user name and the reason for the last failure, or `None` if the client never sent credentials.
+    /// The user name and the reason for the last failure, or `None` if the client never sent
+    /// credentials.
     how: Option<String>,
 }
 
 impl Refusals {
-    /// Records the result of an authentication attempt. `refused` describes what is wrong with the credentials, or is
-    /// `None` if the client was accepted.
+    /// Records the result of an authentication attempt. `refused` describes what is wrong with the
+    /// credentials, or is `None` if the client was accepted.
     pub fn record(&mut self, now: Mono, attempt: Attempt<'_>, refused: Option<&str>) {
-        let short = |text: &str| text.chars().filter(|c| !c.is_control()).take(MAX_TEXT_CHARS).collect::<String>();
-        let key = (attempt.address.to_owned(), attempt.publishes, short(attempt.stream));
-        let Some(wrong) = refused else { return drop(self.0.remove(&key)) };
-        self.0.retain(|_, refused| now.since(refused.at) < RETENTION);
+        let short = |text: &str| {
+            text.chars()
+                .filter(|c| !c.is_control())
+                .take(MAX_TEXT_CHARS)
+                .collect::<String>()
+        };
+        let key = (
+            attempt.address.to_owned(),
+            attempt.publishes,
+            short(attempt.stream),
+        );
+        let Some(wrong) = refused else {
+            return drop(self.0.remove(&key));
+        };
+
+        self.0
+            .retain(|_, refused| now.since(refused.at) < RETENTION);
         if self.0.len() < MAX_TRACKED || self.0.contains_key(&key) {
             let refused = self.0.entry(key).or_default();
             (refused.at, refused.times) = (now, refused.times.saturating_add(1));
@@ -68,13 +84,20 @@ impl Refusals {
     }
 
     pub fn repeated(&self, now: Mono) -> Vec<Refusal> {
-        let repeated =
-            self.0.iter().filter(|(_, refused)| now.since(refused.at) < RETENTION && refused.times >= MIN_FAILURES);
-        let reported = repeated.take(MAX_REPORTED).map(|((address, publishes, stream), Refused { how, .. })| {
-            let (does, how) =
-                (if *publishes { "publish" } else { "watch" }, how.as_deref().unwrap_or("without credentials"));
-            Refusal { stream: stream.clone(), why: format!("{address} wants to {does} it {how}") }
+        let repeated = self.0.iter().filter(|(_, refused)| {
+            now.since(refused.at) < RETENTION && refused.times >= MIN_FAILURES
         });
+        let reported = repeated.take(MAX_REPORTED).map(
+            |((address, publishes, stream), Refused { how, .. })| {
+                let does = if *publishes { "publish" } else { "watch" };
+                let how = how.as_deref().unwrap_or("without credentials");
+                Refusal {
+                    stream: stream.clone(),
+                    why: format!("{address} wants to {does} it {how}"),
+                }
+            },
+        );
+
         reported.collect()
     }
 }
@@ -85,14 +108,34 @@ mod tests {
 
     #[test]
     fn repeated_failures_are_reported_until_success_or_expiry() {
-        let (mut refusals, now) = (Refusals::default(), Mono::default());
-        let attempt = |user| Attempt { address: "10.1.1.20", publishes: true, stream: "gate", user };
-        let mut tries = || {
-            ["", "cam"].into_iter().for_each(|user| refusals.record(now, attempt(user), Some("with a wrong password")));
-            refusals.repeated(now).into_iter().map(|refusal| refusal.why).collect::<Vec<_>>()
+        let mut refusals = Refusals::default();
+        let now = Mono::default();
+        let attempt = |user| Attempt {
+            address: "10.1.1.20",
+            publishes: true,
+            stream: "gate",
+            user,
         };
-        assert_eq!(tries(), Vec::<String>::new(), "a single failure is not reported");
-        assert_eq!(tries(), ["10.1.1.20 wants to publish it as cam, with a wrong password"]);
+        let mut tries = || {
+            ["", "cam"].into_iter().for_each(|user| {
+                refusals.record(now, attempt(user), Some("with a wrong password"))
+            });
+            refusals
+                .repeated(now)
+                .into_iter()
+                .map(|refusal| refusal.why)
+                .collect::<Vec<_>>()
+        };
+
+        assert_eq!(
+            tries(),
+            Vec::<String>::new(),
+            "a single failure is not reported"
+        );
+        assert_eq!(
+            tries(),
+            ["10.1.1.20 wants to publish it as cam, with a wrong password"]
+        );
         assert_eq!(refusals.repeated(now + RETENTION), []);
         refusals.record(now, attempt("cam"), None);
         assert_eq!(refusals.repeated(now), []);

@@ -1,15 +1,15 @@
-//! The Redis keys of the registry and the records stored under them. Agents and workers both use these definitions.
-//! `docs/ref/registry.md` documents the same layout for operators.
+//! The Redis keys of the registry and the records stored under them. Agents and workers both use
+//! these definitions. `docs/ref/registry.md` documents the same layout for operators.
 
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Bitrate, ClusterName, DrainId, LegId, LoadReport, NodeFacts, NodeId, NodeState, Phase, RequestedBy, StitchCounters,
-    StreamName, UnixMillis, WorkerId,
+    Bitrate, ClusterName, DrainId, LegId, LoadReport, NodeFacts, NodeId, NodeState, Phase,
+    RequestedBy, StitchCounters, StreamName, UnixMillis, WorkerId,
 };
 
-/// Builds the names of one cluster's Redis keys and channels. All names share the hash tag `{cluster}`, so that
-/// multi-key scripts work on Redis Cluster.
+/// Builds the names of one cluster's Redis keys and channels. All names share the hash tag
+/// `{cluster}`, so that multi-key scripts work on Redis Cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RegistryKeys {
     prefix: String,
@@ -17,7 +17,9 @@ pub struct RegistryKeys {
 
 impl RegistryKeys {
     pub fn new(cluster: &ClusterName) -> Self {
-        Self { prefix: format!("mtxfleet:{{{cluster}}}") }
+        Self {
+            prefix: format!("mtxfleet:{{{cluster}}}"),
+        }
     }
 
     fn key(&self, name: &str) -> String {
@@ -49,57 +51,59 @@ impl RegistryKeys {
         self.key("legs")
     }
 
-    /// The key of the hash that holds a [`WorkerRecord`] for each pair of worker and stream. [`worker_field`] builds
-    /// the field names.
+    /// The key of the hash that holds a [`WorkerRecord`] for each pair of worker and stream.
+    /// [`worker_field`] builds the field names.
     pub fn workers(&self) -> String {
         self.key("workers")
     }
 
     /// The key of the hash that holds one worker's saved position in one stream.
     ///
-    /// The field `record` is the [`crate::Checkpoint`]. The fields `holder` and `epoch` identify the worker process
-    /// that may currently write it, and `written` is the `epoch` that wrote the record.
+    /// The field `record` is the [`crate::Checkpoint`]. The fields `holder` and `epoch` identify
+    /// the worker process that may currently write it, and `written` is the `epoch` that wrote the
+    /// record.
     pub fn checkpoint(&self, worker: &WorkerId, stream: &StreamName) -> String {
         self.key(&format!("checkpoint:{}", worker_field(worker, stream)))
     }
 
-    /// The key of a string that records when an agent found that Redis had lost all its data, in milliseconds since the
-    /// Unix epoch. If a worker finds no checkpoint, this key tells it that one may have been lost. The key expires
-    /// after [`crate::CHECKPOINT_TTL`].
+    /// The key of a string that records when an agent found that Redis had lost all its data, in
+    /// milliseconds since the Unix epoch. If a worker finds no checkpoint, this key tells it that
+    /// one may have been lost. The key expires after [`crate::CHECKPOINT_TTL`].
     pub fn emptied(&self) -> String {
         self.key("emptied")
     }
 
-    /// The key of the hash that maps each stream name to a JSON object that describes its camera. It is read if
-    /// `cameras.redis` is set, and only the operator writes it.
+    /// The key of the hash that maps each stream name to a JSON object that describes its camera.
+    /// It is read if `cameras.redis` is set, and only the operator writes it.
     pub fn cameras(&self) -> String {
         self.key("cameras")
     }
 
-    /// The key of the hash that maps each draining node's ID to its [`DrainSlot`]. Only the Redis scripts that let
-    /// drains start and end write it.
+    /// The key of the hash that maps each draining node's ID to its [`DrainSlot`]. Only the Redis
+    /// scripts that let drains start and end write it.
     pub fn drains_in_progress(&self) -> String {
         self.key("drains-under-way")
     }
 
-    /// The key of the capped stream of finished drains. The field `record` of each entry holds a [`DrainRecord`].
+    /// The key of the capped stream of finished drains. The field `record` of each entry holds a
+    /// [`DrainRecord`].
     pub fn drain_records(&self) -> String {
         self.key("drain-records")
     }
 
     /// The key of the expiring hash that holds the lease of a role's orchestrator.
     ///
-    /// Its fields are the `node`, the ID of the agent process (`run`) and the election term (`epoch`). The key is
-    /// absent while no node holds the lease. Only the lease script writes it.
+    /// Its fields are the `node`, the ID of the agent process (`run`) and the election term
+    /// (`epoch`). The key is absent while no node holds the lease. Only the lease script writes it.
     pub fn lease(&self, role: crate::Role) -> String {
         self.key(&format!("lease:{role}"))
     }
 
-    /// The key of the hash that identifies a role's most recently elected orchestrator. The key never expires, and an
-    /// orchestrator's writes are checked against it.
+    /// The key of the hash that identifies a role's most recently elected orchestrator. The key
+    /// never expires, and an orchestrator's writes are checked against it.
     ///
-    /// Its fields are the `node`, the ID of the agent process (`run`), the election term (`epoch`), and the Redis
-    /// replication ID at the time of the election (`history`).
+    /// Its fields are the `node`, the ID of the agent process (`run`), the election term (`epoch`),
+    /// and the Redis replication ID at the time of the election (`history`).
     pub fn term(&self, role: crate::Role) -> String {
         self.key(&format!("term:{role}"))
     }
@@ -109,8 +113,8 @@ impl RegistryKeys {
         self.key("events")
     }
 
-    /// The key of the capped stream from which subscribers read the events that they missed. The field `event` of each
-    /// entry holds a [`crate::FleetEvent`].
+    /// The key of the capped stream from which subscribers read the events that they missed. The
+    /// field `event` of each entry holds a [`crate::FleetEvent`].
     pub fn event_log(&self) -> String {
         self.key("event-log")
     }
@@ -122,7 +126,8 @@ impl RegistryKeys {
     }
 }
 
-/// Returns `WORKER/STREAM`, the field of [`RegistryKeys::workers`] that holds a worker's record for one stream.
+/// Returns `WORKER/STREAM`, the field of [`RegistryKeys::workers`] that holds a worker's record for
+/// one stream.
 pub fn worker_field(worker: &WorkerId, stream: &StreamName) -> String {
     format!("{worker}/{stream}")
 }
@@ -178,12 +183,12 @@ pub struct WorkerRecord {
     /// The number of RTSP connections that are delivering data.
     #[serde(default)]
     pub legs: usize,
-    /// The longest gap between two frames during the last handover, minus the frame interval, in milliseconds. Absent
-    /// before the first handover.
+    /// The longest gap between two frames during the last handover, minus the frame interval, in
+    /// milliseconds. Absent before the first handover.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_pause_ms: Option<u64>,
-    /// How far the worker lags behind the camera, in milliseconds. Present only while the worker reads a recording or
-    /// its application cannot keep up.
+    /// How far the worker lags behind the camera, in milliseconds. Present only while the worker
+    /// reads a recording or its application cannot keep up.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backlog_ms: Option<u64>,
     /// When the record was last updated.
@@ -239,15 +244,16 @@ pub struct LegOutcome {
     pub how: LegEnd,
     /// The counters that the worker reported. Null if it reported none.
     pub counters: Option<StitchCounters>,
-    /// The number of RTP packets that the worker lost between the drain notice and the end of its move. Absent if the
-    /// worker did not report it.
+    /// The number of RTP packets that the worker lost between the drain notice and the end of its
+    /// move. Absent if the worker did not report it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost_packets: Option<u64>,
-    /// The number of frames that the worker missed between the drain notice and the end of its move because it had no
-    /// connection. Frames that were recovered from a recording are excluded.
+    /// The number of frames that the worker missed between the drain notice and the end of its move
+    /// because it had no connection. Frames that were recovered from a recording are excluded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub missed_frames: Option<u64>,
-    /// The longest gap between two frames during the move, minus the frame interval, in milliseconds.
+    /// The longest gap between two frames during the move, minus the frame interval, in
+    /// milliseconds.
     pub extra_pause_ms: Option<u64>,
 }
 
@@ -256,13 +262,16 @@ pub struct LegOutcome {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum LegEnd {
-    /// The worker is still connected. This occurs only while the drain is in progress or if it was cancelled.
+    /// The worker is still connected. This occurs only while the drain is in progress or if it was
+    /// cancelled.
     Here,
     /// The worker left voluntarily. The value is its new node, if the worker reported it.
     Moved(Option<NodeId>),
-    /// The node disconnected the worker at the deadline. The worker reconnects through its configured URL.
+    /// The node disconnected the worker at the deadline. The worker reconnects through its
+    /// configured URL.
     Disconnected,
-    /// The camera was moved to another ingestion node, and the worker's connection ended with the camera's connection.
+    /// The camera was moved to another ingestion node, and the worker's connection ended with the
+    /// camera's connection.
     CameraLeft,
 }
 
@@ -287,15 +296,16 @@ pub struct CameraOutcome {
     pub source: CameraSource,
     /// Where the camera is now.
     pub how: CameraEnd,
-    /// For a pushed camera, the time from its disconnection until another node received its stream, in milliseconds.
+    /// For a pushed camera, the time from its disconnection until another node received its stream,
+    /// in milliseconds.
     #[serde(default)]
     pub away_ms: Option<u64>,
-    /// For a pushed camera, the number of frames that it did not send while disconnected. This is estimated from the
-    /// frame interval that its workers reported.
+    /// For a pushed camera, the number of frames that it did not send while disconnected. This is
+    /// estimated from the frame interval that its workers reported.
     #[serde(default)]
     pub frames_not_sent: Option<u64>,
-    /// For a pushed camera, the number of further frames that workers reported missing. The camera sent these frames to
-    /// its new owner before the workers reconnected.
+    /// For a pushed camera, the number of further frames that workers reported missing. The camera
+    /// sent these frames to its new owner before the workers reconnected.
     #[serde(default)]
     pub frames_missed: Option<u64>,
 }
@@ -305,8 +315,8 @@ pub struct CameraOutcome {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum CameraEnd {
-    /// The camera is still on the draining node. This occurs only while the drain is in progress or if it was
-    /// cancelled.
+    /// The camera is still on the draining node. This occurs only while the drain is in progress or
+    /// if it was cancelled.
     Here,
     /// The camera moved to the given node.
     At(NodeId),
@@ -334,7 +344,8 @@ pub struct DrainRecord {
     /// Whether the drain was requested manually, and not by a scaling plan or a replacement.
     #[serde(default)]
     pub by_hand: bool,
-    /// The source of a manual request. Absent for automatic drains and in records from older agents.
+    /// The source of a manual request. Absent for automatic drains and in records from older
+    /// agents.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ordered_by: Option<RequestedBy>,
     /// Whether the drain completed or was cancelled.
@@ -347,11 +358,12 @@ pub struct DrainRecord {
     pub phases: Vec<PhaseTime>,
     /// What happened to each worker connection.
     pub legs: Vec<LegOutcome>,
-    /// The number of finished worker connections that the `legs` list omits because it is full. A client that
-    /// reconnects constantly can fill that list.
+    /// The number of finished worker connections that the `legs` list omits because it is full. A
+    /// client that reconnects constantly can fill that list.
     #[serde(default, skip_serializing_if = "crate::is_zero")]
     pub legs_more: u32,
-    /// The number of RTSP readers that were disconnected without notice because they do not use the client library.
+    /// The number of RTSP readers that were disconnected without notice because they do not use the
+    /// client library.
     pub readers_disconnected: u32,
     /// The number of viewers that left voluntarily.
     pub viewers_left: u32,
@@ -360,7 +372,8 @@ pub struct DrainRecord {
     /// What happened to each camera. Present only for ingestion nodes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub cameras: Vec<CameraOutcome>,
-    /// The number of seconds from the drain request, or from a later restart of the agent, until every load balancer
-    /// had received `drain`. Null if no load balancer polls the node, or if some did not poll again.
+    /// The number of seconds from the drain request, or from a later restart of the agent, until
+    /// every load balancer had received `drain`. Null if no load balancer polls the node, or if
+    /// some did not poll again.
     pub out_of_balancer_seconds: Option<f64>,
 }

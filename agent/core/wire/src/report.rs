@@ -1,5 +1,5 @@
-//! The node report, which is the state that each node publishes about itself through gossip. It is split into these
-//! keys:
+//! The node report, which is the state that each node publishes about itself through gossip. It is
+//! split into these keys:
 //!
 //! | Key | Updated | Value |
 //! |---|---|---|
@@ -21,12 +21,12 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Bitrate, DrainId, HealthReport, ImageId, InstanceId, LegId, NodeId, Phase, ProblemReport, SCHEMA, StreamName,
-    UnixMillis, WorkerId,
+    Bitrate, DrainId, HealthReport, ImageId, InstanceId, LegId, NodeId, Phase, ProblemReport,
+    SCHEMA, StreamName, UnixMillis, WorkerId,
 };
 
-/// The maximum size of a gossip value, in bytes. Larger values are rejected before they reach chitchat, which panics
-/// above 65,535 bytes.
+/// The maximum size of a gossip value, in bytes. Larger values are rejected before they reach
+/// chitchat, which panics above 65,535 bytes.
 pub const MAX_GOSSIP_VALUE: usize = 60_000;
 
 /// The number of `streams/` gossip keys across which a node's streams are sharded.
@@ -102,10 +102,12 @@ pub struct NodeFacts {
     pub rtsp: String,
     /// The base URL of this node's agent, as `http://host:port`.
     pub http: String,
-    /// The node's gossip address, as `ip:port`. New nodes read it from the registry to join the fleet.
+    /// The node's gossip address, as `ip:port`. New nodes read it from the registry to join the
+    /// fleet.
     #[serde(default)]
     pub gossip: String,
-    /// The port, on the same host, on which the agent answers load balancer checks. 0 if the agent does not report it.
+    /// The port, on the same host, on which the agent answers load balancer checks. 0 if the agent
+    /// does not report it.
     #[serde(default)]
     pub agent_check: u16,
     /// The version of mtxfleet.
@@ -118,15 +120,16 @@ pub struct NodeFacts {
     /// The image from which the machine was launched, if the cloud reports it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<ImageId>,
-    /// Whether the agent accepts a dedicated credential for requests from other agents. Older agents require a worker's
-    /// credential for those requests instead.
+    /// Whether the agent accepts a dedicated credential for requests from other agents. Older
+    /// agents require a worker's credential for those requests instead.
     #[serde(default)]
     pub knows_agents: bool,
-    /// The instance name of the node's systemd units, `mtxfleet@UNIT` and `mediamtx@UNIT`. If it is empty, the units
-    /// are `mtxfleet` and `mediamtx`.
+    /// The instance name of the node's systemd units, `mtxfleet@UNIT` and `mediamtx@UNIT`. If it is
+    /// empty, the units are `mtxfleet` and `mediamtx`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub unit: String,
-    /// The path of the agent's configuration file. Empty if it is the default path for the node's systemd units.
+    /// The path of the agent's configuration file. Empty if it is the default path for the node's
+    /// systemd units.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub config: String,
     /// The TLS endpoints that the node offers.
@@ -135,18 +138,22 @@ pub struct NodeFacts {
 }
 
 impl NodeFacts {
-    /// Returns the URL at which other agents reach this node's agent. It uses HTTPS if the agent offers TLS.
+    /// Returns the URL at which other agents reach this node's agent. It uses HTTPS if the agent
+    /// offers TLS.
     pub fn agent_url(&self) -> String {
         let url = self.http.trim_end_matches('/');
-        match url.strip_prefix("http://").filter(|_| self.tls.agent.is_some()) {
+        match url
+            .strip_prefix("http://")
+            .filter(|_| self.tls.agent.is_some())
+        {
             Some(address) => format!("https://{address}"),
             None => url.to_owned(),
         }
     }
 }
 
-/// The TLS endpoints that a node offers to other machines in the fleet. Certificates are identified by their SHA-256
-/// fingerprint in hexadecimal.
+/// The TLS endpoints that a node offers to other machines in the fleet. Certificates are identified
+/// by their SHA-256 fingerprint in hexadecimal.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default)]
@@ -160,8 +167,8 @@ pub struct NodeTls {
     /// Whether HLS, WHEP and RTMP are served only over TLS.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub players: bool,
-    /// The certificates that the node derived from the cluster key, in PEM format. HAProxy needs them because it cannot
-    /// pin a fingerprint.
+    /// The certificates that the node derived from the cluster key, in PEM format. HAProxy needs
+    /// them because it cannot pin a fingerprint.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub pem: String,
 }
@@ -195,7 +202,8 @@ pub enum ServerHealth {
     /// The connection failed or the request timed out.
     #[serde(rename = "away")]
     Unreachable(String),
-    /// MediaMTX sent an unexpected response, such as 401, 404, HTML or truncated JSON. The text has the details.
+    /// MediaMTX sent an unexpected response, such as 401, 404, HTML or truncated JSON. The text has
+    /// the details.
     #[serde(rename = "odd")]
     UnexpectedResponse(String),
 }
@@ -208,24 +216,28 @@ pub struct LoadReport {
     pub state: NodeState,
     /// Whether MediaMTX is responding.
     pub server: ServerHealth,
-    /// On an ingestion node, the number of cameras whose streams are ready here, plus the cameras that it tries to pull
-    /// but that are not responding.
+    /// On an ingestion node, the number of cameras whose streams are ready here, plus the cameras
+    /// that it tries to pull but that are not responding.
     pub cameras: Option<u32>,
-    /// The number of AI workers that read from this node. A worker with several connections counts once.
+    /// The number of AI workers that read from this node. A worker with several connections counts
+    /// once.
     pub workers: Option<u32>,
-    /// The number of viewer connections. A load balancer has one for each stream, however many viewers share it.
+    /// The number of viewer connections. A load balancer has one for each stream, however many
+    /// viewers share it.
     pub viewers: Option<u32>,
-    /// Web players that have just reconnected to this node and should no longer be counted on their previous node.
+    /// Web players that have just reconnected to this node and should no longer be counted on their
+    /// previous node.
     ///
     /// Each entry holds a hash of the player's name and the sequence number of its new session.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub arrived: Vec<(u32, u32)>,
-    /// The inbound bitrate. A camera that another node has taken over is excluded, as it is from `cameras`, because
-    /// that node also reports it.
+    /// The inbound bitrate. A camera that another node has taken over is excluded, as it is from
+    /// `cameras`, because that node also reports it.
     pub inbound: Option<Bitrate>,
     /// The outbound bitrate.
     pub outbound: Option<Bitrate>,
-    /// The number of packets that MediaMTX discarded because a reader was too slow, since the agent started.
+    /// The number of packets that MediaMTX discarded because a reader was too slow, since the agent
+    /// started.
     #[serde(default)]
     pub discarded_packets: u64,
     /// Whether MediaMTX lets any client publish without credentials. Absent if unknown.
@@ -242,8 +254,8 @@ pub struct LoadReport {
     pub disk_free: Option<u64>,
     /// The node's configured outbound capacity, in bits per second.
     pub capacity: Bitrate,
-    /// The nodes that this node currently suspects of having failed. A node is declared dead only if a second node also
-    /// suspects it.
+    /// The nodes that this node currently suspects of having failed. A node is declared dead only
+    /// if a second node also suspects it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub suspects: Vec<NodeId>,
     /// The results of the node's own health checks. Absent if the agent does not run them.
@@ -255,50 +267,53 @@ pub struct LoadReport {
     /// Whether an operator has protected the node, so that no scaling plan drains it.
     #[serde(default)]
     pub protected: bool,
-    /// The reason why the node would currently refuse to be drained by autoscaling. Absent if it would accept the
-    /// drain.
+    /// The reason why the node would currently refuse to be drained by autoscaling. Absent if it
+    /// would accept the drain.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub declines: Option<String>,
-    /// The version of the last `mtxfleet renew` request for this role when this machine joined the fleet. It shows
-    /// whether the machine is older than a later request.
+    /// The version of the last `mtxfleet renew` request for this role when this machine joined the
+    /// fleet. It shows whether the machine is older than a later request.
     #[serde(default)]
     pub joined_after: u64,
-    /// Whether the cloud is reclaiming the machine with enough notice to launch a replacement first.
+    /// Whether the cloud is reclaiming the machine with enough notice to launch a replacement
+    /// first.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub leaves: bool,
     /// The number of recordings that must be kept and exist only on this node.
     #[serde(default)]
     pub unarchived: u32,
-    /// How long the node keeps recordings, and which of them exist only on this node. Distribution nodes and older
-    /// agents omit it.
+    /// How long the node keeps recordings, and which of them exist only on this node. Distribution
+    /// nodes and older agents omit it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recording: Option<crate::RecordingReport>,
-    /// A keyed hash of the settings in `mediamtx.own_settings` that all nodes of a role should share. Empty if there
-    /// are none, and absent if the agent does not write `mediamtx.yml`.
+    /// A keyed hash of the settings in `mediamtx.own_settings` that all nodes of a role should
+    /// share. Empty if there are none, and absent if the agent does not write `mediamtx.yml`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub own_settings: Option<String>,
     /// Human-readable warnings about MediaMTX settings that are unsuitable for a fleet.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
-    /// The number of MediaMTX settings that cannot be applied while clients are connected. `mtxfleet apply` drains the
-    /// node to apply them.
+    /// The number of MediaMTX settings that cannot be applied while clients are connected.
+    /// `mtxfleet apply` drains the node to apply them.
     #[serde(default)]
     pub waiting_settings: u32,
     /// Problems that only this node can detect, up to a limit of 50.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub findings: Vec<ProblemReport>,
-    /// The number of load balancer backends that currently poll the node's agent-check. Absent if the agent does not
-    /// report it.
+    /// The number of load balancer backends that currently poll the node's agent-check. Absent if
+    /// the agent does not report it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub balancers: Option<u32>,
     /// The addresses from which load balancers poll. Older agents do not report them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub balancers_at: Vec<IpAddr>,
-    /// The base URL for watching a stream in a browser through a load balancer, such as `https://live.example:9888/`.
-    /// Append the stream name. Empty if no load balancer has reported a URL to this node.
+    /// The base URL for watching a stream in a browser through a load balancer, such as
+    /// `https://live.example:9888/`. Append the stream name. Empty if no load balancer has reported
+    /// a URL to this node.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub watch: String,
-    /// When the agent last sampled MediaMTX. While MediaMTX is not responding, this is the time of the report.
+    /// When the agent last sampled MediaMTX. While MediaMTX is not responding, this is the time of
+    /// the report.
     pub sampled: UnixMillis,
 }
 
@@ -313,14 +328,16 @@ pub struct StreamReport {
     /// Whether the camera publishes to this node, as opposed to being pulled.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub pushed: bool,
-    /// Whether MediaMTX has the stream open, so that a new reader does not have to wait for a keyframe.
+    /// Whether MediaMTX has the stream open, so that a new reader does not have to wait for a
+    /// keyframe.
     pub ready: bool,
     /// Whether the stream is currently receiving data.
     pub flowing: bool,
-    /// When the stream became ready, according to its node's clock. It is used only to display the stream's age.
+    /// When the stream became ready, according to its node's clock. It is used only to display the
+    /// stream's age.
     pub since: UnixMillis,
-    /// A number that decides ownership if two nodes receive the stream from its camera. The higher number wins. 0 if
-    /// this node does not own the stream.
+    /// A number that decides ownership if two nodes receive the stream from its camera. The higher
+    /// number wins. 0 if this node does not own the stream.
     ///
     /// It is one higher than any such number that the node had seen when the stream became ready.
     #[serde(default)]
@@ -333,8 +350,8 @@ pub struct StreamReport {
     /// Whether any reader plays the stream over HLS.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub hls: bool,
-    /// The stream's bitrate, in bits per second. To limit gossip traffic, it is updated only when it changes by more
-    /// than 20 %.
+    /// The stream's bitrate, in bits per second. To limit gossip traffic, it is updated only when
+    /// it changes by more than 20 %.
     pub bitrate: Option<Bitrate>,
 }
 
@@ -355,8 +372,9 @@ pub struct Leg {
     pub leg: LegId,
 }
 
-/// The progress of a drain, which the draining node gossips. Every agent derives the same drain notice from it for its
-/// own event stream, so workers learn of the drain even if Redis is unreachable.
+/// The progress of a drain, which the draining node gossips. Every agent derives the same drain
+/// notice from it for its own event stream, so workers learn of the drain even if Redis is
+/// unreachable.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct DrainReport {
@@ -368,43 +386,47 @@ pub struct DrainReport {
     pub started: UnixMillis,
     /// The latest time at which the drain will end.
     pub deadline: UnixMillis,
-    /// The nodes that take over the draining node's streams. The indices in `streams` refer to this list.
+    /// The nodes that take over the draining node's streams. The indices in `streams` refer to this
+    /// list.
     pub nodes: Vec<NodeId>,
-    /// For each stream that workers read from this node, the nodes that they can move to, as indices into `nodes`, best
-    /// first.
+    /// For each stream that workers read from this node, the nodes that they can move to, as
+    /// indices into `nodes`, best first.
     ///
-    /// The first of those nodes opens the stream in advance. An ingestion node also lists streams that workers read
-    /// through other nodes.
+    /// The first of those nodes opens the stream in advance. An ingestion node also lists streams
+    /// that workers read through other nodes.
     pub streams: BTreeMap<StreamName, Vec<u8>>,
     /// The current batch of worker connections that have been asked to move.
     pub moving: Vec<LegId>,
-    /// The drained streams whose cameras publish to this node, as opposed to being pulled. Used only on ingestion
-    /// nodes.
+    /// The drained streams whose cameras publish to this node, as opposed to being pulled. Used
+    /// only on ingestion nodes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pushed: Vec<StreamName>,
-    /// Human-readable descriptions of what the phase is waiting for, up to a limit of 5. They appear on every agent's
-    /// status page. `GET /v1/drain` on the draining node returns the full list.
+    /// Human-readable descriptions of what the phase is waiting for, up to a limit of 5. They
+    /// appear on every agent's status page. `GET /v1/drain` on the draining node returns the full
+    /// list.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub waiting_for: Vec<String>,
-    /// The number of things that the drain is waiting for but that did not fit into the `waiting_for` list.
+    /// The number of things that the drain is waiting for but that did not fit into the
+    /// `waiting_for` list.
     #[serde(default)]
     pub waiting_more: u32,
 }
 
 impl DrainReport {
-    /// The maximum number of entries in `waiting_for`, the list of things that a drain is waiting for. A longer list is
-    /// hard to read, and every change to it is gossiped.
+    /// The maximum number of entries in `waiting_for`, the list of things that a drain is waiting
+    /// for. A longer list is hard to read, and every change to it is gossiped.
     pub const MAX_WAITING_FOR: usize = 5;
 }
 
-/// Returns the number of the `streams/` key that holds a stream. It is the FNV-1a hash of the name, modulo
-/// [`STREAM_SHARDS`].
+/// Returns the number of the `streams/` key that holds a stream. It is the FNV-1a hash of the name,
+/// modulo [`STREAM_SHARDS`].
 pub fn stream_shard(name: &StreamName) -> u8 {
     (crate::rendezvous::fnv1a(name.as_str().as_bytes()) % u64::from(STREAM_SHARDS)) as u8
 }
 
 impl NodeFacts {
-    /// Creates the static properties of a node with this role. All other fields have placeholder values.
+    /// Creates the static properties of a node with this role. All other fields have placeholder
+    /// values.
     pub const fn of(role: Role) -> Self {
         Self {
             schema: SCHEMA,
@@ -419,7 +441,12 @@ impl NodeFacts {
             instance: None,
             image: None,
             knows_agents: true,
-            tls: NodeTls { agent: None, rtsps: None, players: false, pem: String::new() },
+            tls: NodeTls {
+                agent: None,
+                rtsps: None,
+                players: false,
+                pem: String::new(),
+            },
             unit: String::new(),
             config: String::new(),
         }
@@ -432,10 +459,12 @@ impl LoadReport {
         Self::default()
     }
 
-    /// Whether the node has a failed health check. Such a node may look idle, but must not be chosen as the least
-    /// loaded.
+    /// Whether the node has a failed health check. Such a node may look idle, but must not be
+    /// chosen as the least loaded.
     pub fn has_faults(&self) -> bool {
-        self.health.as_ref().is_some_and(|health| !health.faults.is_empty())
+        self.health
+            .as_ref()
+            .is_some_and(|health| !health.faults.is_empty())
     }
 
     /// Whether MediaMTX responds and all health checks pass.

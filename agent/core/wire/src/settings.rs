@@ -1,5 +1,6 @@
-//! Types for the fleet settings: the value of the gossip key `settings` and the bodies of `/v1/settings`. Gossip
-//! carries only version information, because the settings themselves contain passwords.
+//! Types for the fleet settings: the value of the gossip key `settings` and the bodies of
+//! `/v1/settings`. Gossip carries only version information, because the settings themselves contain
+//! passwords.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,21 +11,23 @@ use crate::{SettingsId, UnixMillis};
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default)]
 pub struct SettingsReport {
-    /// The version of the fleet settings that is in effect on the node. Absent if the node has not received any
-    /// version.
+    /// The version of the fleet settings that is in effect on the node. Absent if the node has not
+    /// received any version.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub version: Option<SettingsId>,
-    /// A digest of the versions of the fleet settings that the node knows. Two nodes that know the same versions have
-    /// the same digest.
+    /// A digest of the versions of the fleet settings that the node knows. Two nodes that know the
+    /// same versions have the same digest.
     pub known: u64,
-    /// Whether the node rejected the newest version of the fleet settings because it conflicts with the node's own
-    /// configuration.
+    /// Whether the node rejected the newest version of the fleet settings because it conflicts with
+    /// the node's own configuration.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub refused: bool,
-    /// Whether the agent has the current fleet settings but has not yet passed their users to MediaMTX.
+    /// Whether the agent has the current fleet settings but has not yet passed their users to
+    /// MediaMTX.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub unwritten: bool,
-    /// Whether the node rejects all clients until it has received the fleet settings and applied them to MediaMTX.
+    /// Whether the node rejects all clients until it has received the fleet settings and applied
+    /// them to MediaMTX.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub waits: bool,
 }
@@ -44,7 +47,8 @@ pub struct SettingsVersion {
     pub by: String,
     /// The reason for the change.
     pub why: String,
-    /// Whether this version lost a conflict with a concurrent change, and no operator has resolved the conflict yet.
+    /// Whether this version lost a conflict with a concurrent change, and no operator has resolved
+    /// the conflict yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lost: bool,
 }
@@ -58,14 +62,14 @@ pub struct SettingsView {
     pub version: Option<SettingsVersion>,
     /// The settings as TOML, with the same keys as `agent.toml`.
     pub text: String,
-    /// The keys that are set in the responding node's own configuration. On that node, they override the fleet
-    /// settings.
+    /// The keys that are set in the responding node's own configuration. On that node, they
+    /// override the fleet settings.
     #[serde(default)]
     pub own: Vec<String>,
 }
 
-/// A connected client that has no valid credentials and would be rejected if it reconnected. `GET /v1/unauthenticated-clients` lists
-/// these clients.
+/// A connected client that has no valid credentials and would be rejected if it reconnected.
+/// `GET /v1/unauthenticated-clients` lists these clients.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[cfg_attr(feature = "schema", schemars(rename = "StrangerView"))]
@@ -88,8 +92,8 @@ pub struct UnauthenticatedClientView {
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", schemars(rename = "SettingsOrder"))]
 pub struct SettingsCommand {
-    /// The version on which the change is based. Omit it if the fleet had no settings. The change is rejected if a
-    /// different version is now in effect.
+    /// The version on which the change is based. Omit it if the fleet had no settings. The change
+    /// is rejected if a different version is now in effect.
     #[serde(default)]
     pub from: Option<SettingsId>,
     /// The complete new settings, as TOML.
@@ -100,8 +104,8 @@ pub struct SettingsCommand {
     /// The reason for the change, which is recorded in the history.
     #[serde(default)]
     pub why: String,
-    /// Versions of the settings that lost a conflict with a concurrent change. This change marks them as resolved, so
-    /// that they are no longer reported.
+    /// Versions of the settings that lost a conflict with a concurrent change. This change marks
+    /// them as resolved, so that they are no longer reported.
     #[serde(default)]
     pub settles: Vec<SettingsId>,
 }

@@ -1,12 +1,14 @@
-//! The fleet's health summary, which `GET /v1/health` returns. It lists each problem with the affected subjects, an
-//! explanation and a remedy.
+//! The fleet's health summary, which `GET /v1/health` returns. It lists each problem with the
+//! affected subjects, an explanation and a remedy.
 
 use serde::{Deserialize, Serialize};
 
 use crate::{NodeId, UnixMillis};
 
 /// How serious a problem is.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Severity {
@@ -44,7 +46,8 @@ impl std::fmt::Display for Severity {
 pub struct Subject {
     /// The name of the node, camera or worker, or the address.
     pub name: String,
-    /// Details of the problem that are specific to this node, camera, worker or address. It may be empty.
+    /// Details of the problem that are specific to this node, camera, worker or address. It may be
+    /// empty.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub why: String,
 }
@@ -62,14 +65,15 @@ impl std::fmt::Display for Subject {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Problem {
-    /// The problem's ID, such as `node_dead`. It is also the `problem` label of the `mtxfleet_problems` metric and the
-    /// heading in the runbook.
+    /// The problem's ID, such as `node_dead`. It is also the `problem` label of the
+    /// `mtxfleet_problems` metric and the heading in the runbook.
     pub problem: String,
     /// How serious the problem is.
     pub severity: Severity,
     /// The affected nodes, cameras, workers or addresses, up to a limit of 20.
     pub concerns: Vec<Subject>,
-    /// The number of affected nodes, cameras, workers or addresses that did not fit into the `concerns` list.
+    /// The number of affected nodes, cameras, workers or addresses that did not fit into the
+    /// `concerns` list.
     #[serde(default, skip_serializing_if = "crate::is_zero")]
     pub more: u32,
     /// A one-sentence explanation of the problem.
@@ -78,8 +82,8 @@ pub struct Problem {
     /// A command that fixes the problem or shows more detail.
     #[serde(rename = "helps")]
     pub remedy: String,
-    /// When the responding agent first detected the problem for any of the nodes, cameras or other subjects that it
-    /// currently affects.
+    /// When the responding agent first detected the problem for any of the nodes, cameras or other
+    /// subjects that it currently affects.
     pub since: UnixMillis,
 }
 
@@ -104,7 +108,8 @@ pub struct HealthView {
     pub seen_by: NodeId,
     /// When this response was created.
     pub at: UnixMillis,
-    /// Whether the fleet is healthy. A healthy fleet can still have problems of the lowest severity, `note`.
+    /// Whether the fleet is healthy. A healthy fleet can still have problems of the lowest
+    /// severity, `note`.
     #[serde(rename = "well")]
     pub healthy: bool,
     /// A one-sentence summary. It describes the healthy fleet, or says how many problems there are.
@@ -116,12 +121,16 @@ pub struct HealthView {
 impl HealthView {
     /// Returns the highest severity of any problem.
     pub fn severity(&self) -> Severity {
-        self.problems.iter().map(|problem| problem.severity).max().unwrap_or_default()
+        self.problems
+            .iter()
+            .map(|problem| problem.severity)
+            .max()
+            .unwrap_or_default()
     }
 }
 
-/// A problem that only the reporting node can detect. The node gossips it in its load report, so that every agent can
-/// include it in the health summary.
+/// A problem that only the reporting node can detect. The node gossips it in its load report, so
+/// that every agent can include it in the health summary.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[cfg_attr(feature = "schema", schemars(rename = "Finding"))]

@@ -28,8 +28,11 @@ impl std::fmt::Display for Bitrate {
     }
 }
 
-/// A wall-clock time in milliseconds since 1970-01-01 UTC. It is used for display and in records, never for timers.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+/// A wall-clock time in milliseconds since 1970-01-01 UTC. It is used for display and in records,
+/// never for timers.
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(transparent)]
 pub struct UnixMillis(pub u64);
@@ -42,19 +45,30 @@ impl UnixMillis {
 
     /// Formats the time as RFC 3339 in UTC, such as `2026-11-23T15:22:33.817Z`.
     pub fn to_rfc3339(self) -> String {
-        let (seconds, ms) = (self.0 / 1000, self.0 % 1000);
-        let (days, of_day) = (seconds / 86_400, seconds % 86_400);
-        // Years are counted from March, so that a leap day is the last day of a year. There are 719,468 days from
-        // 0000-03-01 to 1970-01-01.
+        let seconds = self.0 / 1000;
+        let ms = self.0 % 1000;
+        let days = seconds / 86_400;
+        let of_day = seconds % 86_400;
+
+        // Years are counted from March, so that a leap day is the last day of a year. There are
+        // 719,468 days from 0000-03-01 to 1970-01-01.
         let shifted = days + 719_468;
-        let (era, of_era) = (shifted / 146_097, shifted % 146_097);
+        let era = shifted / 146_097;
+        let of_era = shifted % 146_097;
         let year_of_era = (of_era - of_era / 1460 + of_era / 36_524 - of_era / 146_096) / 365;
         let of_year = of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
         let from_march = (5 * of_year + 2) / 153;
         let day = of_year - (153 * from_march + 2) / 5 + 1;
-        let month = if from_march < 10 { from_march + 3 } else { from_march - 9 };
+        let month = if from_march < 10 {
+            from_march + 3
+        } else {
+            from_march - 9
+        };
         let year = year_of_era + era * 400 + u64::from(month <= 2);
-        let (hour, minute, second) = (of_day / 3600, of_day / 60 % 60, of_day % 60);
+        let hour = of_day / 3600;
+        let minute = of_day / 60 % 60;
+        let second = of_day % 60;
+
         format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{ms:03}Z")
     }
 }

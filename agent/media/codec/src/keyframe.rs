@@ -7,14 +7,16 @@ use crate::rtp::RtpPacket;
 /// The SEI `payloadType` of a recovery point (annex D of H.264 and of H.265).
 const RECOVERY_POINT: usize = 6;
 
-/// The maximum number of bytes of a fragmented NAL unit that are searched for an embedded slice. Some cameras pack a
-/// slice into the same NAL unit as the parameter sets. Parameter sets and SEI alone are far shorter than this.
+/// The maximum number of bytes of a fragmented NAL unit that are searched for an embedded slice.
+/// Some cameras pack a slice into the same NAL unit as the parameter sets. Parameter sets and SEI
+/// alone are far shorter than this.
 const MAX_SEARCHED_BYTES: usize = 16 * 1024;
 
 /// Why a decoder can start at an access unit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Keyframe {
-    /// An SEI message marks a recovery point. Encoders with intra refresh or open GOPs send these in place of IDR frames.
+    /// An SEI message marks a recovery point. Encoders with intra refresh or open GOPs send these
+    /// in place of IDR frames.
     RecoveryPoint,
     /// An IDR picture of H.264, an IRAP picture of H.265, or any frame of [`Codec::Other`].
     Idr,
@@ -45,7 +47,12 @@ pub struct KeyframeDetector {
 impl KeyframeDetector {
     pub fn new(codec: Codec) -> Self {
         let is_other = codec == Codec::Other;
-        Self { codec, found: is_other.then_some(Keyframe::Idr), has_slice: is_other, buffered: Vec::new() }
+        Self {
+            codec,
+            found: is_other.then_some(Keyframe::Idr),
+            has_slice: is_other,
+            buffered: Vec::new(),
+        }
     }
 
     /// Returns the kind of keyframe found in the RTP payloads that were pushed so far, if any.
@@ -56,8 +63,14 @@ impl KeyframeDetector {
     /// Inspects the next RTP payload of the access unit.
     pub fn push(&mut self, payload: &[u8]) {
         match Payload::parse(self.codec, payload) {
-            Payload::Fragment { header, .. } if self.codec.nal_kind(&header).is_slice() => self.note(&header),
-            Payload::Fragment { header, is_first, data } => {
+            Payload::Fragment { header, .. } if self.codec.nal_kind(&header).is_slice() => {
+                self.note(&header)
+            }
+            Payload::Fragment {
+                header,
+                is_first,
+                data,
+            } => {
                 if is_first {
                     self.buffered = header[..self.codec.header_len()].to_vec();
                 }
@@ -87,7 +100,9 @@ impl KeyframeDetector {
         self.found = self.found.max(match kind {
             NalKind::KeySlice => Some(Keyframe::Idr),
             // An SEI after a slice describes the next picture.
-            NalKind::Sei if !self.has_slice && has_recovery_point(messages) => Some(Keyframe::RecoveryPoint),
+            NalKind::Sei if !self.has_slice && has_recovery_point(messages) => {
+                Some(Keyframe::RecoveryPoint)
+            }
             _ => None,
         });
         self.has_slice |= kind.is_slice();
@@ -103,7 +118,8 @@ fn has_recovery_point(messages: &[u8]) -> bool {
         zeros = if *byte == 0 { zeros + 1 } else { 0 };
         is_data
     });
-    while let (Some(payload_type), Some(size)) = (read_number(&mut bytes), read_number(&mut bytes)) {
+    while let (Some(payload_type), Some(size)) = (read_number(&mut bytes), read_number(&mut bytes))
+    {
         if payload_type == RECOVERY_POINT {
             return true;
         }
@@ -111,6 +127,7 @@ fn has_recovery_point(messages: &[u8]) -> bool {
             return false;
         }
     }
+
     false
 }
 
@@ -137,20 +154,42 @@ mod tests {
     const SEI: &[u8] = &[0x06, 0x06, 0x01, 0xc4, 0x80];
 
     fn detect(codec: Codec, payloads: &[&[u8]]) -> Option<Keyframe> {
-        keyframe(codec, &payloads.iter().copied().map(RtpPacket::with_payload).collect::<Vec<_>>())
+        keyframe(
+            codec,
+            &payloads
+                .iter()
+                .copied()
+                .map(RtpPacket::with_payload)
+                .collect::<Vec<_>>(),
+        )
     }
 
     #[test]
     fn idr_is_found_in_every_packetization() {
-        for payload in [&[0x65][..], &[0x7c, 0x45], &[24, 0, 1, 0x67, 0, 1, 0x65], &[0, 0, 0, 1, 0x65]] {
-            assert_eq!(detect(Codec::H264, &[payload]), Some(Keyframe::Idr), "{payload:?}");
+        for payload in [
+            &[0x65][..],
+            &[0x7c, 0x45],
+            &[24, 0, 1, 0x67, 0, 1, 0x65],
+            &[0, 0, 0, 1, 0x65],
+        ] {
+            assert_eq!(
+                detect(Codec::H264, &[payload]),
+                Some(Keyframe::Idr),
+                "{payload:?}"
+            );
         }
+
         for payload in [&[0x41][..], &[0x7c, 0x41], &[24, 0, 1, 0x67], &[]] {
             assert_eq!(detect(Codec::H264, &[payload]), None, "{payload:?}");
         }
         for payload in [&[16 << 1, 1][..], &[21 << 1, 1], &[49 << 1, 1, 20]] {
-            assert_eq!(detect(Codec::H265, &[payload]), Some(Keyframe::Idr), "{payload:?}");
+            assert_eq!(
+                detect(Codec::H265, &[payload]),
+                Some(Keyframe::Idr),
+                "{payload:?}"
+            );
         }
+
         for payload in [&[15 << 1, 1][..], &[22 << 1, 1], &[1]] {
             assert_eq!(detect(Codec::H265, &[payload]), None, "{payload:?}");
         }
@@ -158,14 +197,22 @@ mod tests {
 
     #[test]
     fn idr_packed_behind_parameter_sets_is_found_wherever_fragments_end() {
-        for (codec, sps, idr, slice) in
-            [(Codec::H264, &[0x67][..], &[0x65][..], &[0x41][..]), (Codec::H265, &[0x42, 1], &[0x26, 1], &[2, 1])]
-        {
-            // These lengths put the start code before, across and after the end of the first fragment.
+        for (codec, sps, idr, slice) in [
+            (Codec::H264, &[0x67][..], &[0x65][..], &[0x41][..]),
+            (Codec::H265, &[0x42, 1], &[0x26, 1], &[2, 1]),
+        ] {
+            // These lengths put the start code before, across and after the end of the first
+            // fragment.
             for length in (1430..1445).chain([10]) {
                 for (header, expected) in [(idr, Some(Keyframe::Idr)), (slice, None)] {
-                    let packed = Bytes::from([sps, &vec![7; length], &[0, 0, 0, 1], header, &[9; 100]].concat());
-                    assert_eq!(keyframe(codec, &crate::packetize(codec, &[packed], 0, false)), expected, "{length}");
+                    let packed = Bytes::from(
+                        [sps, &vec![7; length], &[0, 0, 0, 1], header, &[9; 100]].concat(),
+                    );
+                    assert_eq!(
+                        keyframe(codec, &crate::packetize(codec, &[packed], 0, false)),
+                        expected,
+                        "{length}"
+                    );
                 }
             }
         }
@@ -175,13 +222,47 @@ mod tests {
     fn recovery_point_before_the_slices_is_a_keyframe() {
         let found = Some(Keyframe::RecoveryPoint);
         assert_eq!(detect(Codec::H264, &[SEI, SLICE]), found);
-        assert_eq!(detect(Codec::H264, &[&[&[24, 0, 2, 0x67, 1, 0, 5], SEI].concat(), SLICE]), found);
-        assert_eq!(detect(Codec::H264, &[&[0x7c, 0x86, 0x06], &[0x7c, 0x46, 0x01, 0xc4, 0x80], SLICE]), found);
+        assert_eq!(
+            detect(
+                Codec::H264,
+                &[&[&[24, 0, 2, 0x67, 1, 0, 5], SEI].concat(), SLICE]
+            ),
+            found
+        );
+        assert_eq!(
+            detect(
+                Codec::H264,
+                &[&[0x7c, 0x86, 0x06], &[0x7c, 0x46, 0x01, 0xc4, 0x80], SLICE]
+            ),
+            found
+        );
+
         // The recovery point follows a long message that contains an emulation prevention byte.
-        let long = [&[0x06, 0x05, 0xff, 0x04, 0, 0, 3, 1][..], &[7; 256], &SEI[1..]].concat();
+        let long = [
+            &[0x06, 0x05, 0xff, 0x04, 0, 0, 3, 1][..],
+            &[7; 256],
+            &SEI[1..],
+        ]
+        .concat();
         assert_eq!(detect(Codec::H264, &[&long, SLICE]), found);
-        assert_eq!(detect(Codec::H265, &[&[39 << 1, 1, 0x06, 0x02, 0xd0, 0x80, 0x80], &[1 << 1, 1, 0x88]]), found);
-        for other in [&[0x06, 0x05, 0x03, 6, 6, 6, 0x80][..], &[0x06, 0x06], &[0x06], &[0x67, 6, 1], &long[..200]] {
+        assert_eq!(
+            detect(
+                Codec::H265,
+                &[
+                    &[39 << 1, 1, 0x06, 0x02, 0xd0, 0x80, 0x80],
+                    &[1 << 1, 1, 0x88]
+                ]
+            ),
+            found
+        );
+
+        for other in [
+            &[0x06, 0x05, 0x03, 6, 6, 6, 0x80][..],
+            &[0x06, 0x06],
+            &[0x06],
+            &[0x67, 6, 1],
+            &long[..200],
+        ] {
             assert_eq!(detect(Codec::H264, &[other, SLICE]), None, "{other:?}");
         }
         assert_eq!(detect(Codec::H264, &[SLICE, SEI]), None);

@@ -35,7 +35,8 @@ pub mod h265 {
     pub const PREFIX_SEI_NUT: u8 = 39;
     pub const AP: u8 = 48;
     pub const FU: u8 = 49;
-    /// Selects the type from an FU header, or from the first byte of a NAL unit header after a shift by one bit.
+    /// Selects the type from an FU header, or from the first byte of a NAL unit header after a
+    /// shift by one bit.
     pub const TYPE_MASK: u8 = 0x3f;
 }
 
@@ -46,7 +47,8 @@ pub enum Codec {
     H264,
     /// RFC 7798, without DONL fields (`sprop-max-don-diff` is 0).
     H265,
-    /// Any other codec. Frames are delimited by timestamp and marker bit only, and every frame counts as a keyframe.
+    /// Any other codec. Frames are delimited by timestamp and marker bit only, and every frame
+    /// counts as a keyframe.
     Other,
 }
 
@@ -98,10 +100,15 @@ impl Codec {
 
     /// Classifies a NAL unit by its first byte.
     pub const fn nal_kind(self, nal: &[u8]) -> NalKind {
-        let [header, ..] = nal else { return NalKind::Other };
+        let [header, ..] = nal else {
+            return NalKind::Other;
+        };
         match (self, self.nal_type(*header)) {
-            (Self::H264, h264::IDR_SLICE) | (Self::H265, h265::BLA_W_LP..=h265::CRA_NUT) => NalKind::KeySlice,
-            (Self::H264, h264::NON_IDR_SLICE..=h264::PARTITION_C) | (Self::H265, ..=h265::RSV_VCL31) => NalKind::Slice,
+            (Self::H264, h264::IDR_SLICE) | (Self::H265, h265::BLA_W_LP..=h265::CRA_NUT) => {
+                NalKind::KeySlice
+            }
+            (Self::H264, h264::NON_IDR_SLICE..=h264::PARTITION_C)
+            | (Self::H265, ..=h265::RSV_VCL31) => NalKind::Slice,
             (Self::H265, h265::VPS_NUT) => NalKind::Vps,
             (Self::H264, h264::SPS) | (Self::H265, h265::SPS_NUT) => NalKind::Sps,
             (Self::H264, h264::PPS) | (Self::H265, h265::PPS_NUT) => NalKind::Pps,
@@ -111,8 +118,8 @@ impl Codec {
         }
     }
 
-    /// Whether a NAL unit of this type comes first in a keyframe. Senders put nothing before such a unit except an
-    /// access unit delimiter.
+    /// Whether a NAL unit of this type comes first in a keyframe. Senders put nothing before such a
+    /// unit except an access unit delimiter.
     pub const fn leads_keyframe(self, nal_type: u8) -> bool {
         match self {
             Self::H264 => matches!(nal_type, h264::SPS | h264::AUD),
@@ -131,17 +138,27 @@ impl Codec {
 
 /// Splits bytes at start codes. Input without a start code is returned unchanged, as one NAL unit.
 ///
-/// Some cameras pack the SPS, the PPS and the IDR slice into one oversized NAL unit, separated by start codes. This
-/// function splits those too, which is safe because a valid NAL unit never contains a start code.
+/// Some cameras pack the SPS, the PPS and the IDR slice into one oversized NAL unit, separated by
+/// start codes. This function splits those too, which is safe because a valid NAL unit never
+/// contains a start code.
 pub fn nal_units(bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
     let mut rest = Some(bytes);
     let pieces = std::iter::from_fn(move || {
         let bytes = rest.take()?;
-        let Some(end) = memchr::memmem::find(bytes, &START_CODE[1..]) else { return Some(bytes) };
+        let Some(end) = memchr::memmem::find(bytes, &START_CODE[1..]) else {
+            return Some(bytes);
+        };
+
         rest = Some(&bytes[end + 3..]);
         // Zero bytes before a start code belong to the start code.
-        Some(&bytes[..bytes[..end].iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1)])
+        Some(
+            &bytes[..bytes[..end]
+                .iter()
+                .rposition(|byte| *byte != 0)
+                .map_or(0, |last| last + 1)],
+        )
     });
+
     pieces.filter(|unit| !unit.is_empty())
 }
 
@@ -152,8 +169,14 @@ mod tests {
     #[test]
     fn start_codes_of_both_lengths_separate_nal_units() {
         let split = |bytes: &'static [u8]| nal_units(bytes).collect::<Vec<_>>();
-        assert_eq!(split(&[0, 0, 0, 1, 0x67, 1, 0, 0, 1, 0x68, 2]), [[0x67, 1], [0x68, 2]]);
-        assert_eq!(split(&[0x67, 1, 0, 0, 0, 1, 0x65, 2]), [[0x67, 1], [0x65, 2]]);
+        assert_eq!(
+            split(&[0, 0, 0, 1, 0x67, 1, 0, 0, 1, 0x68, 2]),
+            [[0x67, 1], [0x68, 2]]
+        );
+        assert_eq!(
+            split(&[0x67, 1, 0, 0, 0, 1, 0x65, 2]),
+            [[0x67, 1], [0x65, 2]]
+        );
         assert_eq!(split(&[0x06, 0, 0, 3, 1, 0]), [[0x06, 0, 0, 3, 1, 0]]);
         assert!(split(&[0, 0, 1, 0, 0, 1]).is_empty());
     }

@@ -1,8 +1,10 @@
-//! The structure of one RTP payload of H.264 (RFC 6184) or H.265 (RFC 7798), parsed without copying.
+//! The structure of one RTP payload of H.264 (RFC 6184) or H.265 (RFC 7798), parsed without
+//! copying.
 
 use crate::nal::{Codec, NalKind, h264, h265};
 
-/// The S bit of an FU header, set on the first fragment (RFC 6184, section 5.8; RFC 7798, section 4.4.3).
+/// The S bit of an FU header, set on the first fragment (RFC 6184, section 5.8; RFC 7798, section
+/// 4.4.3).
 pub(crate) const FU_START: u8 = 0x80;
 /// The E bit of an FU header, set on the last fragment.
 pub(crate) const FU_END: u8 = 0x40;
@@ -25,7 +27,8 @@ pub enum Payload<'a> {
     Opaque,
 }
 
-/// Iterates over the NAL units of an aggregation packet. It stops at the first length that exceeds the packet.
+/// Iterates over the NAL units of an aggregation packet. It stops at the first length that exceeds
+/// the packet.
 #[derive(Clone, Debug)]
 pub struct Aggregate<'a>(&'a [u8]);
 
@@ -45,15 +48,18 @@ impl<'a> Iterator for Aggregate<'a> {
 pub enum UnitStart {
     /// The packet is from the middle of an access unit.
     No,
-    /// The packet holds a first slice, an SEI or a parameter set. Another SEI or parameter set may have preceded it.
+    /// The packet holds a first slice, an SEI or a parameter set. Another SEI or parameter set may
+    /// have preceded it.
     Likely,
-    /// The packet holds an access unit delimiter, or directly follows the end of the previous access unit.
+    /// The packet holds an access unit delimiter, or directly follows the end of the previous
+    /// access unit.
     Sure,
 }
 
 impl<'a> Payload<'a> {
     pub fn parse(codec: Codec, payload: &'a [u8]) -> Self {
-        // Some cameras leave the Annex B start code in front of a NAL unit. MediaMTX and FFmpeg accept that.
+        // Some cameras leave the Annex B start code in front of a NAL unit. MediaMTX and FFmpeg
+        // accept that.
         let payload = match payload {
             [0, 0, 0, 1, nal @ ..] | [0, 0, 1, nal @ ..] => nal,
             _ => payload,
@@ -64,7 +70,11 @@ impl<'a> Payload<'a> {
                 (h264::STAP_A, units) => Self::Aggregate(Aggregate(units)),
                 (h264::FU_A, [fu, data @ ..]) => {
                     let header = [(indicator & !h264::TYPE_MASK) | (fu & h264::TYPE_MASK), 0];
-                    Self::Fragment { header, is_first: fu & FU_START != 0, data }
+                    Self::Fragment {
+                        header,
+                        is_first: fu & FU_START != 0,
+                        data,
+                    }
                 }
                 _ => Self::Opaque,
             },
@@ -72,8 +82,15 @@ impl<'a> Payload<'a> {
                 (..h265::AP, _) => Self::Single(payload),
                 (h265::AP, units) => Self::Aggregate(Aggregate(units)),
                 (h265::FU, [fu, data @ ..]) => {
-                    let header = [(first & !(h265::TYPE_MASK << 1)) | ((fu & h265::TYPE_MASK) << 1), *second];
-                    Self::Fragment { header, is_first: fu & FU_START != 0, data }
+                    let header = [
+                        (first & !(h265::TYPE_MASK << 1)) | ((fu & h265::TYPE_MASK) << 1),
+                        *second,
+                    ];
+                    Self::Fragment {
+                        header,
+                        is_first: fu & FU_START != 0,
+                        data,
+                    }
                 }
                 _ => Self::Opaque,
             },
@@ -97,7 +114,11 @@ impl Codec {
     pub fn unit_start(self, payload: &[u8]) -> UnitStart {
         match Payload::parse(self, payload) {
             _ if self == Self::Other => UnitStart::Likely,
-            Payload::Fragment { header, is_first: true, data } => self.nal_start(header[0], data.first()),
+            Payload::Fragment {
+                header,
+                is_first: true,
+                data,
+            } => self.nal_start(header[0], data.first()),
             other => match other.complete_units().next() {
                 Some(nal @ [header, ..]) => self.nal_start(*header, nal.get(self.header_len())),
                 _ => UnitStart::No,
@@ -105,16 +126,19 @@ impl Codec {
         }
     }
 
-    /// Determines whether a NAL unit can start an access unit (H.264 section 7.4.1.2.3, H.265 section 7.4.2.4.4).
+    /// Determines whether a NAL unit can start an access unit (H.264 section 7.4.1.2.3, H.265
+    /// section 7.4.2.4.4).
     ///
-    /// The first bit after the header marks the first slice of a picture. It is `first_mb_in_slice` = 0 in H.264, and
-    /// `first_slice_segment_in_pic_flag` in H.265.
+    /// The first bit after the header marks the first slice of a picture. It is `first_mb_in_slice`
+    /// = 0 in H.264, and `first_slice_segment_in_pic_flag` in H.265.
     fn nal_start(self, header: u8, first_byte: Option<&u8>) -> UnitStart {
         let is_first_slice = first_byte.is_some_and(|byte| byte & 0x80 != 0);
         match (self, self.nal_type(header)) {
             (Self::H264, h264::AUD) | (Self::H265, h265::AUD_NUT) => UnitStart::Sure,
             (Self::H264, h264::SEI..=h264::PPS | h264::PREFIX | h264::SUBSET_SPS)
-            | (Self::H265, h265::VPS_NUT..=h265::PPS_NUT | h265::PREFIX_SEI_NUT) => UnitStart::Likely,
+            | (Self::H265, h265::VPS_NUT..=h265::PPS_NUT | h265::PREFIX_SEI_NUT) => {
+                UnitStart::Likely
+            }
             (Self::H264, h264::NON_IDR_SLICE | h264::PARTITION_A | h264::IDR_SLICE)
             | (Self::H265, ..=h265::RSV_VCL31)
                 if is_first_slice =>
@@ -129,7 +153,11 @@ impl Codec {
     pub fn first_nal_type(self, payload: &[u8]) -> u8 {
         match Payload::parse(self, payload) {
             Payload::Fragment { header, .. } => self.nal_type(header[0]),
-            other => other.complete_units().next().and_then(<[u8]>::first).map_or(0, |header| self.nal_type(*header)),
+            other => other
+                .complete_units()
+                .next()
+                .and_then(<[u8]>::first)
+                .map_or(0, |header| self.nal_type(*header)),
         }
     }
 
@@ -151,13 +179,30 @@ mod tests {
         let h264 = |payload: &[u8]| Codec::H264.unit_start(payload);
         assert_eq!(h264(&[9, 0xf0]), UnitStart::Sure);
         assert_eq!(h264(&[0x67, 1]), UnitStart::Likely);
-        assert_eq!(h264(&[0, 0, 0, 1, 0x67, 1]), UnitStart::Likely, "a leading start code");
-        assert_eq!(h264(&[0x41, 0x9a]), UnitStart::Likely, "first_mb_in_slice 0");
+        assert_eq!(
+            h264(&[0, 0, 0, 1, 0x67, 1]),
+            UnitStart::Likely,
+            "a leading start code"
+        );
+        assert_eq!(
+            h264(&[0x41, 0x9a]),
+            UnitStart::Likely,
+            "first_mb_in_slice 0"
+        );
         assert_eq!(h264(&[0x41, 0x4a]), UnitStart::No, "a later slice");
-        assert_eq!(h264(&[0x5c, 0x81, 0x9a]), UnitStart::Likely, "the first fragment of a first slice");
-        assert_eq!(h264(&[0x5c, 0x81, 0x4a]), UnitStart::No, "the first fragment of a later slice");
+        assert_eq!(
+            h264(&[0x5c, 0x81, 0x9a]),
+            UnitStart::Likely,
+            "the first fragment of a first slice"
+        );
+        assert_eq!(
+            h264(&[0x5c, 0x81, 0x4a]),
+            UnitStart::No,
+            "the first fragment of a later slice"
+        );
         assert_eq!(h264(&[0x5c, 0x01, 0x9a]), UnitStart::No, "a later fragment");
         assert_eq!(h264(&[24, 0, 2, 9, 0xf0, 0, 2, 0x67, 1]), UnitStart::Sure);
+
         let h265 = |payload: &[u8]| Codec::H265.unit_start(payload);
         assert_eq!(h265(&[35 << 1, 1, 0x50]), UnitStart::Sure);
         assert_eq!(h265(&[32 << 1, 1]), UnitStart::Likely);
@@ -171,7 +216,15 @@ mod tests {
     fn truncated_payloads_do_not_panic() {
         for codec in [Codec::H264, Codec::H265, Codec::Other] {
             for first in 0..=255_u8 {
-                for rest in [&[][..], &[0], &[0, 1], &[0, 9], &[1, 0, 0xff, 0xff, 1], &[0x80], &[0x81, 1, 0, 0, 1, 7]] {
+                for rest in [
+                    &[][..],
+                    &[0],
+                    &[0, 1],
+                    &[0, 9],
+                    &[1, 0, 0xff, 0xff, 1],
+                    &[0x80],
+                    &[0x81, 1, 0, 0, 1, 7],
+                ] {
                     let payload = [&[first], rest].concat();
                     let unit = [&payload[..], &[], &payload].map(crate::RtpPacket::with_payload);
                     crate::annex_b(codec, &unit);

@@ -36,12 +36,18 @@ impl RtpHeader {
     /// Returns `None` if the packet is truncated or is not RTP version 2.
     pub fn parse(packet: &[u8]) -> Option<Self> {
         let mut fixed = packet.get(..RTP_HEADER_LEN)?;
-        let (first, second) = (fixed.get_u8(), fixed.get_u8());
+        let first = fixed.get_u8();
+        let second = fixed.get_u8();
         let mut start = RTP_HEADER_LEN + 4 * usize::from(first & CSRC_COUNT_MASK);
         if first & EXTENSION != 0 {
             start += 4 + 4 * usize::from(packet.get(start + 2..start + 4)?.get_u16());
         }
-        let padding = if first & PADDING == 0 { 0 } else { usize::from(*packet.last()?) };
+
+        let padding = if first & PADDING == 0 {
+            0
+        } else {
+            usize::from(*packet.last()?)
+        };
         let end = packet.len().checked_sub(padding)?;
         (first & VERSION_MASK == VERSION_2 && start <= end).then(|| Self {
             marker: second & MARKER != 0,
@@ -54,14 +60,16 @@ impl RtpHeader {
     }
 }
 
-/// An RTP packet of a known track. The payload type and SSRC belong to the track, so they are not stored here.
+/// An RTP packet of a known track. The payload type and SSRC belong to the track, so they are not
+/// stored here.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RtpPacket {
     pub sequence: u16,
     pub timestamp: u32,
     pub marker: bool,
     pub payload: Bytes,
-    /// The CSRC list, header extension and padding. `None` for the usual packet that has only the fixed header.
+    /// The CSRC list, header extension and padding. `None` for the usual packet that has only the
+    /// fixed header.
     pub extras: Option<Box<HeaderExtras>>,
 }
 
@@ -76,7 +84,13 @@ pub struct HeaderExtras {
 
 impl RtpPacket {
     pub const fn new(sequence: u16, timestamp: u32, marker: bool, payload: Bytes) -> Self {
-        Self { sequence, timestamp, marker, payload, extras: None }
+        Self {
+            sequence,
+            timestamp,
+            marker,
+            payload,
+            extras: None,
+        }
     }
 
     /// Takes a packet apart without copying it. `header` must have been parsed from `packet`.
@@ -90,27 +104,49 @@ impl RtpPacket {
         });
         packet.truncate(header.payload.end);
         packet.advance(header.payload.start);
-        Self { sequence: header.sequence, timestamp: header.timestamp, marker: header.marker, payload: packet, extras }
+        Self {
+            sequence: header.sequence,
+            timestamp: header.timestamp,
+            marker: header.marker,
+            payload: packet,
+            extras,
+        }
     }
 
     /// The number of bytes that [`Self::write`] appends.
     pub fn wire_len(&self) -> usize {
-        let extras = self.extras.as_ref().map_or(0, |extras| extras.before_payload.len() + extras.padding.len());
+        let extras = self.extras.as_ref().map_or(0, |extras| {
+            extras.before_payload.len() + extras.padding.len()
+        });
         RTP_HEADER_LEN + extras + self.payload.len()
     }
 
-    /// Appends the packet to `out` with the given header fields. Everything else stays as it was received.
-    pub fn write(&self, out: &mut Vec<u8>, payload_type: u8, sequence: u16, timestamp: u32, ssrc: u32) {
+    /// Appends the packet to `out` with the given header fields. Everything else stays as it was
+    /// received.
+    pub fn write(
+        &self,
+        out: &mut Vec<u8>,
+        payload_type: u8,
+        sequence: u16,
+        timestamp: u32,
+        ssrc: u32,
+    ) {
         let extras = self.extras.as_deref();
         let marker = if self.marker { MARKER } else { 0 };
-        out.put_slice(&[extras.map_or(VERSION_2, |extras| extras.first_byte), marker | (payload_type & !MARKER)]);
+        out.put_slice(&[
+            extras.map_or(VERSION_2, |extras| extras.first_byte),
+            marker | (payload_type & !MARKER),
+        ]);
         out.put_u16(sequence);
         out.put_u32(timestamp);
         out.put_u32(ssrc);
+
         match extras {
             None => out.put_slice(&self.payload),
             Some(extras) => {
-                [&extras.before_payload, &self.payload, &extras.padding].iter().for_each(|part| out.put_slice(part));
+                [&extras.before_payload, &self.payload, &extras.padding]
+                    .iter()
+                    .for_each(|part| out.put_slice(part));
             }
         }
     }
@@ -136,9 +172,11 @@ impl SenderReport {
     /// The length of a sender report without reception report blocks.
     pub const LEN: usize = 28;
 
-    /// Parses the first packet of a compound RTCP packet. Returns `None` if it is not a sender report.
+    /// Parses the first packet of a compound RTCP packet. Returns `None` if it is not a sender
+    /// report.
     pub fn parse(packet: &[u8]) -> Option<Self> {
-        let ([first, packet_type, _, _], mut rest) = packet.get(..Self::LEN)?.split_first_chunk()?;
+        let ([first, packet_type, _, _], mut rest) =
+            packet.get(..Self::LEN)?.split_first_chunk()?;
         (first & VERSION_MASK == VERSION_2 && *packet_type == SENDER_REPORT).then(|| Self {
             ssrc: rest.get_u32(),
             ntp: rest.get_u64(),
@@ -154,7 +192,9 @@ impl SenderReport {
         out.put_slice(&[VERSION_2, SENDER_REPORT, 0, (Self::LEN / 4 - 1) as u8]);
         out.put_u32(self.ssrc);
         out.put_u64(self.ntp);
-        [self.timestamp, self.packet_count, self.octet_count].into_iter().for_each(|word| out.put_u32(word));
+        [self.timestamp, self.packet_count, self.octet_count]
+            .into_iter()
+            .for_each(|word| out.put_u32(word));
         bytes
     }
 }
@@ -163,15 +203,29 @@ impl SenderReport {
 mod tests {
     use super::*;
 
-    /// A packet with one CSRC, a header extension of one word, the payload `hi` and two bytes of padding.
+    /// A packet with one CSRC, a header extension of one word, the payload `hi` and two bytes of
+    /// padding.
     const FULL: &[u8] = b"\xb1\xe0\x00\x07\x00\x00\x00\x09ssrccsrc\xbe\xde\x00\x01wordhi\x00\x02";
 
     #[test]
     fn csrc_extension_and_padding_survive_a_round_trip() {
         let header = RtpHeader::parse(FULL).expect("a valid packet");
-        assert_eq!((header.marker, header.payload_type, header.sequence, header.timestamp), (true, 96, 7, 9));
+        assert_eq!(
+            (
+                header.marker,
+                header.payload_type,
+                header.sequence,
+                header.timestamp
+            ),
+            (true, 96, 7, 9)
+        );
+
         let packet = RtpPacket::from_parts(&header, Bytes::from_static(FULL));
-        assert_eq!((&packet.payload[..], packet.wire_len()), (&b"hi"[..], FULL.len()));
+        assert_eq!(
+            (&packet.payload[..], packet.wire_len()),
+            (&b"hi"[..], FULL.len())
+        );
+
         let mut written = Vec::new();
         packet.write(&mut written, 96, 7, 9, header.ssrc);
         assert_eq!(written, FULL);
@@ -179,12 +233,21 @@ mod tests {
 
     #[test]
     fn truncated_packets_are_rejected() {
-        assert!((0..FULL.len()).all(|length| RtpHeader::parse(&FULL[..length]).is_none() || length > 26));
+        assert!(
+            (0..FULL.len())
+                .all(|length| RtpHeader::parse(&FULL[..length]).is_none() || length > 26)
+        );
     }
 
     #[test]
     fn sender_report_survives_a_round_trip() {
-        let report = SenderReport { ssrc: 1, ntp: 2 << 40, timestamp: 3, packet_count: 4, octet_count: 5 };
+        let report = SenderReport {
+            ssrc: 1,
+            ntp: 2 << 40,
+            timestamp: 3,
+            packet_count: 4,
+            octet_count: 5,
+        };
         assert_eq!(report.to_bytes()[..8], [0x80, 200, 0, 6, 0, 0, 0, 1]);
         assert_eq!(SenderReport::parse(&report.to_bytes()), Some(report));
         assert_eq!(SenderReport::parse(&[0x80, 201, 0, 1, 0, 0, 0, 1]), None);

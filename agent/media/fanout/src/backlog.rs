@@ -1,5 +1,5 @@
-//! The items that wait to be written to one viewer. If the viewer has asked for only the latest frames, this queue
-//! drops old frames.
+//! The items that wait to be written to one viewer. If the viewer has asked for only the latest
+//! frames, this queue drops old frames.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -16,23 +16,33 @@ use crate::writer::Outgoing;
 pub(crate) struct Backlog {
     queue: mpsc::Receiver<Outgoing>,
     counters: Arc<Counters>,
-    /// A queue that drops old frames, used if the viewer asked for only the latest ones. `None` if every frame is
-    /// written, however old it is.
+    /// A queue that drops old frames, used if the viewer asked for only the latest ones. `None` if
+    /// every frame is written, however old it is.
     newest: Option<Newest<Outgoing>>,
     /// Responses and other items that are never dropped. They are written before frames.
     messages: VecDeque<Outgoing>,
 }
 
 impl Backlog {
-    pub(crate) fn new(queue: mpsc::Receiver<Outgoing>, counters: Arc<Counters>, latest: Option<Duration>) -> Self {
-        Self { queue, counters, newest: latest.map(Newest::new), messages: VecDeque::new() }
+    pub(crate) fn new(
+        queue: mpsc::Receiver<Outgoing>,
+        counters: Arc<Counters>,
+        latest: Option<Duration>,
+    ) -> Self {
+        Self {
+            queue,
+            counters,
+            newest: latest.map(Newest::new),
+            messages: VecDeque::new(),
+        }
     }
 
     pub(crate) fn starting_with(self, messages: VecDeque<Outgoing>) -> Self {
         Self { messages, ..self }
     }
 
-    /// Waits for the next item to write to the viewer. Returns `None` when the queue is closed and empty. Cancel-safe.
+    /// Waits for the next item to write to the viewer. Returns `None` when the queue is closed and
+    /// empty. Cancel-safe.
     pub(crate) async fn next(&mut self) -> Option<Outgoing> {
         loop {
             if let Some(next) = self.try_next() {
@@ -47,19 +57,31 @@ impl Backlog {
     /// Returns the next item without waiting.
     pub(crate) fn try_next(&mut self) -> Option<Outgoing> {
         if self.newest.is_none() {
-            return self.messages.pop_front().or_else(|| self.queue.try_recv().ok());
+            return self
+                .messages
+                .pop_front()
+                .or_else(|| self.queue.try_recv().ok());
         }
+
         while let Ok(next) = self.queue.try_recv() {
             self.put(next);
         }
-        self.messages.pop_front().or_else(|| Some(self.newest.as_mut()?.pop()?.0))
+        self.messages
+            .pop_front()
+            .or_else(|| Some(self.newest.as_mut()?.pop()?.0))
     }
 
     fn put(&mut self, next: Outgoing) {
-        let (Some(newest), Outgoing::Unit { unit, is_video, .. }) = (&mut self.newest, &next) else {
+        let (Some(newest), Outgoing::Unit { unit, is_video, .. }) = (&mut self.newest, &next)
+        else {
             return self.messages.push_back(next);
         };
-        let kind = Kind { track: unit.track, video: *is_video, keyframe: unit.is_resume_point };
+
+        let kind = Kind {
+            track: unit.track,
+            video: *is_video,
+            keyframe: unit.is_resume_point,
+        };
         for dropped in newest.push(unit.received.into_std(), kind, next) {
             if let Outgoing::Unit { unit, .. } = dropped {
                 self.counters.queued.fetch_sub(unit.bytes.len(), Relaxed);
@@ -77,8 +99,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn slow_viewer_of_the_latest_frames_resumes_at_keyframes_and_its_losses_are_counted() {
         let channel = channel(&[VIDEO, AUDIO]);
-        let mut backlog = TestViewer::join(&channel, 2048).into_backlog(Some(Duration::from_secs(1)));
+        let mut backlog =
+            TestViewer::join(&channel, 2048).into_backlog(Some(Duration::from_secs(1)));
         assert!(matches!(backlog.next().await, Some(Outgoing::Message(_))));
+
         let mut written = Vec::new();
         for number in 0..100 {
             tokio::time::advance(Duration::from_millis(100)).await;
@@ -87,34 +111,51 @@ mod tests {
             if number % 5 == 4
                 && let Some(Outgoing::Unit { unit, .. }) = backlog.try_next()
             {
-                assert!(number - unit.timestamp <= 10, "{} at {number}", unit.timestamp);
+                assert!(
+                    number - unit.timestamp <= 10,
+                    "{} at {number}",
+                    unit.timestamp
+                );
                 written.push(unit.timestamp);
             }
         }
+
         assert!(written.len() > 10, "{written:?}");
         let continues = |pair: &[u32]| pair[1] == pair[0] + 1 || pair[1].is_multiple_of(8);
         assert!(written.windows(2).all(continues), "{written:?}");
         assert!(channel.totals().1 > 50);
+
         let left = std::iter::from_fn(|| backlog.try_next()).count();
-        // Each frame has 16 bytes of headers. The test has no writer, so the frames that were taken from the backlog
-        // still count as queued.
-        assert_eq!(channel.queued(), [(written.len() + left) * 116], "dropped frames do not count as queued");
+        // Each frame has 16 bytes of headers. The test has no writer, so the frames that were taken
+        // from the backlog still count as queued.
+        assert_eq!(
+            channel.queued(),
+            [(written.len() + left) * 116],
+            "dropped frames do not count as queued"
+        );
     }
 
     #[tokio::test(start_paused = true)]
     async fn viewer_that_falls_behind_between_keyframes_waits_for_the_next_one() {
         let channel = channel(&[VIDEO]);
-        let mut backlog = TestViewer::join(&channel, 2048).into_backlog(Some(Duration::from_secs(1)));
+        let mut backlog =
+            TestViewer::join(&channel, 2048).into_backlog(Some(Duration::from_secs(1)));
         assert!(matches!(backlog.next().await, Some(Outgoing::Message(_))));
+
         channel.push_test_unit(0, true, 0, 100);
         tokio::time::advance(Duration::from_secs(2)).await;
         channel.push_test_unit(0, false, 1, 100);
-        assert!(backlog.try_next().is_none(), "the keyframe is too old, and the next frame depends on it");
+        assert!(
+            backlog.try_next().is_none(),
+            "the keyframe is too old, and the next frame depends on it"
+        );
+
         let next = tokio::spawn(async move { backlog.next().await });
         for number in [2, 40] {
             tokio::task::yield_now().await;
             channel.push_test_unit(0, number == 40, number, 100);
         }
+
         let Some(Outgoing::Unit { unit, .. }) = next.await.expect("the task finishes") else {
             panic!("the queue was closed")
         };

@@ -1,14 +1,16 @@
-//! An RTSP server that reads each stream from the fleet once and serves it to any number of viewers. The upstream moves
-//! between nodes as they drain or fail, while the viewers stay connected.
+//! An RTSP server that reads each stream from the fleet once and serves it to any number of
+//! viewers. The upstream moves between nodes as they drain or fail, while the viewers stay
+//! connected.
 //!
 //! ```text
 //!   fleet --> upstream (legs, joined by the stitch) --> Channel --> one bounded queue per viewer --> RTSP over TCP
 //! ```
 //!
-//! The server is transparent. Viewers get the node's SDP and every packet of every track, whether or not the codec is
-//! known. Only control URLs, the SSRC, and the offsets of sequence numbers and timestamps are rewritten. Codec knowledge
-//! is an optimization: a new viewer starts at the latest keyframe if one is cached, and otherwise at the next packet.
-//! Frames are skipped only for a viewer that is too slow or that asked for the latest frames.
+//! The server is transparent. Viewers get the node's SDP and every packet of every track, whether
+//! or not the codec is known. Only control URLs, the SSRC, and the offsets of sequence numbers and
+//! timestamps are rewritten. Codec knowledge is an optimization: a new viewer starts at the latest
+//! keyframe if one is cached, and otherwise at the next packet. Frames are skipped only for a
+//! viewer that is too slow or that asked for the latest frames.
 //!
 //! There are three front ends:
 //!

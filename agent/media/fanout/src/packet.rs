@@ -1,7 +1,8 @@
 //! Serializes each frame once for all viewers.
 //!
-//! Packets are forwarded unchanged except for three fields. The SSRC is replaced, and offsets are added to the sequence
-//! number and the timestamp so that both continue when the stream moves to another node.
+//! Packets are forwarded unchanged except for three fields. The SSRC is replaced, and offsets are
+//! added to the sequence number and the timestamp so that both continue when the stream moves to
+//! another node.
 
 use std::ops::Range;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -24,8 +25,8 @@ pub(crate) struct Unit {
     pub track: usize,
     /// Whether a viewer that has skipped frames may resume at this frame.
     pub is_resume_point: bool,
-    /// The frame's RTP packets with their RTSP interleaved prefixes, which carry the channel number that most viewers
-    /// choose for the track.
+    /// The frame's RTP packets with their RTSP interleaved prefixes, which carry the channel number
+    /// that most viewers choose for the track.
     pub bytes: Vec<u8>,
     pub packets: u64,
     /// The sequence number of the first packet.
@@ -34,7 +35,8 @@ pub(crate) struct Unit {
     pub received: Instant,
     /// A sender report for this frame's timestamp, or `None` if its wall-clock time is unknown.
     pub report: Option<[u8; SenderReport::LEN]>,
-    /// True if `report` holds this machine's time, because the node has not sent a sender report yet.
+    /// True if `report` holds this machine's time, because the node has not sent a sender report
+    /// yet.
     pub is_time_estimated: bool,
 }
 
@@ -43,8 +45,8 @@ pub(crate) struct Unit {
 pub(crate) struct InputFrame<'a> {
     pub track: usize,
     pub packets: &'a [RtpPacket],
-    /// The connection to a node that delivered the packets and determines their sequence numbers. `None` for a frame
-    /// from a recording.
+    /// The connection to a node that delivered the packets and determines their sequence numbers.
+    /// `None` for a frame from a recording.
     pub leg: Option<LegKey>,
     pub timestamp: u32,
     pub is_keyframe: bool,
@@ -54,7 +56,9 @@ pub(crate) struct InputFrame<'a> {
 /// Iterates over the positions of the packets in interleaved `bytes`, excluding their prefixes.
 pub(crate) fn packet_ranges(bytes: &[u8]) -> impl Iterator<Item = Range<usize>> {
     let at = |prefix: usize| {
-        let [_, _, high, low, ..] = bytes.get(prefix..)? else { return None };
+        let [_, _, high, low, ..] = bytes.get(prefix..)? else {
+            return None;
+        };
         let start = prefix + INTERLEAVED_PREFIX_LEN;
         Some(start..start + usize::from(u16::from_be_bytes([*high, *low])))
     };
@@ -69,13 +73,14 @@ pub(crate) struct Numbering {
     payload_type: u8,
     /// The interleaved channel that most viewers choose for this track.
     channel: u8,
-    /// The connection to a node that delivered the previous frame. When it changes, the `offset` that is added to
-    /// sequence numbers is recomputed.
+    /// The connection to a node that delivered the previous frame. When it changes, the `offset`
+    /// that is added to sequence numbers is recomputed.
     leg: Option<LegKey>,
     offset: u16,
     /// The next sequence number and the latest timestamp. `None` before the first packet.
     position: Option<(u16, u32)>,
-    /// The total packets sent on the track, for RTCP sender reports. The next field counts their payload bytes.
+    /// The total packets sent on the track, for RTCP sender reports. The next field counts their
+    /// payload bytes.
     packet_count: u32,
     octet_count: u32,
 }
@@ -99,28 +104,45 @@ impl Numbering {
         self.position
     }
 
-    /// Leaves a gap in the sequence numbers, so that viewers can see that packets were lost while the stream moved to
-    /// another connection.
+    /// Leaves a gap in the sequence numbers, so that viewers can see that packets were lost while
+    /// the stream moved to another connection.
     pub(crate) fn skip(&mut self, lost_packets: u64) {
         if let Some((next, _)) = &mut self.position {
             *next = next.wrapping_add(lost_packets as u16);
         }
     }
 
-    /// Serializes the next frame. `parameter_sets` holds NAL units in Annex B form to insert before the frame, and is
-    /// usually empty.
+    /// Serializes the next frame. `parameter_sets` holds NAL units in Annex B form to insert before
+    /// the frame, and is usually empty.
     pub(crate) fn unit(&mut self, frame: InputFrame<'_>, parameter_sets: &[u8]) -> Unit {
-        let InputFrame { track, packets, leg, timestamp, is_keyframe, wall } = frame;
+        let InputFrame {
+            track,
+            packets,
+            leg,
+            timestamp,
+            is_keyframe,
+            wall,
+        } = frame;
         let first = packets.first().map_or(0, |packet| packet.sequence);
-        // Recompute the sequence number offset only when the source connection changes or the frame is from a
-        // recording. Otherwise it stays constant, so viewers still see any gaps in the camera's own numbering.
+
+        // Recompute the sequence number offset only when the source connection changes or the frame
+        // is from a recording. Otherwise it stays constant, so viewers still see any gaps in the
+        // camera's own numbering.
         if std::mem::replace(&mut self.leg, leg) != leg || leg.is_none() {
-            self.offset = self.position.map_or(0, |(next, _)| next.wrapping_sub(first));
+            self.offset = self
+                .position
+                .map_or(0, |(next, _)| next.wrapping_sub(first));
         }
+
         let mut unit = Unit {
             track,
             is_resume_point: is_keyframe,
-            bytes: Vec::with_capacity(packets.iter().map(|packet| INTERLEAVED_PREFIX_LEN + packet.wire_len()).sum()),
+            bytes: Vec::with_capacity(
+                packets
+                    .iter()
+                    .map(|packet| INTERLEAVED_PREFIX_LEN + packet.wire_len())
+                    .sum(),
+            ),
             packets: 0,
             sequence: first.wrapping_add(self.offset),
             timestamp,
@@ -128,45 +150,79 @@ impl Numbering {
             report: wall.and_then(to_ntp).map(|ntp| self.report(ntp, timestamp)),
             is_time_estimated: false,
         };
+
         let mut to_insert = parameter_sets;
         for packet in packets {
             // An access unit delimiter must stay first.
-            if !to_insert.is_empty() && !self.codec.payload_has(&packet.payload, |kind| kind == NalKind::Delimiter) {
+            if !to_insert.is_empty()
+                && !self
+                    .codec
+                    .payload_has(&packet.payload, |kind| kind == NalKind::Delimiter)
+            {
                 for nal in nal_units(std::mem::take(&mut to_insert)) {
-                    self.append(&mut unit, &RtpPacket::new(packet.sequence, 0, false, Bytes::copy_from_slice(nal)));
+                    self.append(
+                        &mut unit,
+                        &RtpPacket::new(packet.sequence, 0, false, Bytes::copy_from_slice(nal)),
+                    );
                     self.offset = self.offset.wrapping_add(1);
                 }
             }
+
             self.append(&mut unit, packet);
         }
+
         unit
     }
 
     fn append(&mut self, unit: &mut Unit, packet: &RtpPacket) {
         let sequence = packet.sequence.wrapping_add(self.offset);
-        self.write(&mut unit.bytes, self.channel, packet, sequence, unit.timestamp);
+        self.write(
+            &mut unit.bytes,
+            self.channel,
+            packet,
+            sequence,
+            unit.timestamp,
+        );
         unit.packets += 1;
         self.position = Some((sequence.wrapping_add(1), unit.timestamp));
         self.packet_count = self.packet_count.wrapping_add(1);
         self.octet_count = self.octet_count.wrapping_add(packet.payload.len() as u32);
     }
 
-    fn write(&self, out: &mut Vec<u8>, channel: u8, packet: &RtpPacket, sequence: u16, timestamp: u32) {
-        // Only a parameter set from an SDP can be too long for the 16-bit length of an interleaved packet. All other
-        // packets arrived in that same framing.
-        let Ok(length) = u16::try_from(packet.wire_len()) else { return };
+    fn write(
+        &self,
+        out: &mut Vec<u8>,
+        channel: u8,
+        packet: &RtpPacket,
+        sequence: u16,
+        timestamp: u32,
+    ) {
+        // Only a parameter set from an SDP can be too long for the 16-bit length of an interleaved
+        // packet. All other packets arrived in that same framing.
+        let Ok(length) = u16::try_from(packet.wire_len()) else {
+            return;
+        };
         out.put_slice(&[b'$', channel]);
         out.put_u16(length);
         packet.write(out, self.payload_type, sequence, timestamp, self.ssrc);
     }
 
-    /// Returns the interleaved packets that a MediaMTX server needs before the first frame of a track, so that it does
-    /// not discard that frame: an empty RTP packet, a sender report and the parameter sets.
+    /// Returns the interleaved packets that a MediaMTX server needs before the first frame of a
+    /// track, so that it does not discard that frame: an empty RTP packet, a sender report and the
+    /// parameter sets.
     ///
-    /// MediaMTX discards every packet before the first sender report. It accepts a report only after a packet has shown
-    /// it the track's SSRC, which is the purpose of the empty packet. The packets are numbered to precede `unit`.
-    pub(crate) fn preamble(&self, unit: &Unit, (rtp, rtcp): (u8, u8), parameter_sets: &[u8]) -> Vec<u8> {
-        let mut sequence = unit.sequence.wrapping_sub(1 + nal_units(parameter_sets).count() as u16);
+    /// MediaMTX discards every packet before the first sender report. It accepts a report only
+    /// after a packet has shown it the track's SSRC, which is the purpose of the empty packet. The
+    /// packets are numbered to precede `unit`.
+    pub(crate) fn preamble(
+        &self,
+        unit: &Unit,
+        (rtp, rtcp): (u8, u8),
+        parameter_sets: &[u8],
+    ) -> Vec<u8> {
+        let mut sequence = unit
+            .sequence
+            .wrapping_sub(1 + nal_units(parameter_sets).count() as u16);
         let mut write = |bytes: &mut Vec<u8>, payload: &[u8]| {
             let packet = RtpPacket::new(0, 0, false, Bytes::copy_from_slice(payload));
             self.write(bytes, rtp, &packet, sequence, unit.timestamp);
@@ -174,35 +230,66 @@ impl Numbering {
         };
         let mut bytes = Vec::new();
         write(&mut bytes, &[]);
-        bytes.extend(unit.report.iter().flat_map(|report| interleave(rtcp, report)));
+        bytes.extend(
+            unit.report
+                .iter()
+                .flat_map(|report| interleave(rtcp, report)),
+        );
         nal_units(parameter_sets).for_each(|nal| write(&mut bytes, nal));
         bytes
     }
 
-    /// Returns an interleaved packet of filler data, or `None` if the codec has no filler data. The packet repeats the
-    /// sequence number and timestamp of the track's latest packet.
+    /// Returns an interleaved packet of filler data, or `None` if the codec has no filler data. The
+    /// packet repeats the sequence number and timestamp of the track's latest packet.
     pub(crate) fn filler(&mut self, channel: u8) -> Option<Vec<u8>> {
-        let packet = RtpPacket::new(0, 0, true, Bytes::from_static(mtxfleet_codec::filler(self.codec)?));
-        // If no frame has arrived yet, the first frame must continue from the filler's sequence number.
+        let packet = RtpPacket::new(
+            0,
+            0,
+            true,
+            Bytes::from_static(mtxfleet_codec::filler(self.codec)?),
+        );
+
+        // If no frame has arrived yet, the first frame must continue from the filler's sequence
+        // number.
         let (next, timestamp) = *self.position.get_or_insert((0, 0));
         let mut bytes = Vec::new();
-        self.write(&mut bytes, channel, &packet, next.wrapping_sub(1), timestamp);
+        self.write(
+            &mut bytes,
+            channel,
+            &packet,
+            next.wrapping_sub(1),
+            timestamp,
+        );
         Some(bytes)
     }
 
-    /// Returns an empty RTCP receiver report. RTP participants send these while they have no media to send.
+    /// Returns an empty RTCP receiver report. RTP participants send these while they have no media
+    /// to send.
     pub(crate) const fn keepalive(&self) -> [u8; 8] {
         let [a, b, c, d] = self.ssrc.to_be_bytes();
         [0x80, RECEIVER_REPORT, 0, 1, a, b, c, d]
     }
 
     fn report(&self, ntp: u64, timestamp: u32) -> [u8; SenderReport::LEN] {
-        let Self { ssrc, packet_count, octet_count, .. } = *self;
-        SenderReport { ssrc, ntp, timestamp, packet_count, octet_count }.to_bytes()
+        let Self {
+            ssrc,
+            packet_count,
+            octet_count,
+            ..
+        } = *self;
+        SenderReport {
+            ssrc,
+            ntp,
+            timestamp,
+            packet_count,
+            octet_count,
+        }
+        .to_bytes()
     }
 }
 
-/// Converts to seconds since 1900 with 32 fractional bits, which wrap in 2036. Returns `None` before 1970.
+/// Converts to seconds since 1900 with 32 fractional bits, which wrap in 2036. Returns `None`
+/// before 1970.
 fn to_ntp(wall: SystemTime) -> Option<u64> {
     let since = wall.duration_since(UNIX_EPOCH).ok()?;
     let fraction = (u64::from(since.subsec_nanos()) << 32) / 1_000_000_000;
@@ -224,38 +311,65 @@ mod tests {
     }
 
     fn frame(packets: &[RtpPacket], leg: Option<LegKey>) -> InputFrame<'_> {
-        InputFrame { track: 0, packets, leg, timestamp: 9, is_keyframe: true, wall: None }
+        InputFrame {
+            track: 0,
+            packets,
+            leg,
+            timestamp: 9,
+            is_keyframe: true,
+            wall: None,
+        }
     }
 
     fn slices(sequences: &[u16]) -> Vec<RtpPacket> {
-        sequences.iter().map(|sequence| RtpPacket::new(*sequence, 0, false, Bytes::from_static(&[0x65, 1]))).collect()
+        sequences
+            .iter()
+            .map(|sequence| RtpPacket::new(*sequence, 0, false, Bytes::from_static(&[0x65, 1])))
+            .collect()
     }
 
     /// The sequence number and the first payload byte of each packet.
     fn sent(unit: &Unit) -> Vec<(u16, u8)> {
         let packets = packet_ranges(&unit.bytes).map(|range| &unit.bytes[range]);
-        packets.map(|packet| (RtpHeader::parse(packet).unwrap().sequence, packet[12])).collect()
+        packets
+            .map(|packet| (RtpHeader::parse(packet).unwrap().sequence, packet[12]))
+            .collect()
     }
 
     #[test]
     fn sequence_numbers_keep_the_cameras_gaps_and_continue_across_legs_and_recordings() {
-        let (mut numbering, [old, new]) = (Numbering::new(1, Codec::H264, 96, 0), two_legs());
+        let mut numbering = Numbering::new(1, Codec::H264, 96, 0);
+        let [old, new] = two_legs();
         let mut push = |sequences: &[u16], leg, lost| {
             numbering.skip(lost);
-            sent(&numbering.unit(frame(&slices(sequences), leg), &[])).iter().map(|sent| sent.0).collect::<Vec<_>>()
+            sent(&numbering.unit(frame(&slices(sequences), leg), &[]))
+                .iter()
+                .map(|sent| sent.0)
+                .collect::<Vec<_>>()
         };
         assert_eq!(push(&[65_534, 65_535, 1], old, 0), [65_534, 65_535, 1]);
         assert_eq!(push(&[5], old, 3), [5]);
-        assert_eq!([push(&[0, 1], None, 0), push(&[0], None, 0)].concat(), [6, 7, 8]);
+        assert_eq!(
+            [push(&[0, 1], None, 0), push(&[0], None, 0)].concat(),
+            [6, 7, 8]
+        );
         assert_eq!(push(&[700, 702], new, 0), [9, 11]);
-        assert_eq!(push(&[40], old, 2), [14], "two packets were lost between the legs");
+        assert_eq!(
+            push(&[40], old, 2),
+            [14],
+            "two packets were lost between the legs"
+        );
     }
 
     #[test]
     fn only_payload_type_ssrc_and_timestamp_of_a_packet_are_rewritten() {
         let received = Bytes::from_static(b"\x90\xe1\x00\x07timessrc\xbe\xde\x00\x01wordpayload");
-        let packets = [RtpPacket::from_parts(&RtpHeader::parse(&received).unwrap(), received)];
-        let unit = Numbering::new(0x0102_0304, Codec::Other, 96, 2).unit(frame(&packets, None), &[]);
+        let packets = [RtpPacket::from_parts(
+            &RtpHeader::parse(&received).unwrap(),
+            received,
+        )];
+        let unit =
+            Numbering::new(0x0102_0304, Codec::Other, 96, 2).unit(frame(&packets, None), &[]);
         assert_eq!(
             unit.bytes,
             b"$\x02\x00\x1b\x90\xe0\x00\x07\x00\x00\x00\x09\x01\x02\x03\x04\xbe\xde\x00\x01wordpayload"
@@ -264,21 +378,56 @@ mod tests {
 
     #[test]
     fn inserted_parameter_sets_follow_the_delimiter_and_shift_later_packets() {
-        let (mut numbering, [leg, _]) = (Numbering::new(1, Codec::H264, 96, 0), two_legs());
-        let packets = [vec![RtpPacket::new(1, 0, false, Bytes::from_static(&[0x09, 0xf0]))], slices(&[2])].concat();
-        let unit = numbering.unit(frame(&packets, leg), &[0, 0, 0, 1, 0x67, 1, 0, 0, 0, 1, 0x68, 2]);
+        let mut numbering = Numbering::new(1, Codec::H264, 96, 0);
+        let [leg, _] = two_legs();
+        let packets = [
+            vec![RtpPacket::new(
+                1,
+                0,
+                false,
+                Bytes::from_static(&[0x09, 0xf0]),
+            )],
+            slices(&[2]),
+        ]
+        .concat();
+
+        let unit = numbering.unit(
+            frame(&packets, leg),
+            &[0, 0, 0, 1, 0x67, 1, 0, 0, 0, 1, 0x68, 2],
+        );
         assert_eq!(sent(&unit), [(1, 0x09), (2, 0x67), (3, 0x68), (4, 0x65)]);
-        assert_eq!(sent(&numbering.unit(frame(&slices(&[3]), leg), &[])), [(5, 0x65)]);
+        assert_eq!(
+            sent(&numbering.unit(frame(&slices(&[3]), leg), &[])),
+            [(5, 0x65)]
+        );
     }
 
     #[test]
     fn sender_report_has_the_frames_wall_time_and_the_totals_before_it() {
-        let (mut numbering, packets) = (Numbering::new(1, Codec::H264, 96, 0), slices(&[1, 2]));
+        let mut numbering = Numbering::new(1, Codec::H264, 96, 0);
+        let packets = slices(&[1, 2]);
         assert_eq!(numbering.unit(frame(&packets, None), &[]).report, None);
+
         let wall = Some(UNIX_EPOCH + Duration::from_millis(1_500));
-        let report = numbering.unit(InputFrame { wall, ..frame(&packets, None) }, &[]).report.unwrap();
+        let report = numbering
+            .unit(
+                InputFrame {
+                    wall,
+                    ..frame(&packets, None)
+                },
+                &[],
+            )
+            .report
+            .unwrap();
         let ntp = (2_208_988_801 << 32) | (1 << 31);
-        let expected = SenderReport { ssrc: 1, ntp, timestamp: 9, packet_count: 2, octet_count: 4 };
+        let expected = SenderReport {
+            ssrc: 1,
+            ntp,
+            timestamp: 9,
+            packet_count: 2,
+            octet_count: 4,
+        };
+
         assert_eq!(SenderReport::parse(&report), Some(expected));
     }
 }

@@ -1,5 +1,5 @@
-//! The front end for `mtxfleet balancer`. The balancer authenticates each viewer for one stream and then passes the
-//! connection here. Viewers stay connected while their camera is offline.
+//! The front end for `mtxfleet balancer`. The balancer authenticates each viewer for one stream and
+//! then passes the connection here. Viewers stay connected while their camera is offline.
 
 use std::io;
 use std::net::SocketAddr;
@@ -17,8 +17,8 @@ use crate::session::{self, Connection, Movable};
 use crate::streams::{JoinError, Lease, StreamStatus, Streams, StreamsSettings, Totals, Upstream};
 use crate::unread::Unread;
 
-/// How long the balancer's connection to a node may take to notice that the camera has reconnected with different
-/// tracks.
+/// How long the balancer's connection to a node may take to notice that the camera has reconnected
+/// with different tracks.
 const TRACK_CHANGE_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub struct SharedConfig {
@@ -32,7 +32,9 @@ pub struct SharedConfig {
 
 impl std::fmt::Debug for SharedConfig {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("SharedConfig").field("max_streams", &self.max_streams).finish_non_exhaustive()
+        f.debug_struct("SharedConfig")
+            .field("max_streams", &self.max_streams)
+            .finish_non_exhaustive()
     }
 }
 
@@ -54,18 +56,33 @@ pub struct Viewer {
     pub ends: (SocketAddr, SocketAddr),
     /// If set, frames are skipped so that the viewer is never further behind than this.
     pub latest: Option<Duration>,
-    /// The message that is sent to a new balancer process during a handover. The new process uses it to admit this
-    /// viewer.
+    /// The message that is sent to a new balancer process during a handover. The new process uses
+    /// it to admit this viewer.
     pub handover: HandoverKind,
 }
 
 impl Shared {
     pub fn new(config: SharedConfig) -> Self {
-        let SharedConfig { upstream, linger, max_streams, successor } = config;
+        let SharedConfig {
+            upstream,
+            linger,
+            max_streams,
+            successor,
+        } = config;
         let audience = Audience::Viewers;
-        let settings =
-            StreamsSettings { upstream, linger, max_streams, latest: None, audience, waits_for_camera: true };
-        Self { streams: Streams::new(settings), successor }
+        let settings = StreamsSettings {
+            upstream,
+            linger,
+            max_streams,
+            latest: None,
+            audience,
+            waits_for_camera: true,
+        };
+
+        Self {
+            streams: Streams::new(settings),
+            successor,
+        }
     }
 
     /// Sets the socket options for a viewer. Call it as soon as a connection is accepted.
@@ -75,26 +92,34 @@ impl Shared {
 
     /// Waits until the stream is open. Cancel-safe.
     ///
-    /// `sdp` is the description that a node has just sent to the viewer. If the stream is already open with different
-    /// tracks, its connection to the node is about to end, so the stream is opened again.
+    /// `sdp` is the description that a node has just sent to the viewer. If the stream is already
+    /// open with different tracks, its connection to the node is about to end, so the stream is
+    /// opened again.
     ///
     /// # Errors
     ///
     /// Returns a [`JoinError`] if the stream cannot be opened or too many streams are open.
-    pub async fn join(&self, stream: &StreamName, sdp: Option<&Description>) -> Result<Joined, JoinError> {
+    pub async fn join(
+        &self,
+        stream: &StreamName,
+        sdp: Option<&Description>,
+    ) -> Result<Joined, JoinError> {
         let lease = self.streams.join(stream).await?;
         if sdp.is_none_or(|sdp| lease.channel.has_tracks_of(sdp)) {
             return Ok(Joined(lease));
         }
-        let closed = tokio::time::timeout(TRACK_CHANGE_TIMEOUT, lease.channel.closed.cancelled()).await;
+        let closed =
+            tokio::time::timeout(TRACK_CHANGE_TIMEOUT, lease.channel.closed.cancelled()).await;
         closed.map_err(|_| JoinError::TracksDiffer)?;
         self.streams.join(stream).await.map(Joined)
     }
 
-    /// Serves the joined stream to the viewer. `buffer` starts with the request that is to be answered first.
+    /// Serves the joined stream to the viewer. `buffer` starts with the request that is to be
+    /// answered first.
     ///
-    /// Returns the connection and its unanswered bytes if the viewer sends TEARDOWN or asks for another stream. Returns
-    /// `None` if the connection has ended or was handed over to a new process.
+    /// Returns the connection and its unanswered bytes if the viewer sends TEARDOWN or asks for
+    /// another stream. Returns `None` if the connection has ended or was handed over to a new
+    /// process.
     pub async fn serve(
         &self,
         joined: Joined,
@@ -102,7 +127,13 @@ impl Shared {
         socket: Socket,
         buffer: BytesMut,
     ) -> Option<(Socket, BytesMut)> {
-        self.run(Connection::new(Arc::clone(&self.streams), Some(joined.0)), viewer, socket, buffer).await
+        self.run(
+            Connection::new(Arc::clone(&self.streams), Some(joined.0)),
+            viewer,
+            socket,
+            buffer,
+        )
+        .await
     }
 
     /// Like [`Self::serve`], for a viewer that the previous process hands over.
@@ -117,7 +148,9 @@ impl Shared {
     ) -> io::Result<Option<(Socket, BytesMut)>> {
         let mut connection = Connection::new(Arc::clone(&self.streams), Some(joined.0));
         let (socket, buffer) = connection.take_over(call).await?;
-        Ok(self.run(connection, viewer, Socket::Left(socket), buffer).await)
+        Ok(self
+            .run(connection, viewer, Socket::Left(socket), buffer)
+            .await)
     }
 
     async fn run(
@@ -127,11 +160,22 @@ impl Shared {
         socket: Socket,
         buffer: BytesMut,
     ) -> Option<(Socket, BytesMut)> {
-        let Viewer { ends: (own, peer), latest, handover } = viewer;
+        let Viewer {
+            ends: (own, peer),
+            latest,
+            handover,
+        } = viewer;
         let latest = latest.map(|latest| (latest, Unread::new(own, peer)));
         let plain = plain_fd(&socket).and_then(|socket| socket.try_clone_to_owned().ok());
-        let movable = plain.map(|socket| Movable { successor: self.successor.clone(), kind: handover, socket });
-        connection.serve(socket, buffer, peer, latest, movable).await
+        let movable = plain.map(|socket| Movable {
+            successor: self.successor.clone(),
+            kind: handover,
+            socket,
+        });
+
+        connection
+            .serve(socket, buffer, peer, latest, movable)
+            .await
     }
 
     /// The open streams, sorted by name.
@@ -139,8 +183,8 @@ impl Shared {
         self.streams.status()
     }
 
-    /// Returns the predictor of an open stream's next keyframe, which a drain uses to time the disconnection of
-    /// viewers.
+    /// Returns the predictor of an open stream's next keyframe, which a drain uses to time the
+    /// disconnection of viewers.
     pub fn keyframes(&self, stream: &StreamName) -> Option<KeyframeClock> {
         self.streams.keyframes(stream)
     }

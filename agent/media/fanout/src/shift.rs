@@ -1,5 +1,6 @@
-//! Per-viewer offsets for SSRC, sequence numbers and timestamps. A viewer needs them after it was handed over from
-//! another process, or after it was sent filler packets, so that its numbers continue without a jump.
+//! Per-viewer offsets for SSRC, sequence numbers and timestamps. A viewer needs them after it was
+//! handed over from another process, or after it was sent filler packets, so that its numbers
+//! continue without a jump.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +22,11 @@ pub(crate) struct Shift {
 
 impl Shift {
     const fn none(ssrc: u32) -> Self {
-        Self { ssrc, sequence: 0, timestamp: 0 }
+        Self {
+            ssrc,
+            sequence: 0,
+            timestamp: 0,
+        }
     }
 
     /// Rewrites an RTP header (RFC 3550, section 5.1).
@@ -39,7 +44,8 @@ impl Shift {
     }
 
     fn shift_timestamp(self, field: &mut [u8]) {
-        let timestamp = u32::from_be_bytes([field[0], field[1], field[2], field[3]]).wrapping_add(self.timestamp);
+        let timestamp = u32::from_be_bytes([field[0], field[1], field[2], field[3]])
+            .wrapping_add(self.timestamp);
         field.copy_from_slice(&timestamp.to_be_bytes());
     }
 }
@@ -51,8 +57,8 @@ pub(crate) struct Written {
     pub shift: Option<Shift>,
 }
 
-/// A viewer's position in a track, as it is sent to a new process. The field names must stay compatible with the
-/// previous release.
+/// A viewer's position in a track, as it is sent to a new process. The field names must stay
+/// compatible with the previous release.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Position {
     ssrc: u32,
@@ -61,13 +67,14 @@ pub(crate) struct Position {
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct LastFrame {
-    /// A hash of the frame's RTP payloads, by which the new process recognizes the last frame that the viewer got.
+    /// A hash of the frame's RTP payloads, by which the new process recognizes the last frame that
+    /// the viewer got.
     content: u64,
     age: Duration,
     /// The frame's RTP timestamp before the per-viewer offset is added.
     ///
-    /// During an upgrade, the old and the new process have the same value, unless the camera reconnected while only one
-    /// of them was reading it.
+    /// During an upgrade, the old and the new process have the same value, unless the camera
+    /// reconnected while only one of them was reading it.
     own_timestamp: u32,
     /// The sequence number and timestamp that the viewer saw.
     sequence: u16,
@@ -75,9 +82,9 @@ struct LastFrame {
 }
 
 impl Written {
-    /// Assigns the viewer's next sequence number to an extra packet, such as filler data. `packet` must arrive with the
-    /// sequence number and timestamp of the track's latest packet. The sequence numbers of all later packets increase
-    /// by one.
+    /// Assigns the viewer's next sequence number to an extra packet, such as filler data. `packet`
+    /// must arrive with the sequence number and timestamp of the track's latest packet. The
+    /// sequence numbers of all later packets increase by one.
     pub(crate) fn insert(&mut self, packet: &mut [u8]) {
         let ssrc = u32::from_be_bytes([packet[8], packet[9], packet[10], packet[11]]);
         let shift = self.shift.get_or_insert(Shift::none(ssrc));
@@ -85,7 +92,8 @@ impl Written {
         shift.apply_to_packet(packet);
     }
 
-    /// Returns the viewer's position in the track, for a handover. `ssrc` is the track's SSRC in this process.
+    /// Returns the viewer's position in the track, for a handover. `ssrc` is the track's SSRC in
+    /// this process.
     pub(crate) fn position(&self, ssrc: u32) -> Position {
         let shift = self.shift.unwrap_or(Shift::none(ssrc));
         let last = self.last.as_ref().map(|unit| LastFrame {
@@ -95,35 +103,57 @@ impl Written {
             sequence: unit.sequence.wrapping_add(shift.sequence),
             timestamp: unit.timestamp.wrapping_add(shift.timestamp),
         });
-        Position { ssrc: shift.ssrc, last }
+        Position {
+            ssrc: shift.ssrc,
+            last,
+        }
     }
 }
 
 impl Position {
-    /// Finds, among the frames in `units`, the last frame that the previous process sent to the viewer. The position
-    /// was recorded at `recorded_at`.
+    /// Finds, among the frames in `units`, the last frame that the previous process sent to the
+    /// viewer. The position was recorded at `recorded_at`.
     ///
-    /// Silence and still scenes produce identical frames, so the frame with the same timestamp is preferred. Unless
-    /// `exact_only` is set, the fallback is the identical frame that arrived closest in time.
+    /// Silence and still scenes produce identical frames, so the frame with the same timestamp is
+    /// preferred. Unless `exact_only` is set, the fallback is the identical frame that arrived
+    /// closest in time.
     pub(crate) fn locate<'a>(
         &self,
         units: impl DoubleEndedIterator<Item = &'a Arc<Unit>> + Clone,
         recorded_at: Instant,
         exact_only: bool,
     ) -> Option<Written> {
-        let Some(last) = &self.last else { return Some(Written { last: None, shift: Some(Shift::none(self.ssrc)) }) };
+        let Some(last) = &self.last else {
+            return Some(Written {
+                last: None,
+                shift: Some(Shift::none(self.ssrc)),
+            });
+        };
+
         let is_identical = |unit: &&Arc<Unit>| content_hash(unit) == last.content;
         let distance = |unit: &&Arc<Unit>| {
             let expected = unit.received + last.age;
             expected.max(recorded_at) - expected.min(recorded_at)
         };
-        let unit = match units.clone().filter(|unit| unit.timestamp == last.own_timestamp).rfind(is_identical) {
+        let unit = match units
+            .clone()
+            .filter(|unit| unit.timestamp == last.own_timestamp)
+            .rfind(is_identical)
+        {
             None if !exact_only => units.filter(is_identical).min_by_key(distance),
             found => found,
         }?;
+
         let sequence = last.sequence.wrapping_sub(unit.sequence);
-        let shift = Shift { ssrc: self.ssrc, sequence, timestamp: last.timestamp.wrapping_sub(unit.timestamp) };
-        Some(Written { last: Some(Arc::clone(unit)), shift: Some(shift) })
+        let shift = Shift {
+            ssrc: self.ssrc,
+            sequence,
+            timestamp: last.timestamp.wrapping_sub(unit.timestamp),
+        };
+        Some(Written {
+            last: Some(Arc::clone(unit)),
+            shift: Some(shift),
+        })
     }
 }
 
@@ -143,27 +173,60 @@ mod tests {
     use crate::packet::{InputFrame, Numbering};
 
     #[tokio::test(start_paused = true)]
-    async fn among_identical_frames_the_viewer_continues_after_the_one_that_arrived_at_the_same_time() {
+    async fn among_identical_frames_the_viewer_continues_after_the_one_that_arrived_at_the_same_time()
+     {
         let [mut old, mut new] = [1, 2].map(|ssrc| Numbering::new(ssrc, Codec::Other, 0, 0));
         let unit = |numbering: &mut Numbering, timestamp| {
-            let packets = &[RtpPacket::new(timestamp as u16, 0, true, Bytes::from_static(b"silence"))];
-            Arc::new(
-                numbering
-                    .unit(InputFrame { track: 0, packets, leg: None, timestamp, is_keyframe: true, wall: None }, &[]),
-            )
+            let packets = &[RtpPacket::new(
+                timestamp as u16,
+                0,
+                true,
+                Bytes::from_static(b"silence"),
+            )];
+            Arc::new(numbering.unit(
+                InputFrame {
+                    track: 0,
+                    packets,
+                    leg: None,
+                    timestamp,
+                    is_keyframe: true,
+                    wall: None,
+                },
+                &[],
+            ))
         };
-        let (mut old_units, mut new_units) = (Vec::new(), Vec::new());
+
+        let mut old_units = Vec::new();
+        let mut new_units = Vec::new();
         for number in 0..5 {
             tokio::time::advance(Duration::from_millis(20)).await;
             old_units.push(unit(&mut old, 160 * number));
             new_units.push(unit(&mut new, 9_000 + 160 * number));
         }
-        let position = Written { last: Some(Arc::clone(&old_units[2])), shift: None }.position(1);
-        assert!(position.locate(new_units.iter(), Instant::now(), true).is_none());
-        let shift = position.locate(new_units.iter(), Instant::now(), false).unwrap().shift.unwrap();
+
+        let position = Written {
+            last: Some(Arc::clone(&old_units[2])),
+            shift: None,
+        }
+        .position(1);
+        assert!(
+            position
+                .locate(new_units.iter(), Instant::now(), true)
+                .is_none()
+        );
+
+        let shift = position
+            .locate(new_units.iter(), Instant::now(), false)
+            .unwrap()
+            .shift
+            .unwrap();
         let mut next = new_units[3].bytes[INTERLEAVED_PREFIX_LEN..].to_vec();
         shift.apply_to_packet(&mut next);
         assert_eq!(next, old_units[3].bytes[INTERLEAVED_PREFIX_LEN..]);
-        assert!(position.locate(new_units[..0].iter(), Instant::now(), false).is_none());
+        assert!(
+            position
+                .locate(new_units[..0].iter(), Instant::now(), false)
+                .is_none()
+        );
     }
 }

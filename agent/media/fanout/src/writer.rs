@@ -1,7 +1,7 @@
 //! Writes responses and frames to one viewer's connection.
 //!
-//! While the viewer keeps up, the channel writes each frame directly to the socket through [`IdleWriter`]. The writer
-//! task runs only when something had to be queued.
+//! While the viewer keeps up, the channel writes each frame directly to the socket through
+//! [`IdleWriter`]. The writer task runs only when something had to be queued.
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
@@ -27,12 +27,13 @@ use crate::unread::Unread;
 /// Queued frames are combined into writes of about this size. A larger frame is written whole.
 const BATCH_BYTES: usize = 64 * 1024;
 
-/// A viewer that accepts no data for this long is disconnected. The timeout is long because the kernel accepts more
-/// data only when a third of its buffer is free, which takes a while for a slow viewer.
+/// A viewer that accepts no data for this long is disconnected. The timeout is long because the
+/// kernel accepts more data only when a third of its buffer is free, which takes a while for a slow
+/// viewer.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A request to pause the writer for a handover. The writer replies with what it has written, and stays paused until
-/// the sender in its reply is dropped.
+/// A request to pause the writer for a handover. The writer replies with what it has written, and
+/// stays paused until the sender in its reply is dropped.
 type PauseRequest = oneshot::Sender<(Vec<Written>, oneshot::Sender<()>)>;
 
 /// An item in a viewer's queue.
@@ -40,11 +41,17 @@ type PauseRequest = oneshot::Sender<(Vec<Written>, oneshot::Sender<()>)>;
 pub(crate) enum Outgoing {
     /// Bytes to send as they are: an RTSP response or interleaved packets.
     Message(Vec<u8>),
-    /// A frame, with the viewer's interleaved RTP and RTCP channel numbers for its track. `with_report` sends the
-    /// frame's sender report before it.
-    Unit { rtp: u8, rtcp: u8, unit: Arc<Unit>, with_report: bool, is_video: bool },
-    /// An interleaved packet of filler data for this viewer only. It carries the sequence number and timestamp of the
-    /// track's latest packet.
+    /// A frame, with the viewer's interleaved RTP and RTCP channel numbers for its track.
+    /// `with_report` sends the frame's sender report before it.
+    Unit {
+        rtp: u8,
+        rtcp: u8,
+        unit: Arc<Unit>,
+        with_report: bool,
+        is_video: bool,
+    },
+    /// An interleaved packet of filler data for this viewer only. It carries the sequence number
+    /// and timestamp of the track's latest packet.
     Filler { track: usize, packet: Vec<u8> },
     /// Pauses the writer after everything before this item has been written.
     Pause(PauseRequest),
@@ -64,8 +71,8 @@ struct Writer {
     batch: Batch,
 }
 
-/// Holds a viewer's socket writer while the viewer's queue is empty. A new frame can then be written directly, without
-/// queueing it and without waking a task.
+/// Holds a viewer's socket writer while the viewer's queue is empty. A new frame can then be
+/// written directly, without queueing it and without waking a task.
 #[derive(Default)]
 pub(crate) struct IdleWriter(Mutex<Option<Writer>>);
 
@@ -76,36 +83,54 @@ impl std::fmt::Debug for IdleWriter {
 }
 
 impl IdleWriter {
-    /// Writes a frame immediately if the writer is idle, and otherwise queues it. Returns false if the queue is full.
-    pub(crate) fn write(&self, frame: Outgoing, queue: &mpsc::Sender<Outgoing>, queued: &AtomicUsize) -> bool {
+    /// Writes a frame immediately if the writer is idle, and otherwise queues it. Returns false if
+    /// the queue is full.
+    pub(crate) fn write(
+        &self,
+        frame: Outgoing,
+        queue: &mpsc::Sender<Outgoing>,
+        queued: &AtomicUsize,
+    ) -> bool {
         let mut idle = self.lock();
-        let Some(Writer { socket, batch }) = idle.as_mut().filter(|_| queue.capacity() == queue.max_capacity()) else {
+        let Some(Writer { socket, batch }) = idle
+            .as_mut()
+            .filter(|_| queue.capacity() == queue.max_capacity())
+        else {
             return queue.try_send(frame).is_ok();
         };
-        let (bytes, context) = (batch.bytes_of(&frame), &mut Context::from_waker(Waker::noop()));
+
+        let bytes = batch.bytes_of(&frame);
+        let context = &mut Context::from_waker(Waker::noop());
         batch.bytes = match Pin::new(&mut *socket).poll_write(context, &bytes) {
             Poll::Ready(Ok(written)) => bytes[written..].to_vec(),
             Poll::Ready(Err(_)) | Poll::Pending => bytes.into_owned(),
         };
-        if batch.bytes.is_empty() && matches!(Pin::new(socket).poll_flush(context), Poll::Ready(Ok(()))) {
+        if batch.bytes.is_empty()
+            && matches!(Pin::new(socket).poll_flush(context), Poll::Ready(Ok(())))
+        {
             batch.mark_written(queued);
         } else {
             // Wake the writer task, which writes the remainder or reports the error.
             _ = queue.try_send(Outgoing::Message(Vec::new()));
         }
+
         true
     }
 
-    /// Lends out `writer` so that new frames are written directly, without this task. Takes it back when `backlog` has
-    /// an item or is closed.
+    /// Lends out `writer` so that new frames are written directly, without this task. Takes it back
+    /// when `backlog` has an item or is closed.
     #[expect(clippy::expect_used, reason = "only this function removes the writer")]
     async fn park(&self, writer: Writer, backlog: &mut Backlog) -> (Writer, Option<Outgoing>) {
-        let (mut writer, mut next) = (Some(writer), pin!(backlog.next()));
+        let mut writer = Some(writer);
+        let mut next = pin!(backlog.next());
         poll_fn(|context| {
-            // The lock is held while the queue is read, so that a direct write cannot overtake a queued item.
+            // The lock is held while the queue is read, so that a direct write cannot overtake a
+            // queued item.
             let mut idle = self.lock();
             *idle = writer.take().or_else(|| idle.take());
-            next.as_mut().poll(context).map(|next| (idle.take().expect("the writer is parked"), next))
+            next.as_mut()
+                .poll(context)
+                .map(|next| (idle.take().expect("the writer is parked"), next))
         })
         .await
     }
@@ -117,8 +142,8 @@ impl IdleWriter {
 
 /// Writes the items of `queue` until it is closed, and then returns the socket.
 ///
-/// With `latest`, frames are skipped for a viewer that falls further behind than the given time, and the kernel's
-/// buffers are kept nearly empty.
+/// With `latest`, frames are skipped for a viewer that falls further behind than the given time,
+/// and the kernel's buffers are kept nearly empty.
 pub(crate) async fn write_all(
     socket: WriteHalf<Socket>,
     queue: mpsc::Receiver<Outgoing>,
@@ -128,17 +153,27 @@ pub(crate) async fn write_all(
 ) -> io::Result<WriteHalf<Socket>> {
     let (latest, mut unread) = latest.unzip();
     let mut backlog = Backlog::new(queue, Arc::clone(&counters), latest).starting_with(pending);
-    let mut writer = Writer { socket, batch: Batch { written, ..Batch::default() } };
+    let mut writer = Writer {
+        socket,
+        batch: Batch {
+            written,
+            ..Batch::default()
+        },
+    };
     loop {
         let first;
         (writer, first) = match unread {
             None => idle.park(writer, &mut backlog).await,
             Some(_) => (writer, backlog.next().await),
         };
-        let Some(first) = first else { return Ok(writer.socket) };
+
+        let Some(first) = first else {
+            return Ok(writer.socket);
+        };
         let Writer { socket, batch } = &mut writer;
         let is_video = matches!(first, Outgoing::Unit { is_video: true, .. });
         batch.append(first);
+
         while unread.is_none()
             && batch.bytes.len() < BATCH_BYTES
             && batch.pause.is_none()
@@ -146,6 +181,7 @@ pub(crate) async fn write_all(
         {
             batch.append(next);
         }
+
         let length = batch.bytes.len();
         write(socket, &batch.bytes).await?;
         batch.mark_written(&counters.queued);
@@ -198,19 +234,27 @@ impl Batch {
         self.bytes.extend_from_slice(&bytes);
     }
 
-    /// Returns the bytes of the item, rewritten with this viewer's interleaved channels, sequence numbers and
-    /// timestamps. Also records the item as written.
+    /// Returns the bytes of the item, rewritten with this viewer's interleaved channels, sequence
+    /// numbers and timestamps. Also records the item as written.
     fn bytes_of<'a>(&mut self, outgoing: &'a Outgoing) -> Cow<'a, [u8]> {
         let (rtp, rtcp, unit, with_report) = match outgoing {
             Outgoing::Message(message) => return message.into(),
             Outgoing::Pause(_) => return Cow::default(),
             Outgoing::Filler { track, packet } => {
                 let mut bytes = packet.clone();
-                self.track(*track).insert(&mut bytes[INTERLEAVED_PREFIX_LEN..]);
+                self.track(*track)
+                    .insert(&mut bytes[INTERLEAVED_PREFIX_LEN..]);
                 return bytes.into();
             }
-            Outgoing::Unit { rtp, rtcp, unit, with_report, is_video: _ } => (*rtp, *rtcp, unit, *with_report),
+            Outgoing::Unit {
+                rtp,
+                rtcp,
+                unit,
+                with_report,
+                is_video: _,
+            } => (*rtp, *rtcp, unit, *with_report),
         };
+
         self.unit_bytes += unit.bytes.len();
         let Written { last, shift } = self.track(unit.track);
         let mut bytes = Cow::from(&unit.bytes);
@@ -225,17 +269,20 @@ impl Batch {
             shift.inspect(|shift| shift.apply_to_report(&mut report));
             bytes = [&interleave(rtcp, &report), &*bytes].concat().into();
         }
+
         *last = Some(Arc::clone(unit));
         bytes
     }
 
     fn track(&mut self, track: usize) -> &mut Written {
-        self.written.resize(self.written.len().max(track + 1), Written::default());
+        self.written
+            .resize(self.written.len().max(track + 1), Written::default());
         &mut self.written[track]
     }
 
     fn mark_written(&mut self, queued: &AtomicUsize) {
-        // Freeing the buffer lets the next viewer reuse the memory while it is still in the CPU cache.
+        // Freeing the buffer lets the next viewer reuse the memory while it is still in the CPU
+        // cache.
         self.bytes = Vec::new();
         queued.fetch_sub(std::mem::take(&mut self.unit_bytes), Relaxed);
     }

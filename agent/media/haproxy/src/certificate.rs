@@ -1,7 +1,7 @@
 //! Reads the TLS certificate that HAProxy presents.
 //!
-//! HAProxy loads the file only at startup and on reload. The certificate is therefore included in the hash of HAProxy's
-//! settings, so that a new certificate triggers a reload.
+//! HAProxy loads the file only at startup and on reload. The certificate is therefore included in
+//! the hash of HAProxy's settings, so that a new certificate triggers a reload.
 
 use std::io;
 use std::path::Path;
@@ -9,19 +9,31 @@ use std::path::Path;
 const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
 const END: &str = "-----END CERTIFICATE-----";
 
-/// Returns the certificates in a PEM file. The private key is omitted, because a hash of the result appears in
-/// HAProxy's configuration.
+/// Returns the certificates in a PEM file. The private key is omitted, because a hash of the result
+/// appears in HAProxy's configuration.
 ///
 /// # Errors
-/// Fails if the file cannot be read or has no complete certificate, which can happen during a renewal.
+/// Fails if the file cannot be read or has no complete certificate, which can happen during a
+/// renewal.
 pub fn read(file: &Path) -> io::Result<String> {
     let named = |kind, why: &dyn std::fmt::Display| {
-        io::Error::new(kind, format!("cannot read the certificate in {}: {why}", file.display()))
+        io::Error::new(
+            kind,
+            format!("cannot read the certificate in {}: {why}", file.display()),
+        )
     };
     let text = std::fs::read_to_string(file).map_err(|error| named(error.kind(), &error))?;
-    let certificates: Vec<&str> = text.split(BEGIN).skip(1).filter_map(|rest| Some(rest.split_once(END)?.0)).collect();
+    let certificates: Vec<&str> = text
+        .split(BEGIN)
+        .skip(1)
+        .filter_map(|rest| Some(rest.split_once(END)?.0))
+        .collect();
+
     if certificates.is_empty() {
-        return Err(named(io::ErrorKind::InvalidData, &"the file contains no complete certificate"));
+        return Err(named(
+            io::ErrorKind::InvalidData,
+            &"the file contains no complete certificate",
+        ));
     }
     Ok(certificates.concat())
 }
@@ -39,9 +51,13 @@ mod tests {
             read(&file).map_err(|error| error.to_string())
         };
         let key = "-----BEGIN PRIVATE KEY-----\nsecret\n-----END PRIVATE KEY-----\n";
-        let (one, other) = (format!("{BEGIN}\none\n{END}\n"), format!("{BEGIN}\nother\n{END}\n"));
+        let one = format!("{BEGIN}\none\n{END}\n");
+        let other = format!("{BEGIN}\nother\n{END}\n");
         let whole = read(&format!("{one}{key}{other}")).unwrap();
-        assert!(whole.contains("one") && whole.contains("other") && !whole.contains("secret"), "{whole}");
+        assert!(
+            whole.contains("one") && whole.contains("other") && !whole.contains("secret"),
+            "{whole}"
+        );
         assert_ne!(read(&format!("{one}{key}")).unwrap(), whole);
         assert!(
             read(&format!("{key}{BEGIN}\non"))

@@ -1,4 +1,5 @@
-//! Writes the files in the balancer's directory atomically, because HAProxy can read them at any time.
+//! Writes the files in the balancer's directory atomically, because HAProxy can read them at any
+//! time.
 
 use std::io;
 use std::path::Path;

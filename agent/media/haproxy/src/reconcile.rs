@@ -9,8 +9,8 @@
 //! | has a different address or agent port | exists | set the new address and port |
 //! | exists | missing | `maint`, until the next reload |
 //!
-//! Servers are never deleted, because HAProxy can crash if a client is connected or connecting to one. This affects 2.6.12 and
-//! other releases from before mid-2026.
+//! Servers are never deleted, because HAProxy can crash if a client is connected or connecting to
+//! one. This affects 2.6.12 and other releases from before mid-2026.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -22,8 +22,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::live::{InitialState, Server};
 
-/// How long HAProxy may disagree with the fleet before it is corrected. The agent normally updates HAProxy within a
-/// second, and the fleet within another.
+/// How long HAProxy may disagree with the fleet before it is corrected. The agent normally updates
+/// HAProxy within a second, and the fleet within another.
 const GRACE_PERIOD: Duration = Duration::from_secs(3);
 
 /// The names of a backend and of one of its servers.
@@ -31,8 +31,8 @@ pub type Slot = (String, String);
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Reconciler {
-    /// The servers that are in drain or maintenance because of their node's state in the fleet. If any other server is
-    /// in those states, an operator put it there.
+    /// The servers that are in drain or maintenance because of their node's state in the fleet. If
+    /// any other server is in those states, an operator put it there.
     closed: BTreeSet<Slot>,
     /// Since when each server's state has differed from the fleet's.
     #[serde(skip)]
@@ -41,25 +41,42 @@ pub struct Reconciler {
 
 impl Reconciler {
     /// Returns the commands to send to HAProxy's runtime API, in order.
-    pub fn step(&mut self, now: Mono, fleet: &Fleet, wanted: &[LiveServer], live: &[Server]) -> Vec<String> {
-        let live: BTreeMap<Slot, &Server> = live.iter().map(|server| (slot_of(server), server)).collect();
+    pub fn step(
+        &mut self,
+        now: Mono,
+        fleet: &Fleet,
+        wanted: &[LiveServer],
+        live: &[Server],
+    ) -> Vec<String> {
+        let live: BTreeMap<Slot, &Server> = live
+            .iter()
+            .map(|server| (slot_of(server), server))
+            .collect();
         let wanted = with_nodes(wanted, fleet);
-        self.closed.retain(|place| wanted.contains_key(place) || live.contains_key(place));
+        self.closed
+            .retain(|place| wanted.contains_key(place) || live.contains_key(place));
         self.differs.retain(|place, _| live.contains_key(place));
+
         let mut commands = Vec::new();
         for (place, (server, node)) in &wanted {
             match live.get(place) {
-                // Do not add the server until it is known whether its node uses TLS, because HAProxy cannot change that
-                // setting afterwards.
+                // Do not add the server until it is known whether its node uses TLS, because
+                // HAProxy cannot change that setting afterwards.
                 None if node.tls.is_none() => {}
                 None => commands.extend(self.add(place, server)),
                 Some(live) if live.has_moved(server) => commands.extend(readdress(place, server)),
-                Some(live) => commands.extend(self.adjust(now, place, node, live, fleet.is_fresh(now))),
+                Some(live) => {
+                    commands.extend(self.adjust(now, place, node, live, fleet.is_fresh(now)))
+                }
             }
         }
-        for (place, server) in live.iter().filter(|(place, _)| !wanted.contains_key(*place)) {
-            // Record that the fleet's state, and not an operator, put the server into maintenance. The server is then
-            // enabled again if its node returns.
+
+        for (place, server) in live
+            .iter()
+            .filter(|(place, _)| !wanted.contains_key(*place))
+        {
+            // Record that the fleet's state, and not an operator, put the server into maintenance.
+            // The server is then enabled again if its node returns.
             self.closed.insert(place.clone());
             if !server.is_in_maintenance() {
                 commands.extend(retire(place));
@@ -75,7 +92,10 @@ impl Reconciler {
         wanted: &'a [LiveServer],
         live: &'a [Server],
     ) -> Vec<InitialState<'a>> {
-        let live: BTreeMap<Slot, &Server> = live.iter().map(|server| (slot_of(server), server)).collect();
+        let live: BTreeMap<Slot, &Server> = live
+            .iter()
+            .map(|server| (slot_of(server), server))
+            .collect();
         let start = |(place, (server, node))| InitialState {
             server,
             node,
@@ -91,12 +111,20 @@ impl Reconciler {
         [server.add.clone(), health, agent]
     }
 
-    fn adjust(&mut self, now: Mono, place: &Slot, node: &Member, live: &Server, is_fresh: bool) -> Vec<String> {
+    fn adjust(
+        &mut self,
+        now: Mono,
+        place: &Slot,
+        node: &Member,
+        live: &Server,
+        is_fresh: bool,
+    ) -> Vec<String> {
         match (live.is_closed(), node.is_in_service()) {
             (_, false) => _ = self.closed.insert(place.clone()),
             (false, true) => _ = self.closed.remove(place),
             _ => {}
         }
+
         let state = match (live.is_closed(), node.is_in_service()) {
             (false, false) if is_fresh => "drain",
             (true, true) if is_fresh && node.has_agent() && self.closed.contains(place) => "ready",
@@ -109,10 +137,13 @@ impl Reconciler {
         if now.since(since) < GRACE_PERIOD {
             return Vec::new();
         }
+
         let (backend, name) = place;
         // A server that was added just before this program stopped may not have its checks enabled.
         let checks = with_checks(place).into_iter().filter(|_| state == "ready");
-        checks.chain([format!("set server {backend}/{name} state {state}")]).collect()
+        checks
+            .chain([format!("set server {backend}/{name} state {state}")])
+            .collect()
     }
 }
 
@@ -120,27 +151,51 @@ fn slot_of(server: &Server) -> Slot {
     (server.backend.clone(), server.name.clone())
 }
 
-fn with_nodes<'a>(wanted: &'a [LiveServer], fleet: &'a Fleet) -> BTreeMap<Slot, (&'a LiveServer, &'a Member)> {
+fn with_nodes<'a>(
+    wanted: &'a [LiveServer],
+    fleet: &'a Fleet,
+) -> BTreeMap<Slot, (&'a LiveServer, &'a Member)> {
     let node = |server: &LiveServer| fleet.nodes.get(&node_of(&server.name)?);
-    let with_node =
-        |server: &'a LiveServer| Some(((server.backend.to_owned(), server.name.clone()), (server, node(server)?)));
+    let with_node = |server: &'a LiveServer| {
+        Some((
+            (server.backend.to_owned(), server.name.clone()),
+            (server, node(server)?),
+        ))
+    };
     wanted.iter().filter_map(with_node).collect()
 }
 
 fn with_checks((backend, name): &Slot) -> [String; 2] {
-    [format!("enable health {backend}/{name}"), format!("enable agent {backend}/{name}")]
+    [
+        format!("enable health {backend}/{name}"),
+        format!("enable agent {backend}/{name}"),
+    ]
 }
 
-/// Puts a server into maintenance. Its checks are disabled first, because an agent's response could reopen it.
+/// Puts a server into maintenance. Its checks are disabled first, because an agent's response could
+/// reopen it.
 fn retire((backend, name): &Slot) -> [String; 3] {
-    ["disable agent ?", "disable health ?", "set server ? state maint"]
-        .map(|command| command.replace('?', &format!("{backend}/{name}")))
+    [
+        "disable agent ?",
+        "disable health ?",
+        "set server ? state maint",
+    ]
+    .map(|command| command.replace('?', &format!("{backend}/{name}")))
 }
 
 fn readdress((backend, name): &Slot, server: &LiveServer) -> [String; 2] {
-    let (address, agent) = (server.address, server.agent);
+    let address = server.address;
+    let agent = server.agent;
     [
-        format!("set server {backend}/{name} agent-addr {} port {}", agent.ip(), agent.port()),
-        format!("set server {backend}/{name} addr {} port {}", address.ip(), address.port()),
+        format!(
+            "set server {backend}/{name} agent-addr {} port {}",
+            agent.ip(),
+            agent.port()
+        ),
+        format!(
+            "set server {backend}/{name} addr {} port {}",
+            address.ip(),
+            address.port()
+        ),
     ]
 }

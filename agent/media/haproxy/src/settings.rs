@@ -14,7 +14,8 @@ pub const TRUSTED: &str = "nodes.pem";
 /// The addresses on which the balancer accepts clients, and its other options.
 #[derive(Debug, Clone, Default)]
 pub struct Frontends {
-    /// This balancer's unique name. Agents use it to confirm that every balancer has seen that a node is draining.
+    /// This balancer's unique name. Agents use it to confirm that every balancer has seen that a
+    /// node is draining.
     pub name: String,
     /// The address for cameras that publish over RTSP.
     pub ingestion: Option<SocketAddr>,
@@ -24,7 +25,8 @@ pub struct Frontends {
     pub hls: Option<(SocketAddr, u16)>,
     /// The address for WebRTC (WHEP) players, and the WHEP port of the distribution nodes.
     pub whep: Option<(SocketAddr, u16)>,
-    /// The address for cameras that publish over RTMP. `distribution_rtmp` is the address for RTMP readers.
+    /// The address for cameras that publish over RTMP. `distribution_rtmp` is the address for RTMP
+    /// readers.
     pub ingestion_rtmp: Option<SocketAddr>,
     pub distribution_rtmp: Option<SocketAddr>,
     /// The RTMP port of every node.
@@ -37,7 +39,8 @@ pub struct Frontends {
     pub send_proxy: bool,
     /// The TLS settings. If they are set, players must use TLS, and RTSP is also offered over TLS.
     pub tls: Option<Tls>,
-    /// Whether HAProxy also serves RTSP and RTMP publishers. Clients are then disconnected when their node drains or fails.
+    /// Whether HAProxy also serves RTSP and RTMP publishers. Clients are then disconnected when
+    /// their node drains or fails.
     pub rtsp_by_haproxy: bool,
 }
 
@@ -46,7 +49,10 @@ impl Frontends {
     pub fn binds(&self) -> impl Iterator<Item = SocketAddr> {
         let players = [self.hls, self.whep].map(|frontend| frontend.map(|(bind, _)| bind));
         let others = [self.distribution_rtmp, self.agents];
-        let rtsp = self.proxied().filter(|_| self.rtsp_by_haproxy).map(|bind| bind.address);
+        let rtsp = self
+            .proxied()
+            .filter(|_| self.rtsp_by_haproxy)
+            .map(|bind| bind.address);
         others.into_iter().chain(players).flatten().chain(rtsp)
     }
 
@@ -56,45 +62,98 @@ impl Frontends {
         let binds = [
             (self.ingestion, ListenerKind::Cameras, false),
             (self.distribution, ListenerKind::Viewers, false),
-            (tls.and_then(|tls| tls.ingestion), ListenerKind::Cameras, true),
-            (tls.and_then(|tls| tls.distribution), ListenerKind::Viewers, true),
+            (
+                tls.and_then(|tls| tls.ingestion),
+                ListenerKind::Cameras,
+                true,
+            ),
+            (
+                tls.and_then(|tls| tls.distribution),
+                ListenerKind::Viewers,
+                true,
+            ),
             (self.ingestion_rtmp, ListenerKind::RtmpCameras, false),
         ];
-        binds.into_iter().filter_map(|(address, who, tls)| Some(Bind { address: address?, who, tls }))
+
+        binds.into_iter().filter_map(|(address, who, tls)| {
+            Some(Bind {
+                address: address?,
+                who,
+                tls,
+            })
+        })
     }
 
     /// Returns HAProxy's settings for this fleet. `dir` is the directory for HAProxy's files.
     pub fn settings(&self, fleet: &Fleet, dir: &Path) -> Haproxy {
         let path = |name: &str| Some(dir.join(name).display().to_string());
-        let verified = |server: Server| Server { tls: true, trusted: path(TRUSTED), ..server };
+        let verified = |server: Server| Server {
+            tls: true,
+            trusted: path(TRUSTED),
+            ..server
+        };
         let servers = |role: Role, port: Option<u16>| {
             let nodes = fleet.nodes.iter().filter(|(_, node)| node.role == role);
             let server = nodes.map(|(id, node)| {
-                let at = |port| Server::new(server_name(id), SocketAddr::new(node.rtsp.ip(), port), node.agent_check);
-                // If another process serves RTSP, HAProxy uses these servers only for health checks.
-                match (port, node.offers.rtsps.as_ref().filter(|_| self.rtsp_by_haproxy)) {
+                let at = |port| {
+                    Server::new(
+                        server_name(id),
+                        SocketAddr::new(node.rtsp.ip(), port),
+                        node.agent_check,
+                    )
+                };
+
+                // If another process serves RTSP, HAProxy uses these servers only for health
+                // checks.
+                match (
+                    port,
+                    node.offers.rtsps.as_ref().filter(|_| self.rtsp_by_haproxy),
+                ) {
                     (Some(port), _) if node.offers.players => verified(at(port)),
                     (Some(port), _) => at(port),
-                    (None, Some(rtsps)) if is_fleet_certificate(node, &rtsps.fingerprint) => verified(at(rtsps.port)),
-                    (None, Some(rtsps)) => Server { tls: true, ..at(rtsps.port) },
-                    (None, None) => Server { tls: node.tls == Some(true), ..at(node.rtsp.port()) },
+                    (None, Some(rtsps)) if is_fleet_certificate(node, &rtsps.fingerprint) => {
+                        verified(at(rtsps.port))
+                    }
+                    (None, Some(rtsps)) => Server {
+                        tls: true,
+                        ..at(rtsps.port)
+                    },
+                    (None, None) => Server {
+                        tls: node.tls == Some(true),
+                        ..at(node.rtsp.port())
+                    },
                 }
             });
+
             server.collect::<Vec<_>>()
         };
-        let player =
-            |(bind, port): (SocketAddr, u16)| Frontend { bind, servers: servers(Role::Distribution, Some(port)) };
+
+        let player = |(bind, port): (SocketAddr, u16)| Frontend {
+            bind,
+            servers: servers(Role::Distribution, Some(port)),
+        };
         let rtmp = |bind: Option<SocketAddr>, role: Role| {
-            bind.map(|bind| Frontend { bind, servers: servers(role, Some(self.rtmp_port)) })
+            bind.map(|bind| Frontend {
+                bind,
+                servers: servers(role, Some(self.rtmp_port)),
+            })
         };
         let agents = || {
             let agent = |(id, node): (&NodeId, &Member)| {
                 let server = Server::new(server_name(id), node.http()?, node.agent_check);
-                Some(if node.offers.agent.is_some() { verified(server) } else { server })
+                Some(if node.offers.agent.is_some() {
+                    verified(server)
+                } else {
+                    server
+                })
             };
             fleet.nodes.iter().filter_map(agent).collect()
         };
-        let readers = self.distribution.map(|bind| Frontend { bind, servers: servers(Role::Distribution, None) });
+
+        let readers = self.distribution.map(|bind| Frontend {
+            bind,
+            servers: servers(Role::Distribution, None),
+        });
         Haproxy {
             stats_socket: path("stats.sock"),
             state_file: path("servers.state"),
@@ -102,7 +161,10 @@ impl Frontends {
             send_proxy: self.send_proxy,
             tls: self.tls.clone(),
             rtsp_elsewhere: !self.rtsp_by_haproxy,
-            ingestion: self.ingestion.map(|bind| Frontend { bind, servers: servers(Role::Ingestion, None) }),
+            ingestion: self.ingestion.map(|bind| Frontend {
+                bind,
+                servers: servers(Role::Ingestion, None),
+            }),
             distribution: readers.map(|rtsp| DistributionFrontends {
                 hls: self.hls.map(player),
                 whep: self.whep.map(player),
@@ -112,7 +174,10 @@ impl Frontends {
                 ingestion: rtmp(self.ingestion_rtmp, Role::Ingestion),
                 distribution: rtmp(self.distribution_rtmp, Role::Distribution),
             },
-            agents: self.agents.map(|bind| Frontend { bind, servers: agents() }),
+            agents: self.agents.map(|bind| Frontend {
+                bind,
+                servers: agents(),
+            }),
             ..Haproxy::new(&self.name)
         }
     }
@@ -122,18 +187,27 @@ fn is_fleet_certificate(node: &Member, fingerprint: &str) -> bool {
     mtxfleet_tls::fingerprints(node.offers.pem.as_bytes()).any(|candidate| candidate == fingerprint)
 }
 
-/// Returns the node certificates that HAProxy trusts, for the file [`TRUSTED`]. Returns an empty string if no server's
-/// certificate is verified.
+/// Returns the node certificates that HAProxy trusts, for the file [`TRUSTED`]. Returns an empty
+/// string if no server's certificate is verified.
 ///
 /// HAProxy reads the file only when it loads a configuration that has a verified server.
 pub fn trusted(settings: &Haproxy, fleet: &Fleet) -> String {
-    let is_read = settings.live_servers().iter().any(|server| server.is_verified);
-    let all = fleet.nodes.values().filter(|_| is_read).map(|node| node.offers.pem.as_str());
-    all.collect::<std::collections::BTreeSet<_>>().into_iter().collect()
+    let is_read = settings
+        .live_servers()
+        .iter()
+        .any(|server| server.is_verified);
+    let all = fleet
+        .nodes
+        .values()
+        .filter(|_| is_read)
+        .map(|node| node.offers.pem.as_str());
+    all.collect::<std::collections::BTreeSet<_>>()
+        .into_iter()
+        .collect()
 }
 
-/// Returns a hash of the certificate and of the whole configuration except the list of servers. HAProxy must be
-/// reloaded when the hash changes.
+/// Returns a hash of the certificate and of the whole configuration except the list of servers.
+/// HAProxy must be reloaded when the hash changes.
 ///
 /// # Errors
 ///

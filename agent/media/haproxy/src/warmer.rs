@@ -1,8 +1,8 @@
 //! Opens HLS streams in advance while a node drains.
 //!
-//! If a stream has not been played over HLS on a node for a minute, a player on that node must wait until whole
-//! segments have been produced. This module requests the draining node's streams through HAProxy, which prepares them
-//! on the nodes that will get its viewers.
+//! If a stream has not been played over HLS on a node for a minute, a player on that node must wait
+//! until whole segments have been produced. This module requests the draining node's streams
+//! through HAProxy, which prepares them on the nodes that will get its viewers.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -14,12 +14,12 @@ use tokio::task::JoinSet;
 
 use crate::settings::Frontends;
 
-/// How long after a node starts to drain its HLS streams are opened on other nodes. By then, HAProxy has stopped
-/// sending new clients to the node.
+/// How long after a node starts to drain its HLS streams are opened on other nodes. By then,
+/// HAProxy has stopped sending new clients to the node.
 const BEGIN_AFTER: Duration = Duration::from_secs(2);
 
-/// The interval between the requests that keep a draining node's HLS streams open on other nodes. MediaMTX closes an
-/// HLS stream that has had no player for a minute.
+/// The interval between the requests that keep a draining node's HLS streams open on other nodes.
+/// MediaMTX closes an HLS stream that has had no player for a minute.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The request timeout, which allows for the wait for a keyframe and a segment.
@@ -30,8 +30,8 @@ pub struct HlsWarmer {
     client: reqwest::Client,
     /// The base URL of HAProxy's own HLS frontend.
     hls: String,
-    /// The query string of the requests that open HLS streams in advance. Its `warm` parameter tells agents not to
-    /// count the request as a viewer.
+    /// The query string of the requests that open HLS streams in advance. Its `warm` parameter
+    /// tells agents not to count the request as a viewer.
     query: String,
     next: Option<Mono>,
 }
@@ -42,15 +42,26 @@ impl HlsWarmer {
     /// # Errors
     /// Fails if the HTTP client cannot be created.
     pub fn new(frontends: &Frontends) -> Result<Option<Self>, reqwest::Error> {
-        let Some((bind, _)) = frontends.hls else { return Ok(None) };
+        let Some((bind, _)) = frontends.hls else {
+            return Ok(None);
+        };
         let ip = match bind.ip() {
             ip if !ip.is_unspecified() => ip,
             IpAddr::V4(_) => Ipv4Addr::LOCALHOST.into(),
             IpAddr::V6(_) => Ipv6Addr::LOCALHOST.into(),
         };
-        let scheme = if frontends.tls.is_some() { "https" } else { "http" };
-        // Skip verification, because the certificate is issued for the public name and not for this local address.
-        let client = reqwest::Client::builder().no_proxy().timeout(TIMEOUT).tls_danger_accept_invalid_certs(true);
+        let scheme = if frontends.tls.is_some() {
+            "https"
+        } else {
+            "http"
+        };
+
+        // Skip verification, because the certificate is issued for the public name and not for this
+        // local address.
+        let client = reqwest::Client::builder()
+            .no_proxy()
+            .timeout(TIMEOUT)
+            .tls_danger_accept_invalid_certs(true);
         Ok(Some(Self {
             client: client.build()?,
             hls: format!("{scheme}://{}", SocketAddr::new(ip, bind.port())),
@@ -59,8 +70,8 @@ impl HlsWarmer {
         }))
     }
 
-    /// Whether to open the draining nodes' HLS streams on other nodes now. That is due shortly after a drain starts,
-    /// and periodically while it lasts.
+    /// Whether to open the draining nodes' HLS streams on other nodes now. That is due shortly
+    /// after a drain starts, and periodically while it lasts.
     pub fn is_due(&mut self, now: Mono, is_draining: bool) -> bool {
         if !is_draining {
             self.next = None;
@@ -74,15 +85,28 @@ impl HlsWarmer {
     }
 
     pub fn open(&self, streams: BTreeSet<StreamName>) {
-        let ask = |stream: StreamName| self.client.get(format!("{}/{stream}/index.m3u8?{}", self.hls, self.query));
+        let ask = |stream: StreamName| {
+            self.client
+                .get(format!("{}/{stream}/index.m3u8?{}", self.hls, self.query))
+        };
         let mut requests: Vec<_> = streams.into_iter().map(ask).collect();
         tokio::spawn(async move {
             // If the first stream requires authentication, the others would be rejected too.
             let Some(first) = requests.pop() else { return };
-            if first.send().await.is_ok_and(|answer| answer.status() == StatusCode::UNAUTHORIZED) {
+            if first
+                .send()
+                .await
+                .is_ok_and(|answer| answer.status() == StatusCode::UNAUTHORIZED)
+            {
                 return;
             }
-            requests.into_iter().map(RequestBuilder::send).collect::<JoinSet<_>>().join_all().await;
+
+            requests
+                .into_iter()
+                .map(RequestBuilder::send)
+                .collect::<JoinSet<_>>()
+                .join_all()
+                .await;
         });
     }
 }
@@ -95,12 +119,24 @@ mod tests {
     fn streams_are_opened_early_in_a_drain_and_periodically() {
         _ = rustls::crypto::ring::default_provider().install_default();
         let hls = Some((SocketAddr::from(([0, 0, 0, 0], 9888)), 8888));
-        let frontends = Frontends { name: "lb-1".to_owned(), hls, ..Frontends::default() };
+        let frontends = Frontends {
+            name: "lb-1".to_owned(),
+            hls,
+            ..Frontends::default()
+        };
         let mut warmer = HlsWarmer::new(&frontends).unwrap().expect("HLS is served");
-        assert_eq!(warmer.hls, "http://127.0.0.1:9888", "a wildcard address is reached through loopback");
-        let mut due = |second, is_draining| warmer.is_due(Mono(Duration::from_secs(second)), is_draining);
+        assert_eq!(
+            warmer.hls, "http://127.0.0.1:9888",
+            "a wildcard address is reached through loopback"
+        );
+
+        let mut due =
+            |second, is_draining| warmer.is_due(Mono(Duration::from_secs(second)), is_draining);
         let due_at: Vec<u64> = (10..100).filter(|second| due(*second, true)).collect();
         assert_eq!(due_at, [12, 42, 72]);
-        assert!(!due(100, false) && !due(101, true) && due(103, true), "the next drain");
+        assert!(
+            !due(100, false) && !due(101, true) && due(103, true),
+            "the next drain"
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! Stores the requests with which a camera started publishing, and replays them to another node. The replay uses the
-//! camera's own credentials. The RTMP part is in `rtmp::handshake`.
+//! Stores the requests with which a camera started publishing, and replays them to another node.
+//! The replay uses the camera's own credentials. The RTMP part is in `rtmp::handshake`.
 
 use std::io;
 use std::net::SocketAddr;
@@ -20,13 +20,13 @@ use crate::{Publishing, rtmp};
 /// MediaMTX delays its response to wrong credentials by 2 s, so this must be longer.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The requests with which a camera started publishing to its first node. They are replayed to move the camera to
-/// another node.
+/// The requests with which a camera started publishing to its first node. They are replayed to move
+/// the camera to another node.
 #[derive(Debug, Clone)]
 pub(crate) struct Handshake {
     pub client: SocketAddr,
-    /// The user name that the first node accepted. It may be the user name of a ticket, which is a credential that the
-    /// balancer obtained in exchange for the camera's password.
+    /// The user name that the first node accepted. It may be the user name of a ticket, which is a
+    /// credential that the balancer obtained in exchange for the camera's password.
     pub user: String,
     pub authenticated: Instant,
     pub path: String,
@@ -46,7 +46,8 @@ pub(crate) struct RtspRequests {
     /// The SETUP requests, rewritten to ask for the negotiated channels, each with its RTP channel.
     pub setups: Vec<(Request<Vec<u8>>, u8)>,
     pub record: Request<Vec<u8>>,
-    /// True if the camera sends SRTP. It would then reject the unencrypted receiver reports of a node.
+    /// True if the camera sends SRTP. It would then reject the unencrypted receiver reports of a
+    /// node.
     pub is_srtp: bool,
 }
 
@@ -65,27 +66,46 @@ pub(crate) struct Connection {
 
 impl Handshake {
     /// Replays the handshake to `node`. The caller must apply a timeout.
-    pub(crate) async fn replay(&self, publishing: &Publishing, node: &Node) -> Result<Connection, OpenError> {
+    pub(crate) async fn replay(
+        &self,
+        publishing: &Publishing,
+        node: &Node,
+    ) -> Result<Connection, OpenError> {
         match &self.requests {
             Requests::Rtsp(requests) => requests.replay(publishing, node, self.client).await,
-            Requests::Rtmp(setup) => rtmp::handshake::replay(publishing, node, self.client, setup).await,
+            Requests::Rtmp(setup) => {
+                rtmp::handshake::replay(publishing, node, self.client, setup).await
+            }
         }
     }
 
-    /// Finds out why a node closed the camera's connection, by checking whether the node is still up and another
-    /// publisher has the path.
+    /// Finds out why a node closed the camera's connection, by checking whether the node is still
+    /// up and another publisher has the path.
     pub(crate) async fn path_state(&self, publishing: &Publishing, node: &Node) -> PathState {
         match &self.requests {
             Requests::Rtsp(requests) => requests.path_state(publishing, node, self.client).await,
-            Requests::Rtmp(setup) => rtmp::handshake::path_state(publishing, node, self.client, setup).await,
+            Requests::Rtmp(setup) => {
+                rtmp::handshake::path_state(publishing, node, self.client, setup).await
+            }
         }
     }
 
     /// Returns a request that the node answers once it has read all earlier data on the connection.
     pub(crate) fn probe(&self, connection: &Connection) -> Bytes {
-        let Requests::Rtsp(requests) = &self.requests else { return mtxfleet_rtmp::Message::ping_request().encode() };
-        let url = requests.record.request_uri().or(requests.announce.request_uri()).map_or("*", |url| url.as_str());
-        let session = connection.session.as_ref().map(|session| format!("Session: {session}\r\n")).unwrap_or_default();
+        let Requests::Rtsp(requests) = &self.requests else {
+            return mtxfleet_rtmp::Message::ping_request().encode();
+        };
+        let url = requests
+            .record
+            .request_uri()
+            .or(requests.announce.request_uri())
+            .map_or("*", |url| url.as_str());
+        let session = connection
+            .session
+            .as_ref()
+            .map(|session| format!("Session: {session}\r\n"))
+            .unwrap_or_default();
+
         format!("GET_PARAMETER {url} RTSP/1.0\r\nCSeq: 1\r\n{session}\r\n").into()
     }
 
@@ -95,9 +115,18 @@ impl Handshake {
 }
 
 impl RtspRequests {
-    async fn replay(&self, publishing: &Publishing, node: &Node, client: SocketAddr) -> Result<Connection, OpenError> {
+    async fn replay(
+        &self,
+        publishing: &Publishing,
+        node: &Node,
+        client: SocketAddr,
+    ) -> Result<Connection, OpenError> {
         let mut connection = publishing.connect(node, client).await?;
-        let with_ticket = publishing.settings.tickets.apply(node, &self.announce).await;
+        let with_ticket = publishing
+            .settings
+            .tickets
+            .apply(node, &self.announce)
+            .await;
         let requests = [with_ticket.as_ref().unwrap_or(&self.announce)]
             .into_iter()
             .chain(self.setups.iter().map(|(setup, _)| setup))
@@ -108,21 +137,37 @@ impl RtspRequests {
             if let Some(session) = &connection.session {
                 request.insert_header(headers::SESSION, session.clone());
             }
+
             let answer = connection.call(&request).await?.response;
             if answer.status() != StatusCode::Ok {
-                return Err(OpenError::Refused(format!("status {}", u16::from(answer.status()))));
+                return Err(OpenError::Refused(format!(
+                    "status {}",
+                    u16::from(answer.status())
+                )));
             }
         }
+
         Ok(connection)
     }
 
-    /// Sends DESCRIBE to learn whether another publisher has the camera's path on `node`. The camera may lack
-    /// permission to read, so any response other than 404 counts as yes.
-    async fn path_state(&self, publishing: &Publishing, node: &Node, client: SocketAddr) -> PathState {
+    /// Sends DESCRIBE to learn whether another publisher has the camera's path on `node`. The
+    /// camera may lack permission to read, so any response other than 404 counts as yes.
+    async fn path_state(
+        &self,
+        publishing: &Publishing,
+        node: &Node,
+        client: SocketAddr,
+    ) -> PathState {
         let mut describe = self.announce.clone().replace_body(Vec::new());
         describe.set_method(Method::Describe);
         describe.remove_header(&headers::CONTENT_TYPE);
-        let asked = async { publishing.connect(node, client).await?.call(&describe).await };
+        let asked = async {
+            publishing
+                .connect(node, client)
+                .await?
+                .call(&describe)
+                .await
+        };
         match timeout(RESPONSE_TIMEOUT, asked).await {
             Ok(Ok(answer)) if answer.response.status() == StatusCode::NotFound => PathState::Free,
             Ok(Ok(_)) => PathState::Taken,
@@ -132,18 +177,25 @@ impl RtspRequests {
 }
 
 impl Connection {
-    /// Sends a request, and remembers the session ID in the response. The caller must apply a timeout.
+    /// Sends a request, and remembers the session ID in the response. The caller must apply a
+    /// timeout.
     pub(crate) async fn call(&mut self, request: &Request<Vec<u8>>) -> io::Result<Answer> {
         let answer = exchange(&mut self.socket, &mut self.read, request).await?;
-        let named = answer.response.text(&headers::SESSION).and_then(|session| session.split(';').next());
+        let named = answer
+            .response
+            .text(&headers::SESSION)
+            .and_then(|session| session.split(';').next());
         self.session = named.map(str::to_owned).or_else(|| self.session.take());
         Ok(answer)
     }
 }
 
-/// Whether the request's credentials are also valid on other nodes. A Digest response is tied to one node's challenge
-/// (RFC 7616).
+/// Whether the request's credentials are also valid on other nodes. A Digest response is tied to
+/// one node's challenge (RFC 7616).
 pub(crate) fn can_be_replayed(request: &Request<Vec<u8>>) -> bool {
     let login = request.text(&headers::AUTHORIZATION).unwrap_or_default();
-    login.is_empty() || login.get(..6).is_some_and(|scheme| scheme.eq_ignore_ascii_case("basic "))
+    login.is_empty()
+        || login
+            .get(..6)
+            .is_some_and(|scheme| scheme.eq_ignore_ascii_case("basic "))
 }

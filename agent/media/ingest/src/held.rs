@@ -1,6 +1,6 @@
-//! The task that serves one held camera, which is a publishing camera whose connection ends at the balancer. The task
-//! reads the camera's packets into the ring buffer and forwards them to the camera's node, or to two nodes during a
-//! move.
+//! The task that serves one held camera, which is a publishing camera whose connection ends at the
+//! balancer. The task reads the camera's packets into the ring buffer and forwards them to the
+//! camera's node, or to two nodes during a move.
 
 mod handover;
 
@@ -29,19 +29,20 @@ use crate::publishing::{Claim, Publishing};
 use crate::ring::{Ring, StartPoint};
 use crate::video::Video;
 
-/// How often the choice of nodes to which the camera is published is re-evaluated against the current node list.
+/// How often the choice of nodes to which the camera is published is re-evaluated against the
+/// current node list.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long a node may take to record and forward a packet that it has read. After a node fails, this much extra data
-/// is resent to the next node.
+/// How long a node may take to record and forward a packet that it has read. After a node fails,
+/// this much extra data is resent to the next node.
 const NODE_PROCESSING_DELAY: Duration = Duration::from_secs(1);
 
-/// A camera that sends nothing for this long is disconnected. This matches the MediaMTX timeout that `mtxfleet render
-/// mediamtx` sets.
+/// A camera that sends nothing for this long is disconnected. This matches the MediaMTX timeout
+/// that `mtxfleet render mediamtx` sets.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(25);
 
-/// A camera that has sent no packet for this long is not published to another node. The camera may have reconnected
-/// elsewhere, and publishing this old connection would replace its new one.
+/// A camera that has sent no packet for this long is not published to another node. The camera may
+/// have reconnected elsewhere, and publishing this old connection would replace its new one.
 const SILENT_AFTER: Duration = Duration::from_secs(1);
 
 /// How long the node has to read the remaining packets after the camera disconnects.
@@ -64,7 +65,8 @@ pub(crate) struct Held {
     tasks: JoinSet<Event>,
     /// The time at which the task last woke up.
     now: Mono,
-    /// After the camera's node has failed, the arrival time of the oldest packet that the node may not have processed.
+    /// After the camera's node has failed, the arrival time of the oldest packet that the node may
+    /// not have processed.
     resend_from: Option<Mono>,
     /// The time at which the camera disconnected.
     disconnected_at: Option<Mono>,
@@ -78,17 +80,18 @@ enum Event {
     /// An event from the connection to a node at this index in `legs`.
     Leg(usize, LegEvent),
     Opened(LegId, NodeId, Result<Connection, OpenError>),
-    /// The connection to the camera's current node closed. The value is the state of the camera's path on that node, as
-    /// found by a DESCRIBE request.
+    /// The connection to the camera's current node closed. The value is the state of the camera's
+    /// path on that node, as found by a DESCRIBE request.
     Closed(LegId, PathState),
-    /// A connection to the new balancer process is ready for handing over the camera. The number counts the earlier
-    /// failed attempts.
+    /// A connection to the new balancer process is ready for handing over the camera. The number
+    /// counts the earlier failed attempts.
     HandoverReady(HandoverConnection, u32),
     Tick,
 }
 
 impl Held {
-    /// `read` contains the bytes that were received from the camera after its RECORD request or `publish` command.
+    /// `read` contains the bytes that were received from the camera after its RECORD request or
+    /// `publish` command.
     pub(crate) fn new(
         publishing: &Arc<Publishing>,
         camera: Socket,
@@ -97,12 +100,14 @@ impl Held {
         handshake: Handshake,
         connection: Connection,
     ) -> Self {
-        let (now, claim) = (publishing.now(), publishing.claim(&handshake.path));
+        let now = publishing.now();
+        let claim = publishing.claim(&handshake.path);
         tracing::info!(path = claim.path, client = %handshake.client, node = %connection.node, "camera started publishing");
         let mut buffers = Buffers::new(read, claim.state.keyframes.clone(), now);
         if let Input::Rtsp(input) = &input {
             buffers.ring.bridge.h264 = input.video.as_ref().and_then(Video::h264);
         }
+
         Self {
             publishing: Arc::clone(publishing),
             claim,
@@ -132,26 +137,51 @@ impl Held {
 
     async fn serve(mut self) {
         threads::move_here(&mut self.camera);
-        self.legs.iter_mut().for_each(|leg| threads::move_here(&mut leg.connection.socket));
+        self.legs
+            .iter_mut()
+            .for_each(|leg| threads::move_here(&mut leg.connection.socket));
         self.schedule_handover(0);
+
         let mut superseded = pin!(self.claim.state.superseded.clone().cancelled_owned());
         let registration = self.publishing.settings.sessions.register(SessionInfo {
             user: self.handshake.user.clone(),
-            address: self.publishing.settings.send_proxy.then_some(self.handshake.client),
+            address: self
+                .publishing
+                .settings
+                .send_proxy
+                .then_some(self.handshake.client),
             publishes: true,
             stream: self.claim.path.clone(),
             authenticated: self.handshake.authenticated,
         });
-        // Start the timer from a time that all cameras share, so that they tick together and the process wakes up only
-        // once for all of them.
+
+        // Start the timer from a time that all cameras share, so that they tick together and the
+        // process wakes up only once for all of them.
         let mut ticks = interval_at(self.publishing.began, POLL_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         self.process_input();
+
         let mut last_received = self.now;
         let why = loop {
-            let must_wait = self.owner().is_some_and(|leg| leg.is_far_behind(&self.buffers.ring, self.now));
+            let must_wait = self
+                .owner()
+                .is_some_and(|leg| leg.is_far_behind(&self.buffers.ring, self.now));
             let may_read = self.disconnected_at.is_none() && !must_wait;
-            let Self { camera, buffers: Buffers { read, answers, ring, .. }, legs, tasks, now, .. } = &mut self;
+            let Self {
+                camera,
+                buffers:
+                    Buffers {
+                        read,
+                        answers,
+                        ring,
+                        ..
+                    },
+                legs,
+                tasks,
+                now,
+                ..
+            } = &mut self;
+
             let event = tokio::select! {
                 event = poll_fn(|cx| poll_camera(cx, camera, answers, may_read.then_some(read))) => event,
                 event = poll_fn(|cx| poll_legs(cx, legs, ring, *now)) => event,
@@ -160,6 +190,7 @@ impl Held {
                 () = &mut superseded => break "replaced by another publisher on the same path".to_owned(),
             };
             self.now = self.publishing.now();
+
             match event {
                 Event::Read => {
                     last_received = self.now;
@@ -184,18 +215,24 @@ impl Held {
                 }
                 Event::Tick => self.send(),
             }
+
             if let Some(why) = self.follow_plan() {
                 break why.to_string();
             }
-            let is_all_read = self.owner().is_some_and(|leg| leg.is_done(&self.buffers.ring));
+            let is_all_read = self
+                .owner()
+                .is_some_and(|leg| leg.is_done(&self.buffers.ring));
             match self.disconnected_at {
-                None if self.now.since(last_received) >= IDLE_TIMEOUT => break "timed out waiting for data".to_owned(),
+                None if self.now.since(last_received) >= IDLE_TIMEOUT => {
+                    break "timed out waiting for data".to_owned();
+                }
                 Some(since) if is_all_read || self.now.since(since) >= FLUSH_TIMEOUT => {
                     break "the camera disconnected".to_owned();
                 }
                 _ => {}
             }
         };
+
         tracing::info!(path = self.claim.path, client = %self.handshake.client, why, "camera stopped publishing");
         // Send the response to the camera's last request, usually TEARDOWN.
         _ = timeout(POLL_INTERVAL, self.camera.write_all(&self.buffers.answers)).await;
@@ -203,7 +240,13 @@ impl Held {
 
     /// Processes the data received from the camera.
     fn process_input(&mut self) {
-        self.buffers.ring.sent = self.legs.iter().map(Leg::sent).min().unwrap_or(self.buffers.ring.end());
+        self.buffers.ring.sent = self
+            .legs
+            .iter()
+            .map(Leg::sent)
+            .min()
+            .unwrap_or(self.buffers.ring.end());
+
         let is_over = self.input.process(&mut self.buffers, self.now);
         let read = &mut self.buffers.read;
         if read.capacity() - read.len() < READ_SIZE {
@@ -215,7 +258,8 @@ impl Held {
         }
     }
 
-    /// Marks the camera as disconnected, and immediately asks each of its nodes whether the node has read all packets.
+    /// Marks the camera as disconnected, and immediately asks each of its nodes whether the node
+    /// has read all packets.
     fn finish(&mut self) {
         self.disconnected_at = Some(self.now);
         self.legs.iter_mut().for_each(Leg::probe_now);
@@ -238,10 +282,12 @@ impl Held {
     fn on_leg_event(&mut self, index: usize, event: LegEvent) {
         let is_owner = self.plan.owner() == Some(self.legs[index].id);
         match event {
-            LegEvent::Data(data) if is_owner && !self.handshake.is_srtp() => self.buffers.send_to_camera(&data),
+            LegEvent::Data(data) if is_owner && !self.handshake.is_srtp() => {
+                self.buffers.send_to_camera(&data)
+            }
             LegEvent::Data(_) => {}
-            // The camera has disconnected, so send the remaining data and immediately ask the node again to confirm
-            // that it has read everything.
+            // The camera has disconnected, so send the remaining data and immediately ask the node
+            // again to confirm that it has read everything.
             LegEvent::Acknowledged if self.disconnected_at.is_some() => self.send(),
             LegEvent::Acknowledged => {}
             LegEvent::Closed(why) => {
@@ -250,10 +296,17 @@ impl Held {
                 if !is_owner {
                     return self.plan.closed(leg.id, PathState::Free, self.now);
                 }
+
                 self.resend_from = Some(self.unprocessed_since(&leg));
-                let (publishing, handshake) = (Arc::clone(&self.publishing), Arc::clone(&self.handshake));
-                let node =
-                    publishing.settings.nodes.borrow().iter().find(|node| node.id == leg.connection.node).cloned();
+                let publishing = Arc::clone(&self.publishing);
+                let handshake = Arc::clone(&self.handshake);
+                let node = publishing
+                    .settings
+                    .nodes
+                    .borrow()
+                    .iter()
+                    .find(|node| node.id == leg.connection.node)
+                    .cloned();
                 self.tasks.spawn(async move {
                     let found = match node {
                         Some(node) => handshake.path_state(&publishing, &node).await,
@@ -265,9 +318,14 @@ impl Held {
         }
     }
 
-    /// Returns the arrival time of the oldest packet that the node behind the connection `leg` may not have processed.
+    /// Returns the arrival time of the oldest packet that the node behind the connection `leg` may
+    /// not have processed.
     fn unprocessed_since(&self, leg: &Leg) -> Mono {
-        let unread = self.buffers.ring.arrival_time(leg.acknowledged()).unwrap_or(self.now);
+        let unread = self
+            .buffers
+            .ring
+            .arrival_time(leg.acknowledged())
+            .unwrap_or(self.now);
         Mono(unread.0.saturating_sub(NODE_PROCESSING_DELAY))
     }
 
@@ -280,29 +338,63 @@ impl Held {
                 return self.plan.failed(id, &why, now);
             }
         };
-        let late = self.owner().filter(|leg| leg.is_late(now)).map(|leg| self.unprocessed_since(leg));
+        let late = self
+            .owner()
+            .filter(|leg| leg.is_late(now))
+            .map(|leg| self.unprocessed_since(leg));
         let failed = self.resend_from.take().or(late);
+
         self.publishing.counters().moved += 1;
         self.publishing.counters().rescued += u64::from(failed.is_some());
-        let begin = self.input.start(&self.buffers.ring, failed.unwrap_or(now), now);
-        let ago = self.buffers.ring.arrival_time(begin.at).map(|arrived| now.since(arrived));
+        let begin = self
+            .input
+            .start(&self.buffers.ring, failed.unwrap_or(now), now);
+        let ago = self
+            .buffers
+            .ring
+            .arrival_time(begin.at)
+            .map(|arrived| now.since(arrived));
         tracing::info!(path = self.claim.path, %node, is_rescue = failed.is_some(), ?ago, "camera is now published to another node");
-        self.legs.push(Leg::new(id, self.handshake.probe(&connection), connection, &self.buffers.ring, begin, now));
+        self.legs.push(Leg::new(
+            id,
+            self.handshake.probe(&connection),
+            connection,
+            &self.buffers.ring,
+            begin,
+            now,
+        ));
+
         self.plan.opened(id, now);
         self.send();
     }
 
-    /// Opens and closes connections to nodes as the camera's `Plan` decides. Returns the reason if the camera must be
-    /// disconnected.
+    /// Opens and closes connections to nodes as the camera's `Plan` decides. Returns the reason if
+    /// the camera must be disconnected.
     fn follow_plan(&mut self) -> Option<EndReason> {
         let now = self.now;
         let nodes = Arc::clone(&self.publishing.settings.nodes.borrow());
-        let is_silent = self.disconnected_at.is_none() && now.since(self.buffers.last_packet_at) >= SILENT_AFTER;
-        self.claim
-            .state
-            .set_silent_at(is_silent.then(|| self.legs.iter().map(|leg| leg.connection.node.clone()).collect()));
-        let ranked = || if is_silent { Vec::new() } else { self.publishing.ranked(&self.claim.path) };
-        let is_stuck = |id| self.legs.iter().any(|leg| leg.id == id && leg.is_stuck(now));
+        let is_silent = self.disconnected_at.is_none()
+            && now.since(self.buffers.last_packet_at) >= SILENT_AFTER;
+        self.claim.state.set_silent_at(is_silent.then(|| {
+            self.legs
+                .iter()
+                .map(|leg| leg.connection.node.clone())
+                .collect()
+        }));
+
+        let ranked = || {
+            if is_silent {
+                Vec::new()
+            } else {
+                self.publishing.ranked(&self.claim.path)
+            }
+        };
+        let is_stuck = |id| {
+            self.legs
+                .iter()
+                .any(|leg| leg.id == id && leg.is_stuck(now))
+        };
+
         for command in self.plan.step(now, &nodes, ranked, is_stuck) {
             match command {
                 Command::Open(id, node) => self.open(id, *node),
@@ -314,16 +406,20 @@ impl Held {
     }
 
     fn open(&mut self, id: LegId, node: Node) {
-        let (publishing, handshake) = (Arc::clone(&self.publishing), Arc::clone(&self.handshake));
+        let publishing = Arc::clone(&self.publishing);
+        let handshake = Arc::clone(&self.handshake);
         self.tasks.spawn(async move {
             let opened = timeout(OPEN_TIMEOUT, handshake.replay(&publishing, &node)).await;
-            let opened = opened.unwrap_or_else(|_| Err(OpenError::Unreachable("timed out".to_owned())));
+            let opened =
+                opened.unwrap_or_else(|_| Err(OpenError::Unreachable("timed out".to_owned())));
             Event::Opened(id, node.id, opened)
         });
     }
 
     fn owner(&self) -> Option<&Leg> {
-        self.legs.iter().find(|leg| self.plan.owner() == Some(leg.id))
+        self.legs
+            .iter()
+            .find(|leg| self.plan.owner() == Some(leg.id))
     }
 }
 
@@ -341,12 +437,23 @@ fn poll_camera(
             answers.clear();
         }
     }
-    let Some(read) = read else { return Poll::Pending };
-    poll_read_buf(Pin::new(camera), cx, read).map(|read| if let Ok(1..) = read { Event::Read } else { Event::Ended })
+
+    let Some(read) = read else {
+        return Poll::Pending;
+    };
+    poll_read_buf(Pin::new(camera), cx, read).map(|read| {
+        if let Ok(1..) = read {
+            Event::Read
+        } else {
+            Event::Ended
+        }
+    })
 }
 
 fn poll_legs(cx: &mut Context<'_>, legs: &mut [Leg], ring: &Ring, now: Mono) -> Poll<Event> {
-    let mut polled =
-        legs.iter_mut().enumerate().map(|(index, leg)| leg.poll(cx, ring, now).map(|event| Event::Leg(index, event)));
+    let mut polled = legs.iter_mut().enumerate().map(|(index, leg)| {
+        leg.poll(cx, ring, now)
+            .map(|event| Event::Leg(index, event))
+    });
     polled.find(Poll::is_ready).unwrap_or(Poll::Pending)
 }

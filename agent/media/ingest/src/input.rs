@@ -1,5 +1,5 @@
-//! Parses the bytes that a publishing camera sends, buffers its packets and responds to its requests. `rtsp` and `rtmp`
-//! each do this for one protocol. This module does no I/O.
+//! Parses the bytes that a publishing camera sends, buffers its packets and responds to its
+//! requests. `rtsp` and `rtmp` each do this for one protocol. This module does no I/O.
 
 mod rtmp;
 mod rtsp;
@@ -16,11 +16,12 @@ use crate::ring::{MAX_BYTES, Ring, StartPoint};
 
 /// The maximum duration of buffered video that is sent to a camera's new node.
 ///
-/// If packets run 5 s ahead of the clock, MediaMTX restarts its recording after a 2 s gap (`ntpDriftTolerance`,
-/// v1.20.1).
+/// If packets run 5 s ahead of the clock, MediaMTX restarts its recording after a 2 s gap
+/// (`ntpDriftTolerance`, v1.20.1).
 const MAX_REPLAY: Duration = Duration::from_millis(4500);
 
-/// The limit for unsent responses and RTCP reports. Further ones are dropped if the camera does not read them.
+/// The limit for unsent responses and RTCP reports. Further ones are dropped if the camera does not
+/// read them.
 const MAX_OUTGOING_BYTES: usize = 16 * 1024;
 
 /// The data of one camera, in both directions.
@@ -37,7 +38,13 @@ pub(crate) struct Buffers {
 
 impl Buffers {
     pub(crate) fn new(read: BytesMut, keyframes: KeyframeClock, now: Mono) -> Self {
-        Self { read, answers: BytesMut::new(), ring: Ring::new(MAX_BYTES), keyframes, last_packet_at: now }
+        Self {
+            read,
+            answers: BytesMut::new(),
+            ring: Ring::new(MAX_BYTES),
+            keyframes,
+            last_packet_at: now,
+        }
     }
 
     pub(crate) fn send_to_camera(&mut self, bytes: &[u8]) {
@@ -70,12 +77,15 @@ impl Input {
             Self::Rtsp(input) => input.process(buffers, now),
             Self::Rtmp(input) => {
                 let result = input.process(buffers, now);
-                result.inspect_err(|error| tracing::warn!(%error, "a camera sent invalid RTMP data")).is_err()
+                result
+                    .inspect_err(|error| tracing::warn!(%error, "a camera sent invalid RTMP data"))
+                    .is_err()
             }
         }
     }
 
-    /// Restores a chunk of the camera's recent packets that the previous process had buffered before an upgrade.
+    /// Restores a chunk of the camera's recent packets that the previous process had buffered
+    /// before an upgrade.
     pub(crate) fn restore(&mut self, buffers: &mut Buffers, arrived: Mono, chunk: &[u8]) {
         match self {
             Self::Rtsp(input) => {
@@ -86,7 +96,8 @@ impl Input {
         }
     }
 
-    /// Returns the point at which a new node starts, so that it receives everything that arrived since `wanted`.
+    /// Returns the point at which a new node starts, so that it receives everything that arrived
+    /// since `wanted`.
     pub(crate) fn start(&self, ring: &Ring, wanted: Mono, now: Mono) -> StartPoint {
         let oldest = Mono(now.0.saturating_sub(MAX_REPLAY));
         match self {

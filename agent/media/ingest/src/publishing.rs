@@ -1,4 +1,5 @@
-//! The public interface of this crate. `Publishing` accepts camera connections and tracks which camera holds each path.
+//! The public interface of this crate. `Publishing` accepts camera connections and tracks which
+//! camera holds each path.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -8,8 +9,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bytes::BytesMut;
 use mtxfleet_rtsp::node::{self, Node};
 use mtxfleet_rtsp::{
-    AuthFailures, Fallback, HandoverConnection, KeyframeClock, Load, Sessions, Slot, Socket, Successor, Tickets,
-    Unprotected,
+    AuthFailures, Fallback, HandoverConnection, KeyframeClock, Load, Sessions, Slot, Socket,
+    Successor, Tickets, Unprotected,
 };
 use mtxfleet_wire::{Mono, NodeId};
 use tokio::sync::watch;
@@ -32,16 +33,19 @@ pub struct PublishSettings {
     pub sessions: Sessions,
 }
 
-/// The cameras whose connections currently end at this balancer, and counters since the process started.
+/// The cameras whose connections currently end at this balancer, and counters since the process
+/// started.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Status {
-    /// The paths of the cameras whose connections end at this balancer, which republishes them to nodes.
+    /// The paths of the cameras whose connections end at this balancer, which republishes them to
+    /// nodes.
     pub cameras: Vec<String>,
     /// Moves of a camera to another node.
     pub moved: u64,
     /// The number of times that a camera was moved to another node because its node had failed.
     pub rescued: u64,
-    /// The number of cameras that the balancer could not republish itself, and forwarded straight to a single node.
+    /// The number of cameras that the balancer could not republish itself, and forwarded straight
+    /// to a single node.
     pub passed_on: u64,
     /// Cameras that were rejected because of the connection limit.
     pub refused: u64,
@@ -81,25 +85,39 @@ pub struct Publishing {
     pub(crate) settings: PublishSettings,
     pub(crate) began: Instant,
     load: Load<NodeId>,
-    /// The connections that are passed straight through to one node. A drain or failure of that node disconnects them.
+    /// The connections that are passed straight through to one node. A drain or failure of that
+    /// node disconnects them.
     pub unprotected: Unprotected,
     /// The cameras that this balancer republishes to nodes, by path.
     cameras: Mutex<BTreeMap<String, Arc<CameraState>>>,
-    /// The counters since the process started. The `cameras` list of this value is unused and always empty.
+    /// The counters since the process started. The `cameras` list of this value is unused and
+    /// always empty.
     counters: Mutex<Status>,
 }
 
 impl Publishing {
     pub fn new(settings: PublishSettings) -> Arc<Self> {
         let (load, unprotected, cameras, counters) = Default::default();
-        Arc::new(Self { settings, began: Instant::now(), load, unprotected, cameras, counters })
+        Arc::new(Self {
+            settings,
+            began: Instant::now(),
+            load,
+            unprotected,
+            cameras,
+            counters,
+        })
     }
 
     /// Serves an RTSP connection until it closes or is handed to the successor process.
     ///
     /// # Errors
     /// Fails on an I/O error or a timeout.
-    pub async fn serve(self: &Arc<Self>, socket: Socket, client: SocketAddr, slot: &Slot) -> io::Result<()> {
+    pub async fn serve(
+        self: &Arc<Self>,
+        socket: Socket,
+        client: SocketAddr,
+        slot: &Slot,
+    ) -> io::Result<()> {
         setup::serve(self, socket, client, slot).await
     }
 
@@ -107,7 +125,12 @@ impl Publishing {
     ///
     /// # Errors
     /// Fails on an I/O error, or if the client does not use RTMP.
-    pub async fn serve_rtmp(self: &Arc<Self>, socket: Socket, client: SocketAddr, slot: &Slot) -> io::Result<()> {
+    pub async fn serve_rtmp(
+        self: &Arc<Self>,
+        socket: Socket,
+        client: SocketAddr,
+        slot: &Slot,
+    ) -> io::Result<()> {
         rtmp::setup::serve(self, socket, client, slot).await
     }
 
@@ -127,26 +150,40 @@ impl Publishing {
 
     pub fn status(&self) -> Status {
         let cameras = lock(&self.cameras).keys().cloned().collect();
-        Status { cameras, ..*self.counters() }
+        Status {
+            cameras,
+            ..*self.counters()
+        }
     }
 
     pub fn silent_cameras(&self) -> Vec<SilentCamera> {
         let silent = |(path, state): (&String, &Arc<CameraState>)| {
             let nodes = lock(&state.silent_at).clone()?;
-            Some(SilentCamera { path: path.clone(), nodes, supersede: state.superseded.clone() })
+            Some(SilentCamera {
+                path: path.clone(),
+                nodes,
+                supersede: state.superseded.clone(),
+            })
         };
         lock(&self.cameras).iter().filter_map(silent).collect()
     }
 
-    /// Returns the predictor of the next keyframe of the camera that publishes `path`. A drain uses it to time the
-    /// camera's disconnection.
+    /// Returns the predictor of the next keyframe of the camera that publishes `path`. A drain uses
+    /// it to time the camera's disconnection.
     pub fn keyframes(&self, path: &str) -> Option<KeyframeClock> {
-        lock(&self.cameras).get(path).map(|state| state.keyframes.clone())
+        lock(&self.cameras)
+            .get(path)
+            .map(|state| state.keyframes.clone())
     }
 
-    /// Counts a camera that must be forwarded straight to one node, and returns its entry for the list of clients that
-    /// a node's drain would disconnect.
-    pub(crate) fn report_unprotected(&self, client: SocketAddr, path: &str, why: &'static str) -> Fallback {
+    /// Counts a camera that must be forwarded straight to one node, and returns its entry for the
+    /// list of clients that a node's drain would disconnect.
+    pub(crate) fn report_unprotected(
+        &self,
+        client: SocketAddr,
+        path: &str,
+        why: &'static str,
+    ) -> Fallback {
         self.counters().passed_on += 1;
         tracing::info!(%client, path, why, "cannot hold this camera, so it will be disconnected when its node drains or fails");
         Fallback::new(path, true, why)
@@ -156,19 +193,26 @@ impl Publishing {
         lock(&self.counters)
     }
 
-    /// Returns the monotonic time plus a fixed offset. The offset leaves room for the earlier timestamps of packets
-    /// that were inherited from the previous balancer process.
+    /// Returns the monotonic time plus a fixed offset. The offset leaves room for the earlier
+    /// timestamps of packets that were inherited from the previous balancer process.
     pub(crate) fn now(&self) -> Mono {
         Mono(self.began.elapsed() + 2 * RETENTION)
     }
 
     /// Returns the nodes that accept new cameras, in order of preference for `path`.
     pub(crate) fn ranked(&self, path: &str) -> Vec<Node> {
-        choice::ranked(&self.settings.nodes.borrow(), path, |node| self.load.of(node))
+        choice::ranked(&self.settings.nodes.borrow(), path, |node| {
+            self.load.of(node)
+        })
     }
 
     pub(crate) async fn connect(&self, node: &Node, client: SocketAddr) -> io::Result<Connection> {
-        let socket = node::open(node.rtsp, &node.encryption, self.settings.send_proxy.then_some(client)).await?;
+        let socket = node::open(
+            node.rtsp,
+            &node.encryption,
+            self.settings.send_proxy.then_some(client),
+        )
+        .await?;
         Ok(self.connection(node.id.clone(), socket))
     }
 
@@ -187,13 +231,18 @@ impl Publishing {
         lock(&self.cameras).contains_key(path)
     }
 
-    /// Registers a camera as the publisher of `path`. Any camera that held the path before is superseded.
+    /// Registers a camera as the publisher of `path`. Any camera that held the path before is
+    /// superseded.
     pub(crate) fn claim(self: &Arc<Self>, path: &str) -> Claim {
         let state = Arc::<CameraState>::default();
         if let Some(previous) = lock(&self.cameras).insert(path.to_owned(), Arc::clone(&state)) {
             previous.superseded.cancel();
         }
-        Claim { publishing: Arc::clone(self), path: path.to_owned(), state }
+        Claim {
+            publishing: Arc::clone(self),
+            path: path.to_owned(),
+            state,
+        }
     }
 }
 
@@ -208,7 +257,10 @@ pub(crate) struct Claim {
 impl Drop for Claim {
     fn drop(&mut self) {
         let mut cameras = lock(&self.publishing.cameras);
-        if cameras.get(&self.path).is_some_and(|current| Arc::ptr_eq(current, &self.state)) {
+        if cameras
+            .get(&self.path)
+            .is_some_and(|current| Arc::ptr_eq(current, &self.state))
+        {
             cameras.remove(&self.path);
         }
     }

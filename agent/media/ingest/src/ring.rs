@@ -1,5 +1,6 @@
-//! A ring buffer with the last few seconds of a camera's stream, stored as whole interleaved packets (RFC 2326, section
-//! 10.12) or RTMP messages. It lets a new node start at an earlier point in the stream. This module does no I/O.
+//! A ring buffer with the last few seconds of a camera's stream, stored as whole interleaved
+//! packets (RFC 2326, section 10.12) or RTMP messages. It lets a new node start at an earlier point
+//! in the stream. This module does no I/O.
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
@@ -13,8 +14,8 @@ use crate::keyframe_injector::KeyframeInjector;
 /// How long packets are kept for a node that lags behind.
 pub const RETENTION: Duration = Duration::from_secs(10);
 
-/// How long packets are kept once every node has been sent them. It covers the backlog that a new node may get
-/// (`MAX_REPLAY` in `input`), and the frame before that.
+/// How long packets are kept once every node has been sent them. It covers the backlog that a new
+/// node may get (`MAX_REPLAY` in `input`), and the frame before that.
 const SENT_RETENTION: Duration = Duration::from_secs(5);
 
 /// The buffer size limit per camera, regardless of bit rate.
@@ -37,8 +38,8 @@ impl Chunk {
     }
 }
 
-/// The start of a frame that is displayed after all the frames that arrived before it. A new node can start at such a
-/// frame, but not at a B-frame.
+/// The start of a frame that is displayed after all the frames that arrived before it. A new node
+/// can start at such a frame, but not at a B-frame.
 #[derive(Debug, Clone, Copy)]
 struct Frame {
     at: u64,
@@ -50,20 +51,20 @@ struct Frame {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct StartPoint {
     pub at: u64,
-    /// The bytes that the node needs first: a copy of the last keyframe unless the stream has one at the starting
-    /// offset `at`, and the headers for RTMP.
+    /// The bytes that the node needs first: a copy of the last keyframe unless the stream has one
+    /// at the starting offset `at`, and the headers for RTMP.
     pub first: Bytes,
 }
 
-/// The offset at which a new node starts to receive the stream, without the keyframe and headers that it may need
-/// first.
+/// The offset at which a new node starts to receive the stream, without the keyframe and headers
+/// that it may need first.
 #[derive(Debug, Clone, Copy)]
 pub struct Position {
     pub at: u64,
     /// Whether `at` is the start of a frame other than a keyframe.
     needs_keyframe: bool,
-    /// If a repeated keyframe must precede the starting point, the offset of the earlier frame that the keyframe stands
-    /// in for.
+    /// If a repeated keyframe must precede the starting point, the offset of the earlier frame that
+    /// the keyframe stands in for.
     pub replaced: Option<u64>,
 }
 
@@ -75,7 +76,8 @@ pub struct Ring {
     pub bridge: KeyframeInjector,
     /// The offset of the keyframe that is still being received.
     keyframe_begun: Option<u64>,
-    /// The offset up to which the buffered bytes have been sent to every node that the camera is published to.
+    /// The offset up to which the buffered bytes have been sent to every node that the camera is
+    /// published to.
     pub sent: u64,
     end: u64,
     max_bytes: usize,
@@ -83,7 +85,10 @@ pub struct Ring {
 
 impl Ring {
     pub fn new(max_bytes: usize) -> Self {
-        Self { max_bytes, ..Self::default() }
+        Self {
+            max_bytes,
+            ..Self::default()
+        }
     }
 
     /// Returns the offset just past the newest packet.
@@ -100,30 +105,47 @@ impl Ring {
     pub fn push(&mut self, now: Mono, bytes: Bytes) {
         let at = self.end;
         self.end += bytes.len() as u64;
-        self.chunks.push_back(Chunk { at, arrived: now, bytes });
+        self.chunks.push_back(Chunk {
+            at,
+            arrived: now,
+            bytes,
+        });
+
         let needed_from = self.sent.min(self.keyframe_begun.unwrap_or(u64::MAX));
-        let retention = |chunk: &Chunk| if chunk.at < needed_from { SENT_RETENTION } else { RETENTION };
+        let retention = |chunk: &Chunk| {
+            if chunk.at < needed_from {
+                SENT_RETENTION
+            } else {
+                RETENTION
+            }
+        };
         while let Some(oldest) = self.chunks.front()
             && oldest.at < at
-            && (now.since(oldest.arrived) > retention(oldest) || self.end - oldest.at > self.max_bytes as u64)
+            && (now.since(oldest.arrived) > retention(oldest)
+                || self.end - oldest.at > self.max_bytes as u64)
         {
             self.chunks.pop_front();
         }
+
         let begin = self.begin();
         while self.frames.front().is_some_and(|frame| frame.at < begin) {
             self.frames.pop_front();
         }
     }
 
-    /// Marks the next packet as the start of a frame. `is_late` means that the frame is displayed before one already
-    /// received (a B-frame).
+    /// Marks the next packet as the start of a frame. `is_late` means that the frame is displayed
+    /// before one already received (a B-frame).
     pub fn begin_frame(&mut self, now: Mono, is_late: bool) {
         if let Some(keyframe) = self.keyframe_begun.take() {
             let chunks = self.chunks.range(self.chunk_index(keyframe)..);
             self.bridge.keyframe = chunks.map(|chunk| chunk.bytes.clone()).collect();
         }
         if !is_late {
-            self.frames.push_back(Frame { at: self.end, arrived: now, is_keyframe: false });
+            self.frames.push_back(Frame {
+                at: self.end,
+                arrived: now,
+                is_keyframe: false,
+            });
         }
     }
 
@@ -139,43 +161,85 @@ impl Ring {
         self.frames.clear();
     }
 
-    /// Returns where a new node must start in order to get everything that arrived since the time `wanted`.
+    /// Returns where a new node must start in order to get everything that arrived since the time
+    /// `wanted`.
     ///
-    /// This is the last keyframe before `wanted`, unless that keyframe arrived before `oldest`. In that case it is the
-    /// last frame before `wanted`.
+    /// This is the last keyframe before `wanted`, unless that keyframe arrived before `oldest`. In
+    /// that case it is the last frame before `wanted`.
     pub fn position(&self, wanted: Mono, oldest: Mono) -> Position {
         let before = |frame: &&Frame| frame.arrived <= wanted && frame.arrived >= oldest;
-        let keyframe = self.frames.iter().filter(before).rfind(|frame| frame.is_keyframe);
-        let next = || self.frames.iter().find(|frame| frame.arrived >= wanted.max(oldest));
-        if let Some(frame) = keyframe.or_else(|| self.frames.iter().rfind(before)).or_else(next) {
-            let replaced = self.frames.iter().rfind(|other| other.at < frame.at && !frame.is_keyframe);
+        let keyframe = self
+            .frames
+            .iter()
+            .filter(before)
+            .rfind(|frame| frame.is_keyframe);
+        let next = || {
+            self.frames
+                .iter()
+                .find(|frame| frame.arrived >= wanted.max(oldest))
+        };
+        if let Some(frame) = keyframe
+            .or_else(|| self.frames.iter().rfind(before))
+            .or_else(next)
+        {
+            let replaced = self
+                .frames
+                .iter()
+                .rfind(|other| other.at < frame.at && !frame.is_keyframe);
             return Position {
                 at: frame.at,
                 needs_keyframe: !frame.is_keyframe,
                 replaced: replaced.map(|other| other.at),
             };
         }
-        let since = self.chunks.get(self.chunks.partition_point(|chunk| chunk.arrived < wanted.max(oldest)));
-        Position { at: since.map_or(self.end, |chunk| chunk.at), needs_keyframe: false, replaced: None }
+
+        let since = self.chunks.get(
+            self.chunks
+                .partition_point(|chunk| chunk.arrived < wanted.max(oldest)),
+        );
+        Position {
+            at: since.map_or(self.end, |chunk| chunk.at),
+            needs_keyframe: false,
+            replaced: None,
+        }
     }
 
-    /// Returns where a new node must start, as [`Self::position`] does. For RTP, the result includes a copy of the
-    /// latest keyframe if the start is not a keyframe.
+    /// Returns where a new node must start, as [`Self::position`] does. For RTP, the result
+    /// includes a copy of the latest keyframe if the start is not a keyframe.
     pub fn start(&self, wanted: Mono, oldest: Mono) -> StartPoint {
-        let Position { at, needs_keyframe, replaced } = self.position(wanted, oldest);
-        let inject =
-            || self.bridge.inject_before(&replaced.map(|at| self.copy(at)).unwrap_or_default(), &self.copy(at));
-        StartPoint { at, first: if needs_keyframe { inject() } else { Bytes::new() } }
+        let Position {
+            at,
+            needs_keyframe,
+            replaced,
+        } = self.position(wanted, oldest);
+        let inject = || {
+            self.bridge.inject_before(
+                &replaced.map(|at| self.copy(at)).unwrap_or_default(),
+                &self.copy(at),
+            )
+        };
+        StartPoint {
+            at,
+            first: if needs_keyframe {
+                inject()
+            } else {
+                Bytes::new()
+            },
+        }
     }
 
     /// Returns the arrival time of the packet at offset `at`.
     pub fn arrival_time(&self, at: u64) -> Option<Mono> {
-        self.chunks.get(self.chunk_index(at)).map(|chunk| chunk.arrived)
+        self.chunks
+            .get(self.chunk_index(at))
+            .map(|chunk| chunk.arrived)
     }
 
     /// Returns all buffered chunks with their arrival times.
     pub fn chunks(&self) -> impl Iterator<Item = (Mono, &[u8])> {
-        self.chunks.iter().map(|chunk| (chunk.arrived, &chunk.bytes[..]))
+        self.chunks
+            .iter()
+            .map(|chunk| (chunk.arrived, &chunk.bytes[..]))
     }
 
     /// Returns the data from offset `from` onwards, as slices for a vectored write.
@@ -186,24 +250,34 @@ impl Ring {
             .map(move |chunk| IoSlice::new(chunk.bytes_from(from)))
     }
 
-    /// Returns the unwritten remainder of a partially written chunk. The caller must finish writing it even if the ring
-    /// evicts the chunk.
+    /// Returns the unwritten remainder of a partially written chunk. The caller must finish writing
+    /// it even if the ring evicts the chunk.
     pub fn rest(&self, from: u64) -> Bytes {
         let rest = |chunk: &Chunk| chunk.bytes.slice(from.saturating_sub(chunk.at) as usize..);
-        self.chunks.get(self.chunk_index(from)).filter(|chunk| chunk.at < from).map(rest).unwrap_or_default()
+        self.chunks
+            .get(self.chunk_index(from))
+            .filter(|chunk| chunk.at < from)
+            .map(rest)
+            .unwrap_or_default()
     }
 
     /// Copies all data from offset `from` onwards.
     pub fn copy(&self, from: u64) -> Vec<u8> {
-        self.chunks.range(self.chunk_index(from)..).map(|chunk| chunk.bytes_from(from)).collect::<Vec<_>>().concat()
+        self.chunks
+            .range(self.chunk_index(from)..)
+            .map(|chunk| chunk.bytes_from(from))
+            .collect::<Vec<_>>()
+            .concat()
     }
 
     fn chunk_index(&self, offset: u64) -> usize {
         match self.chunks.back() {
-            // Fast path for a node that keeps up. It avoids touching older chunks, which are no longer in the CPU
-            // cache.
+            // Fast path for a node that keeps up. It avoids touching older chunks, which are no
+            // longer in the CPU cache.
             Some(last) if last.at <= offset => self.chunks.len() - usize::from(offset < self.end),
-            _ => self.chunks.partition_point(|chunk| chunk.at + (chunk.bytes.len() as u64) <= offset),
+            _ => self
+                .chunks
+                .partition_point(|chunk| chunk.at + (chunk.bytes.len() as u64) <= offset),
         }
     }
 }
@@ -216,8 +290,8 @@ mod tests {
         Mono(Duration::from_millis(ms))
     }
 
-    /// Builds a ring with one 100-byte frame every 100 ms. Every tenth frame is a keyframe, and the seventh frame after
-    /// each keyframe is a B-frame.
+    /// Builds a ring with one 100-byte frame every 100 ms. Every tenth frame is a keyframe, and the
+    /// seventh frame after each keyframe is a B-frame.
     fn ring(frames: u64, max_bytes: usize) -> Ring {
         let mut ring = Ring::new(max_bytes);
         for number in 0..frames {
@@ -225,8 +299,14 @@ mod tests {
             if number % 10 == 0 {
                 ring.mark_keyframe();
             }
-            ring.push(at(100 * number), [&[b'$', 0, 0, 96, 0x80][..], &[number as u8; 95]].concat().into());
+            ring.push(
+                at(100 * number),
+                [&[b'$', 0, 0, 96, 0x80][..], &[number as u8; 95]]
+                    .concat()
+                    .into(),
+            );
         }
+
         ring
     }
 
@@ -256,10 +336,26 @@ mod tests {
         };
         assert_eq!(start(9_900, 0), (90, None));
         assert_eq!(start(8_950, 0), (80, None));
-        assert_eq!(start(5_550, 5_100), (55, Some(90)), "the preceding keyframe is too old, so the latest is injected");
-        assert_eq!(start(5_750, 5_100), (56, Some(90)), "a B-frame is never a start point");
-        assert_eq!(start(5_550, 6_250), (63, Some(90)), "the requested time is too old");
-        assert_eq!(start(20_000, 15_000), (100, None), "nothing arrived recently");
+        assert_eq!(
+            start(5_550, 5_100),
+            (55, Some(90)),
+            "the preceding keyframe is too old, so the latest is injected"
+        );
+        assert_eq!(
+            start(5_750, 5_100),
+            (56, Some(90)),
+            "a B-frame is never a start point"
+        );
+        assert_eq!(
+            start(5_550, 6_250),
+            (63, Some(90)),
+            "the requested time is too old"
+        );
+        assert_eq!(
+            start(20_000, 15_000),
+            (100, None),
+            "nothing arrived recently"
+        );
     }
 
     #[test]
@@ -267,7 +363,17 @@ mod tests {
         let ring = ring(3, usize::MAX);
         let pieces: Vec<usize> = ring.pieces(150).map(|piece| piece.len()).collect();
         assert_eq!(pieces, [50, 100]);
-        assert_eq!((ring.rest(150).len(), ring.rest(200).len(), ring.rest(300).len()), (50, 0, 0));
-        assert_eq!((ring.arrival_time(150), ring.arrival_time(300)), (Some(at(100)), None));
+        assert_eq!(
+            (
+                ring.rest(150).len(),
+                ring.rest(200).len(),
+                ring.rest(300).len()
+            ),
+            (50, 0, 0)
+        );
+        assert_eq!(
+            (ring.arrival_time(150), ring.arrival_time(300)),
+            (Some(at(100)), None)
+        );
     }
 }

@@ -1,14 +1,16 @@
-//! Finds frame boundaries and keyframes in a camera's H.264 or H.265 RTP packets. The ring buffer uses them as starting
-//! points. This module does no I/O.
+//! Finds frame boundaries and keyframes in a camera's H.264 or H.265 RTP packets. The ring buffer
+//! uses them as starting points. This module does no I/O.
 
 use std::collections::BTreeMap;
 
-use mtxfleet_codec::{Codec, Keyframe, KeyframeDetector, Payload, RtpHeader, nal_units, sdp_parameter_sets};
+use mtxfleet_codec::{
+    Codec, Keyframe, KeyframeDetector, Payload, RtpHeader, nal_units, sdp_parameter_sets,
+};
 use rtsp_types::Request;
 use sdp_types::{Media, Session};
 
-/// One second in ticks of the video clock (RFC 6184, section 8.2.1). Frames are assumed to be reordered by less than
-/// this.
+/// One second in ticks of the video clock (RFC 6184, section 8.2.1). Frames are assumed to be
+/// reordered by less than this.
 pub const SECOND: u32 = 90_000;
 
 /// The first video track of a camera.
@@ -19,8 +21,8 @@ pub struct Video {
     codec: Codec,
     /// The track's `fmtp` attribute from the SDP.
     format: String,
-    /// The RTP timestamp of the frame that is arriving, and the detector that checks whether its packets form a
-    /// keyframe.
+    /// The RTP timestamp of the frame that is arriving, and the detector that checks whether its
+    /// packets form a keyframe.
     current_frame: Option<(u32, KeyframeDetector)>,
     /// The latest presentation timestamp seen so far.
     newest: Option<u32>,
@@ -35,31 +37,44 @@ pub struct PacketKind {
     pub begins: bool,
     /// The packet starts a frame that is displayed before one already received (a B-frame).
     pub is_late: bool,
-    /// The packet is the first to identify its frame as a keyframe. It is not necessarily the first packet of the
-    /// frame.
+    /// The packet is the first to identify its frame as a keyframe. It is not necessarily the first
+    /// packet of the frame.
     pub is_keyframe: bool,
 }
 
 impl Video {
-    /// Finds the video track from the ANNOUNCE body and the SETUP requests with their channels. Returns `None` if there
-    /// is no H.264 or H.265 track.
+    /// Finds the video track from the ANNOUNCE body and the SETUP requests with their channels.
+    /// Returns `None` if there is no H.264 or H.265 track.
     pub fn new(sdp: &[u8], setups: &[(Request<Vec<u8>>, u8)]) -> Option<Self> {
         let session = Session::parse(sdp).ok()?;
         let attribute = |media: &Media, name: &str| {
-            let found = media.attributes.iter().find(|attribute| attribute.attribute == name);
-            found.and_then(|attribute| attribute.value.clone()).unwrap_or_default()
+            let found = media
+                .attributes
+                .iter()
+                .find(|attribute| attribute.attribute == name);
+            found
+                .and_then(|attribute| attribute.value.clone())
+                .unwrap_or_default()
         };
         let codec = |media: &Media| {
-            let codec = attribute(media, "rtpmap").split([' ', '/']).nth(1).map(Codec::from_encoding);
+            let codec = attribute(media, "rtpmap")
+                .split([' ', '/'])
+                .nth(1)
+                .map(Codec::from_encoding);
             codec.filter(|codec| *codec != Codec::Other)
         };
+
         let track = |(index, (setup, channel)): (usize, &(Request<Vec<u8>>, u8))| {
             let url = setup.request_uri().map_or("", |url| url.as_str());
             let named = |media: &&Media| {
                 let control = attribute(media, "control");
                 !control.is_empty() && url.ends_with(&control)
             };
-            let media = session.medias.iter().find(named).or_else(|| session.medias.get(index))?;
+            let media = session
+                .medias
+                .iter()
+                .find(named)
+                .or_else(|| session.medias.get(index))?;
             Some(Self {
                 channel: *channel,
                 codec: codec(media)?,
@@ -69,37 +84,76 @@ impl Video {
                 parameter_sets: BTreeMap::new(),
             })
         };
+
         let mut video = setups.iter().enumerate().find_map(track)?;
-        nal_units(&video.announced_parameter_sets()).for_each(|unit| video.note_parameter_set(unit));
+        nal_units(&video.announced_parameter_sets())
+            .for_each(|unit| video.note_parameter_set(unit));
         Some(video)
     }
 
     fn announced_parameter_sets(&self) -> bytes::Bytes {
-        sdp_parameter_sets(self.codec, self.format.split_once(' ').map_or("", |(_payload_type, parameters)| parameters))
+        sdp_parameter_sets(
+            self.codec,
+            self.format
+                .split_once(' ')
+                .map_or("", |(_payload_type, parameters)| parameters),
+        )
     }
 
     fn note_parameter_set(&mut self, unit: &[u8]) {
         if self.codec.nal_kind(unit).is_parameter_set() {
-            self.parameter_sets.insert(self.codec.nal_type(unit[0]), unit.to_vec());
+            self.parameter_sets
+                .insert(self.codec.nal_type(unit[0]), unit.to_vec());
         }
     }
 
-    /// Returns interleaved packets that add the parameter sets to the frame that starts `next`. MediaMTX discards video
-    /// until it receives a keyframe or a parameter set, and a camera with intra refresh has no keyframe to repeat.
+    /// Returns interleaved packets that add the parameter sets to the frame that starts `next`.
+    /// MediaMTX discards video until it receives a keyframe or a parameter set, and a camera with
+    /// intra refresh has no keyframe to repeat.
     pub fn parameter_sets_before(&self, next: &[u8]) -> Vec<u8> {
-        let Some([b'$', channel, _, _, _, payload_type, high, low, time_and_source @ ..]) = next.first_chunk::<16>()
+        let Some(
+            [
+                b'$',
+                channel,
+                _,
+                _,
+                _,
+                payload_type,
+                high,
+                low,
+                time_and_source @ ..,
+            ],
+        ) = next.first_chunk::<16>()
         else {
             return Vec::new();
         };
-        let first = u16::from_be_bytes([*high, *low]).wrapping_sub(self.parameter_sets.len() as u16);
+
+        let first =
+            u16::from_be_bytes([*high, *low]).wrapping_sub(self.parameter_sets.len() as u16);
         let packet = |(index, unit): (usize, &Vec<u8>)| {
-            let [length, sequence] = [(12 + unit.len()) as u16, first.wrapping_add(index as u16)].map(u16::to_be_bytes);
-            [&[b'$', *channel][..], &length, &[0x80, payload_type & 0x7f], &sequence, time_and_source, unit].concat()
+            let [length, sequence] =
+                [(12 + unit.len()) as u16, first.wrapping_add(index as u16)].map(u16::to_be_bytes);
+            [
+                &[b'$', *channel][..],
+                &length,
+                &[0x80, payload_type & 0x7f],
+                &sequence,
+                time_and_source,
+                unit,
+            ]
+            .concat()
         };
-        self.parameter_sets.values().filter(|_| *channel == self.channel).enumerate().flat_map(packet).collect()
+
+        self.parameter_sets
+            .values()
+            .filter(|_| *channel == self.channel)
+            .enumerate()
+            .flat_map(packet)
+            .collect()
     }
 
-    /// Returns the parameter sets from the SDP (RFC 6184, section 8.1), or `None` if the track is not H.264.
+    /// Returns the parameter sets from the SDP (RFC 6184, section 8.1), or `None` if the track is
+    /// not H.264.
     pub fn h264(&self) -> Option<Vec<Vec<u8>>> {
         let sets = self.announced_parameter_sets();
         (self.codec == Codec::H264).then(|| nal_units(&sets).map(<[u8]>::to_vec).collect())
@@ -109,20 +163,36 @@ impl Video {
         let Some((time, payload)) = payload(packet).filter(|_| channel == self.channel) else {
             return PacketKind::default();
         };
-        Payload::parse(self.codec, payload).complete_units().for_each(|unit| self.note_parameter_set(unit));
+        Payload::parse(self.codec, payload)
+            .complete_units()
+            .for_each(|unit| self.note_parameter_set(unit));
+
         let known = self.current_frame.take().filter(|(last, _)| *last == time);
         let begins = known.is_none();
-        let mut detector = known.map_or_else(|| KeyframeDetector::new(self.codec), |(_, detector)| detector);
-        // MediaMTX starts a recording only at an IDR frame, so a node cannot be started at a recovery point.
+        let mut detector = known.map_or_else(
+            || KeyframeDetector::new(self.codec),
+            |(_, detector)| detector,
+        );
+
+        // MediaMTX starts a recording only at an IDR frame, so a node cannot be started at a
+        // recovery point.
         let was_keyframe = detector.found() == Some(Keyframe::Idr);
         detector.push(payload);
+
         let is_keyframe = detector.found() == Some(Keyframe::Idr);
         self.current_frame = Some((time, detector));
-        let is_late = self.newest.is_some_and(|newest| (1..SECOND).contains(&newest.wrapping_sub(time)));
+        let is_late = self
+            .newest
+            .is_some_and(|newest| (1..SECOND).contains(&newest.wrapping_sub(time)));
         if !is_late {
             self.newest = Some(time);
         }
-        PacketKind { begins, is_late: is_late && begins, is_keyframe: is_keyframe && !was_keyframe }
+
+        PacketKind {
+            begins,
+            is_late: is_late && begins,
+            is_keyframe: is_keyframe && !was_keyframe,
+        }
     }
 }
 
@@ -145,10 +215,20 @@ mod tests {
     fn video(control: &str) -> Video {
         let setup = |(control, channel): (&str, u8)| {
             let url = Url::parse(&format!("rtsp://127.0.0.1/cam1/{control}")).unwrap();
-            (Request::builder(rtsp_types::Method::Setup, Version::V1_0).request_uri(url).build(Vec::new()), channel)
+            (
+                Request::builder(rtsp_types::Method::Setup, Version::V1_0)
+                    .request_uri(url)
+                    .build(Vec::new()),
+                channel,
+            )
         };
+
         // Set the tracks up in a different order than the SDP lists them.
-        Video::new(SDP.as_bytes(), &[("streamid=0", 4), (control, 2)].map(setup)).unwrap()
+        Video::new(
+            SDP.as_bytes(),
+            &[("streamid=0", 4), (control, 2)].map(setup),
+        )
+        .unwrap()
     }
 
     fn packet(time: u8, payload: &[u8]) -> Vec<u8> {
@@ -157,8 +237,14 @@ mod tests {
 
     #[test]
     fn new_timestamp_starts_a_frame_and_each_keyframe_is_reported_once() {
-        let (other, begins, found) = (PacketKind::default(), (true, false), (false, true));
-        let seen = |(begins, is_keyframe)| PacketKind { begins, is_keyframe, is_late: false };
+        let other = PacketKind::default();
+        let begins = (true, false);
+        let found = (false, true);
+        let seen = |(begins, is_keyframe)| PacketKind {
+            begins,
+            is_keyframe,
+            is_late: false,
+        };
         let mut h264 = video("streamid=1");
         for (channel, time, payload, wanted) in [
             (2, 1, &[0x41][..], seen(begins)),
@@ -168,14 +254,35 @@ mod tests {
             (2, 2, &[0x7c, 0x05], other),
             (2, 3, &[0x78, 0, 2, 0x67, 0, 0, 1, 0x65], seen((true, true))),
             (2, 6, &[0x7c, 0x81], seen(begins)),
-            (2, 4, &[0x01], PacketKind { is_late: true, ..seen(begins) }),
-            (2, 5, &[0x01], PacketKind { is_late: true, ..seen(begins) }),
+            (
+                2,
+                4,
+                &[0x01],
+                PacketKind {
+                    is_late: true,
+                    ..seen(begins)
+                },
+            ),
+            (
+                2,
+                5,
+                &[0x01],
+                PacketKind {
+                    is_late: true,
+                    ..seen(begins)
+                },
+            ),
             (2, 9, &[0x41], seen(begins)),
             (2, 10, &[0x7c, 0x87, 1, 0, 0], seen(begins)),
             (2, 10, &[0x7c, 0x47, 1, 0x65], seen(found)),
         ] {
-            assert_eq!(h264.classify(channel, &packet(time, payload)), wanted, "{time} {payload:x?}");
+            assert_eq!(
+                h264.classify(channel, &packet(time, payload)),
+                wanted,
+                "{time} {payload:x?}"
+            );
         }
+
         let mut h265 = video("streamid=2");
         for (time, payload, is_keyframe) in [
             (1, &[0x26, 1][..], true),
@@ -183,31 +290,84 @@ mod tests {
             (3, &[0x60, 1, 0, 2, 0x40, 1, 0, 2, 0x26, 1], true),
             (4, &[0x02, 1], false),
         ] {
-            assert_eq!(h265.classify(2, &packet(time, payload)), seen((true, is_keyframe)), "{time} {payload:x?}");
+            assert_eq!(
+                h265.classify(2, &packet(time, payload)),
+                seen((true, is_keyframe)),
+                "{time} {payload:x?}"
+            );
         }
     }
 
     #[test]
     fn latest_parameter_sets_are_added_to_the_first_replayed_frame() {
         let mut video = video("streamid=1");
-        for payload in [&[0x78, 0, 2, 0x67, 1, 0, 2, 0x68, 1][..], &[0x41, 0], &[0x67, 2]] {
+        for payload in [
+            &[0x78, 0, 2, 0x67, 1, 0, 2, 0x68, 1][..],
+            &[0x41, 0],
+            &[0x67, 2],
+        ] {
             video.classify(2, &packet(1, payload));
         }
+
         let interleaved = |channel, second_byte, sequence, payload: [u8; 2]| {
-            [&[b'$', channel, 0, 14, 0x80, second_byte, 0, sequence, 0, 0, 0, 9, 1, 2, 3, 4][..], &payload].concat()
+            [
+                &[
+                    b'$',
+                    channel,
+                    0,
+                    14,
+                    0x80,
+                    second_byte,
+                    0,
+                    sequence,
+                    0,
+                    0,
+                    0,
+                    9,
+                    1,
+                    2,
+                    3,
+                    4,
+                ][..],
+                &payload,
+            ]
+            .concat()
         };
-        let expected = [interleaved(2, 96, 5, [0x67, 2]), interleaved(2, 96, 6, [0x68, 1])].concat();
-        assert_eq!(video.parameter_sets_before(&interleaved(2, 0x80 | 96, 7, [0x41, 0])), expected);
-        assert!(video.parameter_sets_before(&interleaved(4, 0, 7, [0, 0])).is_empty(), "another track comes first");
+
+        let expected = [
+            interleaved(2, 96, 5, [0x67, 2]),
+            interleaved(2, 96, 6, [0x68, 1]),
+        ]
+        .concat();
+        assert_eq!(
+            video.parameter_sets_before(&interleaved(2, 0x80 | 96, 7, [0x41, 0])),
+            expected
+        );
+        assert!(
+            video
+                .parameter_sets_before(&interleaved(4, 0, 7, [0, 0]))
+                .is_empty(),
+            "another track comes first"
+        );
     }
 
     #[test]
     fn header_extensions_are_skipped_and_truncated_packets_are_ignored() {
-        let extended = [&packet(1, &[])[..], &[0, 0, 0, 0, 0xbe, 0xde, 0, 1, 0, 0, 0, 0, 0x65]].concat();
+        let extended = [
+            &packet(1, &[])[..],
+            &[0, 0, 0, 0, 0xbe, 0xde, 0, 1, 0, 0, 0, 0, 0x65],
+        ]
+        .concat();
         let extended = [&[0x91], &extended[1..]].concat();
         assert!(video("streamid=1").classify(2, &extended).is_keyframe);
+
         for length in 0..extended.len() {
-            assert!(!video("streamid=1").classify(2, &extended[..length]).is_keyframe, "{length}");
+            assert!(
+                !video("streamid=1")
+                    .classify(2, &extended[..length])
+                    .is_keyframe,
+                "{length}"
+            );
         }
     }
 }

@@ -1,5 +1,6 @@
-//! Splits fragmented MP4 into the samples of all its tracks, without interpreting their content. Clips are joined and
-//! rewritten from these samples. Workers, which need only video, use [`crate::fmp4`] instead.
+//! Splits fragmented MP4 into the samples of all its tracks, without interpreting their content.
+//! Clips are joined and rewritten from these samples. Workers, which need only video, use
+//! [`crate::fmp4`] instead.
 
 use std::mem::Discriminant;
 
@@ -46,27 +47,45 @@ impl Track {
             id: trak.tkhd.track_id,
             timescale: trak.mdia.mdhd.timescale.max(1),
             is_video: trak.mdia.hdlr.handler == FourCC::new(b"vide"),
-            codec: trak.mdia.minf.stbl.stsd.codecs.first().map(std::mem::discriminant),
+            codec: trak
+                .mdia
+                .minf
+                .stbl
+                .stsd
+                .codecs
+                .first()
+                .map(std::mem::discriminant),
             nal_format: video_track(trak),
         }
     }
 
-    /// Whether samples of `other` can continue this track. The resolution may differ, because MediaMTX repeats the
-    /// parameter sets in every keyframe.
+    /// Whether samples of `other` can continue this track. The resolution may differ, because
+    /// MediaMTX repeats the parameter sets in every keyframe.
     pub(crate) fn is_compatible(&self, other: &Self) -> bool {
-        (self.is_video, self.codec, self.timescale) == (other.is_video, other.codec, other.timescale)
+        (self.is_video, self.codec, self.timescale)
+            == (other.is_video, other.codec, other.timescale)
     }
 
     /// Returns a hash that is the same for the same frame on every node.
     pub(crate) fn hash(&self, sample: &MediaSample) -> u64 {
-        let parse = |video: VideoTrack| Some((video.codec, nal_units(sample.data.clone(), video.length_size).ok()?));
+        let parse = |video: VideoTrack| {
+            Some((
+                video.codec,
+                nal_units(sample.data.clone(), video.length_size).ok()?,
+            ))
+        };
         let opaque = || (mtxfleet_stitch::Codec::Other, vec![sample.data.clone()]);
         let (codec, units) = self.nal_format.and_then(parse).unwrap_or_else(opaque);
         frame_hash(codec, &units)
     }
 
     pub(crate) fn ticks(&self, nanos: i128) -> i64 {
-        saturate(nanos.saturating_mul(self.timescale.into()).saturating_add(NANOS / 2).div_euclid(NANOS))
+        saturate(
+            nanos
+                .saturating_mul(self.timescale.into())
+                .saturating_add(NANOS / 2)
+                .div_euclid(NANOS),
+        )
     }
 
     pub(crate) fn nanos(&self, ticks: i64) -> i128 {
@@ -88,7 +107,8 @@ pub struct Init {
     pub(crate) tracks: Vec<Track>,
     /// The index of the first video track, or 0 if there is none.
     pub(crate) main: usize,
-    /// The time at which the file's timeline starts, in nanoseconds since the Unix epoch, if the file states it.
+    /// The time at which the file's timeline starts, in nanoseconds since the Unix epoch, if the
+    /// file states it.
     pub(crate) origin: Option<i128>,
 }
 
@@ -113,34 +133,55 @@ impl Demuxer {
         let mut samples = Vec::new();
         while let Some((kind, header_len, body)) = next_box(&mut self.buffer)? {
             match kind {
-                mp4_atom::Ftyp::KIND if self.head.is_empty() => write_box(&mut self.head, b"ftyp", &body),
+                mp4_atom::Ftyp::KIND if self.head.is_empty() => {
+                    write_box(&mut self.head, b"ftyp", &body)
+                }
                 Moov::KIND if self.init.is_none() => self.describe(&body)?,
-                Moof::KIND => self.fragment = Some((Moof::decode_body(&mut &body[..])?, header_len + body.len())),
+                Moof::KIND => {
+                    self.fragment =
+                        Some((Moof::decode_body(&mut &body[..])?, header_len + body.len()))
+                }
                 MDAT => {
                     let init = self.init.as_ref().ok_or(Fmp4Error::NoTracks)?;
-                    let Some((moof, size)) = self.fragment.take() else { continue };
+                    let Some((moof, size)) = self.fragment.take() else {
+                        continue;
+                    };
+
                     for (index, track) in init.tracks.iter().enumerate() {
-                        let mut of_track = track_samples(&moof, track.id, size + header_len, &body)?;
+                        let mut of_track =
+                            track_samples(&moof, track.id, size + header_len, &body)?;
                         restore_pre_roll(&mut of_track);
-                        samples.extend(of_track.into_iter().map(|sample| MediaSample { track: index, ..sample }));
+                        samples.extend(of_track.into_iter().map(|sample| MediaSample {
+                            track: index,
+                            ..sample
+                        }));
                     }
                 }
                 _ => {}
             }
         }
+
         Ok(samples)
     }
 
     fn describe(&mut self, moov: &[u8]) -> Result<(), Fmp4Error> {
         let (rest, user_data) = without_user_data(moov);
-        let tracks: Vec<Track> = Moov::decode_body(&mut &rest[..])?.trak.iter().map(Track::of).collect();
+        let tracks: Vec<Track> = Moov::decode_body(&mut &rest[..])?
+            .trak
+            .iter()
+            .map(Track::of)
+            .collect();
         if tracks.is_empty() {
             return Err(Fmp4Error::NoTracks);
         }
+
         write_box(&mut self.head, b"moov", moov);
         self.init = Some(Init {
             bytes: std::mem::take(&mut self.head).into(),
-            main: tracks.iter().position(|track| track.is_video).unwrap_or_default(),
+            main: tracks
+                .iter()
+                .position(|track| track.is_video)
+                .unwrap_or_default(),
             tracks,
             origin: Segment::of_user_data(&user_data).map(|segment| segment.ntp.into()),
         });
@@ -150,16 +191,22 @@ impl Demuxer {
 
 /// Restores the timing of pre-roll frames.
 ///
-/// MediaMTX starts playback at the keyframe before the requested time, and gives the frames up to that time a duration
-/// of zero. This function spaces those frames out again at the rate of the first regular frame.
+/// MediaMTX starts playback at the keyframe before the requested time, and gives the frames up to
+/// that time a duration of zero. This function spaces those frames out again at the rate of the
+/// first regular frame.
 fn restore_pre_roll(samples: &mut [MediaSample]) {
-    let Some(first) = samples.iter().position(|sample| sample.duration > 0) else { return };
+    let Some(first) = samples.iter().position(|sample| sample.duration > 0) else {
+        return;
+    };
     if !samples[0].keyframe {
         return;
     }
-    let (mut dts, duration) = (samples[first].dts, samples[first].duration);
+
+    let mut dts = samples[first].dts;
+    let duration = samples[first].duration;
     for sample in samples[..first].iter_mut().rev() {
         dts = dts.saturating_sub(duration.into());
-        (sample.dts, sample.duration) = (dts, duration);
+        sample.dts = dts;
+        sample.duration = duration;
     }
 }

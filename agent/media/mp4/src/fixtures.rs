@@ -13,13 +13,22 @@ pub const TWO_SECONDS: &[u8] = include_bytes!("../tests/data/two-seconds.mp4");
 
 /// Adds the `mtxi` box with which MediaMTX marks a segment file.
 ///
-/// The byte `run` is repeated to form the ID of the uninterrupted recording that the segment belongs to. `dts` is the
-/// segment's start in nanoseconds since the start of that recording, and `ntp` is the same instant in nanoseconds since
-/// the Unix epoch.
+/// The byte `run` is repeated to form the ID of the uninterrupted recording that the segment
+/// belongs to. `dts` is the segment's start in nanoseconds since the start of that recording, and
+/// `ntp` is the same instant in nanoseconds since the Unix epoch.
 pub fn as_segment(file: &[u8], run: u8, number: u64, dts: i64, ntp: i64) -> Vec<u8> {
-    let fields = [&[0; 4][..], &[run; 16], &number.to_be_bytes(), &dts.to_be_bytes(), &ntp.to_be_bytes()].concat();
-    let (mut out, mut user_data) = (Vec::new(), Vec::new());
+    let fields = [
+        &[0; 4][..],
+        &[run; 16],
+        &number.to_be_bytes(),
+        &dts.to_be_bytes(),
+        &ntp.to_be_bytes(),
+    ]
+    .concat();
+    let mut out = Vec::new();
+    let mut user_data = Vec::new();
     write_box(&mut user_data, b"mtxi", &fields);
+
     for (kind, body) in boxes(file) {
         let mut body = body.to_vec();
         if kind == b"moov" {
@@ -30,48 +39,82 @@ pub fn as_segment(file: &[u8], run: u8, number: u64, dts: i64, ntp: i64) -> Vec<
     out
 }
 
-/// Returns a file with one video frame and one audio frame for each number, at 25 fps from time 0. Multiples of 25 are
-/// keyframes. The frames contain only their numbers, so they cannot be decoded.
+/// Returns a file with one video frame and one audio frame for each number, at 25 fps from time 0.
+/// Multiples of 25 are keyframes. The frames contain only their numbers, so they cannot be decoded.
 pub fn numbered_frames(numbers: &[u32]) -> Vec<u8> {
-    let (mut demuxer, mut writer) = (Demuxer::default(), FragmentWriter::default());
+    let mut demuxer = Demuxer::default();
+    let mut writer = FragmentWriter::default();
     demuxer.push(TWO_SECONDS).expect("the fixture is valid");
     let frame = |(index, number): (i64, &u32)| {
         let keyframe = number.is_multiple_of(25);
         let slice = [0, 0, 0, 5, if keyframe { 0x65 } else { 0x41 }];
         let data = Bytes::from([&slice[..], &number.to_be_bytes()].concat());
-        let video =
-            MediaSample { track: 0, dts: index * 3_600, duration: 3_600, composition_offset: 0, keyframe, data };
-        [MediaSample { track: 1, dts: index * 320, duration: 320, keyframe: true, ..video.clone() }, video]
+        let video = MediaSample {
+            track: 0,
+            dts: index * 3_600,
+            duration: 3_600,
+            composition_offset: 0,
+            keyframe,
+            data,
+        };
+        [
+            MediaSample {
+                track: 1,
+                dts: index * 320,
+                duration: 320,
+                keyframe: true,
+                ..video.clone()
+            },
+            video,
+        ]
     };
+
     let samples: Vec<MediaSample> = (0..).zip(numbers).flat_map(frame).collect();
     let init = demuxer.init().expect("the fixture has tracks");
-    samples.chunks(10).flat_map(|fragment| writer.write(init, fragment).expect("the samples are valid")).collect()
+    samples
+        .chunks(10)
+        .flat_map(|fragment| writer.write(init, fragment).expect("the samples are valid"))
+        .collect()
 }
 
 /// Returns the numbers of the video frames that [`numbered_frames`] created.
 pub fn numbers(samples: &[MediaSample]) -> Vec<u32> {
-    let number = |sample: &MediaSample| u32::from_be_bytes(*sample.data.last_chunk().expect("a numbered frame"));
-    samples.iter().filter(|sample| sample.track == 0).map(number).collect()
+    let number = |sample: &MediaSample| {
+        u32::from_be_bytes(*sample.data.last_chunk().expect("a numbered frame"))
+    };
+    samples
+        .iter()
+        .filter(|sample| sample.track == 0)
+        .map(number)
+        .collect()
 }
 
-/// Returns the numbers of the video frames in a fragmented MP4 test file, as [`numbers`] does for samples.
+/// Returns the numbers of the video frames in a fragmented MP4 test file, as [`numbers`] does for
+/// samples.
 pub fn numbers_in(file: &[u8]) -> Vec<u32> {
     numbers(&Demuxer::default().push(file).expect("a valid file"))
 }
 
-/// Returns two consecutive two-second segment files, at Unix times 1,000 s and 1,002 s, one hour into an uninterrupted
-/// recording.
+/// Returns two consecutive two-second segment files, at Unix times 1,000 s and 1,002 s, one hour
+/// into an uninterrupted recording.
 pub fn run() -> [Vec<u8>; 2] {
     let of_number = |number: i64| {
         let since = number * 2 * 1_000_000_000;
-        as_segment(TWO_SECONDS, 0xab, number as u64, 3_600_000_000_000 + since, 1_000_000_000_000 + since)
+        as_segment(
+            TWO_SECONDS,
+            0xab,
+            number as u64,
+            3_600_000_000_000 + since,
+            1_000_000_000_000 + since,
+        )
     };
     [of_number(0), of_number(1)]
 }
 
 /// Cuts `from..to` out of `segments`, feeding them in chunks of `piece` bytes.
 pub fn cut(segments: &[Vec<u8>], from: u64, to: u64, piece: usize) -> Vec<u8> {
-    let (mut cut, mut out) = (Cut::new(UnixMillis(from), UnixMillis(to)), Vec::new());
+    let mut cut = Cut::new(UnixMillis(from), UnixMillis(to));
+    let mut out = Vec::new();
     for segment in segments {
         cut.next_segment();
         for piece in segment.chunks(piece) {

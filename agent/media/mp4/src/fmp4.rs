@@ -1,8 +1,8 @@
-//! An incremental parser for the fragmented MP4 that MediaMTX records and plays back (ISO/IEC 14496-12 and -15). It
-//! does no I/O.
+//! An incremental parser for the fragmented MP4 that MediaMTX records and plays back (ISO/IEC
+//! 14496-12 and -15). It does no I/O.
 //!
-//! All input comes from the network, so sizes are bounded and malformed data causes an error, never a panic. A
-//! truncated file yields the samples of its complete fragments.
+//! All input comes from the network, so sizes are bounded and malformed data causes an error, never
+//! a panic. A truncated file yields the samples of its complete fragments.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -15,7 +15,8 @@ use mtxfleet_wire::UnixMillis;
 
 use crate::boxes::{MDAT, NON_SYNC, boxes, next_box, track_samples, without_user_data};
 
-/// The maximum number of samples examined per track and fragment. A one-second fragment has a few hundred at most.
+/// The maximum number of samples examined per track and fragment. A one-second fragment has a few
+/// hundred at most.
 const MAX_SAMPLES: usize = 100_000;
 
 #[derive(Debug, thiserror::Error)]
@@ -33,13 +34,13 @@ pub enum Fmp4Error {
 /// One access unit of the first video track.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sample {
-    /// The decode time in track ticks. It counts from the requested start of playback or, for a segment file, from when
-    /// MediaMTX last started recording.
+    /// The decode time in track ticks. It counts from the requested start of playback or, for a
+    /// segment file, from when MediaMTX last started recording.
     pub dts: i64,
     /// The presentation time, on the same timeline as `dts`.
     pub pts: i64,
-    /// The number of ticks until the next sample. MediaMTX uses 0 for pre-roll samples that are sent only for the
-    /// decoder. Their times are meaningless.
+    /// The number of ticks until the next sample. MediaMTX uses 0 for pre-roll samples that are
+    /// sent only for the decoder. Their times are meaningless.
     pub duration: u32,
     pub keyframe: bool,
     /// The file offset of the sample's fragment.
@@ -48,16 +49,18 @@ pub struct Sample {
     pub nals: Vec<Bytes>,
 }
 
-/// The segment metadata that MediaMTX writes into each recording file (box `mtxi`, see its `internal/recordstore`).
+/// The segment metadata that MediaMTX writes into each recording file (box `mtxi`, see its
+/// `internal/recordstore`).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Segment {
-    /// The hexadecimal ID of the uninterrupted recording that the segment belongs to. It changes whenever recording
-    /// restarts.
+    /// The hexadecimal ID of the uninterrupted recording that the segment belongs to. It changes
+    /// whenever recording restarts.
     pub run: String,
-    /// The index of the segment within one uninterrupted recording. Consecutive segments are contiguous.
+    /// The index of the segment within one uninterrupted recording. Consecutive segments are
+    /// contiguous.
     pub number: u64,
-    /// The segment's start in nanoseconds since MediaMTX last started recording. The next field, `ntp`, is the same
-    /// instant in nanoseconds since the Unix epoch.
+    /// The segment's start in nanoseconds since MediaMTX last started recording. The next field,
+    /// `ntp`, is the same instant in nanoseconds since the Unix epoch.
     pub dts: i64,
     pub ntp: i64,
 }
@@ -65,7 +68,8 @@ pub struct Segment {
 impl Segment {
     /// Converts a decode time to a capture time since the Unix epoch.
     pub fn wall(&self, dts: i64, timescale: u32) -> Duration {
-        let since = i128::from(dts) * 1_000_000_000 / i128::from(timescale.max(1)) - i128::from(self.dts);
+        let since =
+            i128::from(dts) * 1_000_000_000 / i128::from(timescale.max(1)) - i128::from(self.dts);
         Duration::from_nanos(u64::try_from(i128::from(self.ntp) + since).unwrap_or_default())
     }
 
@@ -75,7 +79,12 @@ impl Segment {
         // Skip the version and flags.
         let mut body = body.get(4..44)?;
         let run = format!("{:032x}", body.get_u128());
-        Some(Self { run, number: body.get_u64(), dts: body.get_i64(), ntp: body.get_i64() })
+        Some(Self {
+            run,
+            number: body.get_u64(),
+            dts: body.get_i64(),
+            ntp: body.get_i64(),
+        })
     }
 }
 
@@ -103,18 +112,21 @@ pub struct Parser {
     samples: VecDeque<Sample>,
     /// The file offset of the next box.
     at: u64,
-    /// A segment number and a file offset, for a partial download. In that segment, the input skips from the end of the
-    /// `moov` box to this offset.
+    /// A segment number and a file offset, for a partial download. In that segment, the input skips
+    /// from the end of the `moov` box to this offset.
     resumes_at: Option<(u64, u64)>,
     /// The file offset of the end of the last complete fragment.
     whole: u64,
 }
 
 impl Parser {
-    /// Creates a parser for a partial download of segment `number`: its header, followed by the file from offset `at`.
-    /// Any other segment is parsed as a complete file.
+    /// Creates a parser for a partial download of segment `number`: its header, followed by the
+    /// file from offset `at`. Any other segment is parsed as a complete file.
     pub fn resuming(number: u64, at: u64) -> Self {
-        Self { resumes_at: Some((number, at)), ..Self::default() }
+        Self {
+            resumes_at: Some((number, at)),
+            ..Self::default()
+        }
     }
 
     /// Parses the next chunk of input.
@@ -135,9 +147,14 @@ impl Parser {
                     let is_video = |trak: &&Trak| trak.mdia.hdlr.handler == FourCC::new(b"vide");
                     let main = moov.trak.iter().find(is_video).or(moov.trak.first());
                     self.main = main.map(|trak| trak.tkhd.track_id);
-                    self.timescales = moov.trak.iter().map(|it| (it.tkhd.track_id, it.mdia.mdhd.timescale)).collect();
+                    self.timescales = moov
+                        .trak
+                        .iter()
+                        .map(|it| (it.tkhd.track_id, it.mdia.mdhd.timescale))
+                        .collect();
                     self.segment = Segment::of_user_data(&user_data);
                     self.described = true;
+
                     let number = self.segment.as_ref().map(|segment| segment.number);
                     let resumes_at = self.resumes_at.filter(|(of, _)| Some(*of) == number);
                     self.at = resumes_at.map_or(self.at, |(_, at)| self.at.max(at));
@@ -156,6 +173,7 @@ impl Parser {
                 _ => {}
             }
         }
+
         Ok(())
     }
 
@@ -166,7 +184,10 @@ impl Parser {
 
     /// Returns a track's ticks per second, or 0 for an unknown track.
     pub fn timescale(&self, track: u64) -> u32 {
-        u32::try_from(track).ok().and_then(|track| self.timescales.get(&track).copied()).unwrap_or_default()
+        u32::try_from(track)
+            .ok()
+            .and_then(|track| self.timescales.get(&track).copied())
+            .unwrap_or_default()
     }
 
     /// Returns the segment metadata, if the file has any.
@@ -174,44 +195,68 @@ impl Parser {
         self.segment.as_ref()
     }
 
-    /// Returns the start time, by the recording node's clock, of the fragment whose `moof` has been parsed but whose
-    /// `mdat` has not.
+    /// Returns the start time, by the recording node's clock, of the fragment whose `moof` has been
+    /// parsed but whose `mdat` has not.
     pub fn next_begin(&self) -> Option<UnixMillis> {
-        self.times(self.fragment.as_ref()?.0.traf.first()?).map(|times| UnixMillis(millis(times.start)))
+        self.times(self.fragment.as_ref()?.0.traf.first()?)
+            .map(|times| UnixMillis(millis(times.start)))
     }
 
-    /// Returns the latest end time among the tracks of the fragment whose `moof` has been parsed but whose `mdat` has
-    /// not.
+    /// Returns the latest end time among the tracks of the fragment whose `moof` has been parsed
+    /// but whose `mdat` has not.
     pub fn next_end(&self) -> Option<UnixMillis> {
         let tracks = self.fragment.as_ref()?.0.traf.iter();
-        tracks.filter_map(|track| self.times(track)).map(|times| UnixMillis(millis(times.end))).max()
+        tracks
+            .filter_map(|track| self.times(track))
+            .map(|times| UnixMillis(millis(times.end)))
+            .max()
     }
 
     /// Returns the time range of a fragment of this segment, and whether it has a keyframe.
     ///
-    /// The range is that of the file's first video track, or of the fragment's first track if the fragment has no
-    /// video.
+    /// The range is that of the file's first video track, or of the fragment's first track if the
+    /// fragment has no video.
     pub fn extent(&self, fragment: &[u8]) -> Option<(Range<Duration>, bool)> {
         let (_, moof) = boxes(fragment).find(|(kind, _)| kind == b"moof")?;
         let tracks = Moof::decode_body(&mut &moof[..]).ok()?.traf;
-        let main = tracks.iter().find(|track| Some(track.tfhd.track_id) == self.main);
+        let main = tracks
+            .iter()
+            .find(|track| Some(track.tfhd.track_id) == self.main);
         let has_keyframe = main.is_some_and(|track| {
-            let flags = |sample: TrunEntry| sample.flags.or(track.tfhd.default_sample_flags).unwrap_or(0);
+            let flags = |sample: TrunEntry| {
+                sample
+                    .flags
+                    .or(track.tfhd.default_sample_flags)
+                    .unwrap_or(0)
+            };
             samples(track).any(|sample| flags(sample) & NON_SYNC == 0)
         });
+
         Some((self.times(main.or(tracks.first())?)?, has_keyframe))
     }
 
     /// Returns the time range of one track in a fragment, as durations since the Unix epoch.
     fn times(&self, track: &Traf) -> Option<Range<Duration>> {
-        let (segment, timescale) = (self.segment.as_ref()?, *self.timescales.get(&track.tfhd.track_id)?);
+        let segment = self.segment.as_ref()?;
+        let timescale = *self.timescales.get(&track.tfhd.track_id)?;
         let wall = |ticks: i128| {
             let since = (ticks * 1_000_000_000).checked_div(i128::from(timescale))?;
-            u64::try_from(i128::from(segment.ntp) + since).ok().map(Duration::from_nanos)
+            u64::try_from(i128::from(segment.ntp) + since)
+                .ok()
+                .map(Duration::from_nanos)
         };
         let begin = i128::from(track.tfdt.as_ref()?.base_media_decode_time);
-        let lasts = |sample: TrunEntry| sample.duration.or(track.tfhd.default_sample_duration).unwrap_or(0);
-        let end = begin + samples(track).map(|sample| i128::from(lasts(sample))).sum::<i128>();
+        let lasts = |sample: TrunEntry| {
+            sample
+                .duration
+                .or(track.tfhd.default_sample_duration)
+                .unwrap_or(0)
+        };
+        let end = begin
+            + samples(track)
+                .map(|sample| i128::from(lasts(sample)))
+                .sum::<i128>();
+
         Some(wall(begin)?..wall(end)?)
     }
 
@@ -220,14 +265,24 @@ impl Parser {
         self.whole
     }
 
-    /// Returns whether the `moov` box has been parsed, which makes the result of [`Parser::video`] final.
+    /// Returns whether the `moov` box has been parsed, which makes the result of [`Parser::video`]
+    /// final.
     pub const fn is_described(&self) -> bool {
         self.described
     }
 
-    /// Queues the video samples of a fragment. `before` is the number of bytes from the start of the `moof` to `data`.
-    fn fragment_samples(&mut self, moof: &Moof, begin: u64, before: usize, data: &Bytes) -> Result<(), Fmp4Error> {
-        let Some(video) = self.video else { return Ok(()) };
+    /// Queues the video samples of a fragment. `before` is the number of bytes from the start of
+    /// the `moof` to `data`.
+    fn fragment_samples(
+        &mut self,
+        moof: &Moof,
+        begin: u64,
+        before: usize,
+        data: &Bytes,
+    ) -> Result<(), Fmp4Error> {
+        let Some(video) = self.video else {
+            return Ok(());
+        };
         let line = self.segment.as_ref().map_or(0, |segment| {
             // Round to the nearest tick.
             let ticks = i128::from(segment.dts) * i128::from(video.timescale) * 2 / 1_000_000_000;
@@ -235,16 +290,28 @@ impl Parser {
         });
         for sample in track_samples(moof, video.id, before, data)? {
             let dts = sample.dts.checked_add(line).ok_or(Fmp4Error::Outside)?;
-            let pts = dts.checked_add(sample.composition_offset).ok_or(Fmp4Error::Outside)?;
-            let (duration, keyframe, nals) =
-                (sample.duration, sample.keyframe, nal_units(sample.data, video.length_size)?);
-            self.samples.push_back(Sample { dts, pts, duration, keyframe, at: begin, nals });
+            let pts = dts
+                .checked_add(sample.composition_offset)
+                .ok_or(Fmp4Error::Outside)?;
+            let duration = sample.duration;
+            let keyframe = sample.keyframe;
+            let nals = nal_units(sample.data, video.length_size)?;
+            self.samples.push_back(Sample {
+                dts,
+                pts,
+                duration,
+                keyframe,
+                at: begin,
+                nals,
+            });
         }
+
         Ok(())
     }
 }
 
-/// Yields the access units of the video track. After `None`, more can follow once more input has been pushed.
+/// Yields the access units of the video track. After `None`, more can follow once more input has
+/// been pushed.
 impl Iterator for Parser {
     type Item = Sample;
 
@@ -258,20 +325,37 @@ fn millis(time: Duration) -> u64 {
 }
 
 fn samples(track: &Traf) -> impl Iterator<Item = TrunEntry> {
-    track.trun.iter().flat_map(|run| run.samples.iter()).take(MAX_SAMPLES)
+    track
+        .trun
+        .iter()
+        .flat_map(|run| run.samples.iter())
+        .take(MAX_SAMPLES)
 }
 
 pub(crate) fn video_track(trak: &Trak) -> Option<VideoTrack> {
-    let found = trak.mdia.minf.stbl.stsd.codecs.iter().find_map(|entry| match entry {
-        SampleEntry::Avc1(avc) => Some((Codec::H264, avc.avcc.length_size)),
-        SampleEntry::Avc3(avc) => Some((Codec::H264, avc.avcc.length_size)),
-        SampleEntry::Hev1(hevc) => Some((Codec::H265, hevc.hvcc.length_size_minus_one + 1)),
-        SampleEntry::Hvc1(hevc) => Some((Codec::H265, hevc.hvcc.length_size_minus_one + 1)),
-        _ => None,
-    });
+    let found = trak
+        .mdia
+        .minf
+        .stbl
+        .stsd
+        .codecs
+        .iter()
+        .find_map(|entry| match entry {
+            SampleEntry::Avc1(avc) => Some((Codec::H264, avc.avcc.length_size)),
+            SampleEntry::Avc3(avc) => Some((Codec::H264, avc.avcc.length_size)),
+            SampleEntry::Hev1(hevc) => Some((Codec::H265, hevc.hvcc.length_size_minus_one + 1)),
+            SampleEntry::Hvc1(hevc) => Some((Codec::H265, hevc.hvcc.length_size_minus_one + 1)),
+            _ => None,
+        });
+
     let (codec, length_size) = found.filter(|(_, length)| (1..=4).contains(length))?;
     let timescale = trak.mdia.mdhd.timescale.max(1);
-    Some(VideoTrack { id: trak.tkhd.track_id, codec, timescale, length_size: usize::from(length_size) })
+    Some(VideoTrack {
+        id: trak.tkhd.track_id,
+        codec,
+        timescale,
+        length_size: usize::from(length_size),
+    })
 }
 
 /// Splits a sample into its length-prefixed NAL units (ISO/IEC 14496-15), omitting empty ones.
@@ -281,15 +365,20 @@ pub(crate) fn nal_units(mut sample: Bytes, length_size: usize) -> Result<Vec<Byt
         if sample.len() < length_size {
             return Err(Fmp4Error::Outside);
         }
-        let length = sample.split_to(length_size).iter().fold(0, |sum, byte| sum << 8 | usize::from(*byte));
+        let length = sample
+            .split_to(length_size)
+            .iter()
+            .fold(0, |sum, byte| sum << 8 | usize::from(*byte));
         if length > sample.len() {
             return Err(Fmp4Error::Outside);
         }
+
         let nal = sample.split_to(length);
         if !nal.is_empty() {
             nals.push(nal);
         }
     }
+
     Ok(nals)
 }
 

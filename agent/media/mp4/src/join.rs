@@ -1,8 +1,9 @@
-//! Joins recordings of one camera from several sources into one sequence of samples, with every frame once.
+//! Joins recordings of one camera from several sources into one sequence of samples, with every
+//! frame once.
 //!
-//! When a camera moves, two nodes record it for a few seconds, each by its own clock. The joiner therefore finds the
-//! last frame of one piece in the next piece by its content, and continues after it. It falls back to the clocks only
-//! if the pieces share no frame.
+//! When a camera moves, two nodes record it for a few seconds, each by its own clock. The joiner
+//! therefore finds the last frame of one piece in the next piece by its content, and continues
+//! after it. It falls back to the clocks only if the pieces share no frame.
 //!
 //! ```text
 //!  piece 1   K . . . K . . . K . .
@@ -20,22 +21,24 @@ use crate::fmp4::Fmp4Error;
 
 /// How long two consecutive recordings should overlap when they are requested for joining.
 ///
-/// It is also the largest clock difference between two nodes at which their recordings can still be joined exactly.
+/// It is also the largest clock difference between two nodes at which their recordings can still be
+/// joined exactly.
 pub const OVERLAP: Duration = Duration::from_secs(10);
 
-/// The number of recent frame hashes that are kept to find where the next recording continues. It covers twice the
-/// [`OVERLAP`] at 100 frames per second.
+/// The number of recent frame hashes that are kept to find where the next recording continues. It
+/// covers twice the [`OVERLAP`] at 100 frames per second.
 const HISTORY_FRAMES: usize = 2_000;
 
-/// The number of consecutive frames that must be equal in two recordings to join them there. One frame is not enough,
-/// because a still scene can repeat a frame byte for byte.
+/// The number of consecutive frames that must be equal in two recordings to join them there. One
+/// frame is not enough, because a still scene can repeat a frame byte for byte.
 const MATCH_FRAMES: usize = 8;
 
-/// The number of frames at the end of a node's recording that may be damaged, because the camera's connection closed.
+/// The number of frames at the end of a node's recording that may be damaged, because the camera's
+/// connection closed.
 const DAMAGED_FRAMES: usize = 3;
 
-/// The maximum number of bytes of a recording that are buffered while searching for the frame at which it continues the
-/// previous recording.
+/// The maximum number of bytes of a recording that are buffered while searching for the frame at
+/// which it continues the previous recording.
 const MAX_PENDING_BYTES: usize = 64 << 20;
 
 #[derive(Debug, thiserror::Error)]
@@ -46,8 +49,8 @@ pub enum JoinError {
     CodecChanged,
 }
 
-/// Joins several recordings (pieces) of one camera into one. For each in order, call [`Joiner::begin`], then
-/// [`Joiner::push`] for each chunk, then [`Joiner::finish`].
+/// Joins several recordings (pieces) of one camera into one. For each in order, call
+/// [`Joiner::begin`], then [`Joiner::push`] for each chunk, then [`Joiner::finish`].
 #[derive(Debug, Default)]
 pub struct Joiner {
     /// The tracks of the output. They are taken from the first input recording that has a frame.
@@ -56,8 +59,8 @@ pub struct Joiner {
     origin: i128,
     /// For each track, the end of its last sample in the output.
     ends: Vec<Option<i64>>,
-    /// The hashes of the output's last video frames, oldest first. They are used to find where the next recording
-    /// continues the output.
+    /// The hashes of the output's last video frames, oldest first. They are used to find where the
+    /// next recording continues the output.
     history: VecDeque<u64>,
     piece: Piece,
 }
@@ -65,33 +68,39 @@ pub struct Joiner {
 #[derive(Debug, Default)]
 struct Piece {
     demuxer: Demuxer,
-    /// The start time with which this input recording was requested, in nanoseconds since the Unix epoch.
+    /// The start time with which this input recording was requested, in nanoseconds since the Unix
+    /// epoch.
     requested: i128,
-    /// The time from which this input recording's samples are dropped, in nanoseconds since the Unix epoch.
+    /// The time from which this input recording's samples are dropped, in nanoseconds since the
+    /// Unix epoch.
     end: Option<i128>,
-    /// For each track of this input recording, the index of the matching track in the output. Empty until the recording
-    /// has a sample.
+    /// For each track of this input recording, the index of the matching track in the output. Empty
+    /// until the recording has a sample.
     tracks: Vec<Option<usize>>,
-    /// The samples that were read while searching for the frame at which this recording continues the output. Their
-    /// `track` field already holds the index of the output track.
+    /// The samples that were read while searching for the frame at which this recording continues
+    /// the output. Their `track` field already holds the index of the output track.
     pending: Vec<MediaSample>,
-    /// The nanoseconds to add to this input recording's times to place them on the output's timeline. `None` until the
-    /// frame at which it continues the output is found.
+    /// The nanoseconds to add to this input recording's times to place them on the output's
+    /// timeline. `None` until the frame at which it continues the output is found.
     shift: Option<i128>,
 }
 
 impl Joiner {
-    /// Starts the next input recording. `start` is the time from which it was requested, which is where the timeline of
-    /// MediaMTX's playback starts.
+    /// Starts the next input recording. `start` is the time from which it was requested, which is
+    /// where the timeline of MediaMTX's playback starts.
     pub fn begin(&mut self, start: UnixMillis) {
-        self.piece = Piece { requested: i128::from(start.0) * 1_000_000, ..Piece::default() };
+        self.piece = Piece {
+            requested: i128::from(start.0) * 1_000_000,
+            ..Piece::default()
+        };
     }
 
-    /// Cuts the current input recording where both the output and the recording's own clock have reached `end`.
+    /// Cuts the current input recording where both the output and the recording's own clock have
+    /// reached `end`.
     ///
-    /// A node that takes over a camera first receives the frames since the last keyframe, so it records every frame
-    /// with a later time than the previous node. Request its recording up to [`OVERLAP`] past `end`, or the clip ends
-    /// early.
+    /// A node that takes over a camera first receives the frames since the last keyframe, so it
+    /// records every frame with a later time than the previous node. Request its recording up to
+    /// [`OVERLAP`] past `end`, or the clip ends early.
     pub fn end_at(&mut self, end: UnixMillis) {
         self.piece.end = Some(i128::from(end.0) * 1_000_000);
     }
@@ -108,7 +117,8 @@ impl Joiner {
         u64::try_from(end / 1_000_000).ok().map(UnixMillis)
     }
 
-    /// Reads the next chunk of the current input recording, and returns the output samples that it completes.
+    /// Reads the next chunk of the current input recording, and returns the output samples that it
+    /// completes.
     ///
     /// # Errors
     ///
@@ -118,14 +128,23 @@ impl Joiner {
         if samples.is_empty() {
             return Ok(samples);
         }
+
         if self.piece.tracks.is_empty() {
             self.map_tracks()?;
         }
         let tracks = &self.piece.tracks;
-        let mapped =
-            samples.into_iter().filter_map(|sample| Some(MediaSample { track: tracks[sample.track]?, ..sample }));
+        let mapped = samples.into_iter().filter_map(|sample| {
+            Some(MediaSample {
+                track: tracks[sample.track]?,
+                ..sample
+            })
+        });
         self.piece.pending.extend(mapped);
-        Ok(if self.piece.shift.is_some() || self.has_read_enough() { self.flush() } else { Vec::new() })
+        Ok(if self.piece.shift.is_some() || self.has_read_enough() {
+            self.flush()
+        } else {
+            Vec::new()
+        })
     }
 
     /// Ends the current input recording and returns its remaining output samples.
@@ -134,20 +153,25 @@ impl Joiner {
     }
 
     fn map_tracks(&mut self) -> Result<(), JoinError> {
-        let Some(piece) = self.piece.demuxer.init() else { return Ok(()) };
+        let Some(piece) = self.piece.demuxer.init() else {
+            return Ok(());
+        };
         if self.init.is_none() {
             self.origin = piece.origin.unwrap_or(self.piece.requested);
             self.ends = vec![None; piece.tracks.len()];
             self.piece.shift = Some(0);
         }
+
         let output = self.init.get_or_insert_with(|| piece.clone());
         let mut tracks = Vec::new();
         for track in &piece.tracks {
             let is_free = |index: &usize| !tracks.contains(&Some(*index));
-            let found =
-                (0..output.tracks.len()).filter(is_free).find(|index| output.tracks[*index].is_compatible(track));
+            let found = (0..output.tracks.len())
+                .filter(is_free)
+                .find(|index| output.tracks[*index].is_compatible(track));
             tracks.push(found);
         }
+
         if !tracks.contains(&Some(output.main)) {
             return Err(JoinError::CodecChanged);
         }
@@ -155,34 +179,55 @@ impl Joiner {
         Ok(())
     }
 
-    /// Returns the offset between the current input recording's timeline and the output's timeline according to their
-    /// clocks, in nanoseconds.
+    /// Returns the offset between the current input recording's timeline and the output's timeline
+    /// according to their clocks, in nanoseconds.
     fn shift_by_clock(&self) -> i128 {
-        self.piece.demuxer.init().and_then(|init| init.origin).unwrap_or(self.piece.requested) - self.origin
+        self.piece
+            .demuxer
+            .init()
+            .and_then(|init| init.origin)
+            .unwrap_or(self.piece.requested)
+            - self.origin
     }
 
-    /// Whether the buffered samples of the current input recording reach so far past the end of the output that they
-    /// must contain the frame that continues it.
+    /// Whether the buffered samples of the current input recording reach so far past the end of the
+    /// output that they must contain the frame that continues it.
     fn has_read_enough(&self) -> bool {
         let Some(init) = &self.init else { return false };
         let track = &init.tracks[init.main];
-        let limit = track.nanos(self.ends[init.main].unwrap_or_default()) + OVERLAP.as_nanos() as i128;
+        let limit =
+            track.nanos(self.ends[init.main].unwrap_or_default()) + OVERLAP.as_nanos() as i128;
         let pending = &self.piece.pending;
         let mut frames = pending.iter().filter(|sample| sample.track == init.main);
-        frames.next_back().is_some_and(|last| track.nanos(last.dts) + self.shift_by_clock() > limit)
-            || pending.iter().map(|sample| sample.data.len()).sum::<usize>() > MAX_PENDING_BYTES
+        frames
+            .next_back()
+            .is_some_and(|last| track.nanos(last.dts) + self.shift_by_clock() > limit)
+            || pending
+                .iter()
+                .map(|sample| sample.data.len())
+                .sum::<usize>()
+                > MAX_PENDING_BYTES
     }
 
-    /// Moves the buffered samples of the current input recording to the output's timeline, and returns those that the
-    /// output does not have yet.
+    /// Moves the buffered samples of the current input recording to the output's timeline, and
+    /// returns those that the output does not have yet.
     fn flush(&mut self) -> Vec<MediaSample> {
         let mut samples = std::mem::take(&mut self.piece.pending);
-        let Some(init) = &self.init else { return Vec::new() };
+        let Some(init) = &self.init else {
+            return Vec::new();
+        };
+
         let shift = match self.piece.shift {
             Some(shift) => shift,
             None => {
-                let frames: Vec<&MediaSample> = samples.iter().filter(|sample| sample.track == init.main).collect();
-                let Some((mut skipped, shift)) = self.find_join(init, &frames) else { return Vec::new() };
+                let frames: Vec<&MediaSample> = samples
+                    .iter()
+                    .filter(|sample| sample.track == init.main)
+                    .collect();
+                let Some((mut skipped, shift)) = self.find_join(init, &frames) else {
+                    return Vec::new();
+                };
+
                 samples.retain(|sample| {
                     let is_skipped = sample.track == init.main && skipped > 0;
                     skipped -= usize::from(is_skipped);
@@ -191,35 +236,45 @@ impl Joiner {
                 *self.piece.shift.insert(shift)
             }
         };
-        let limit = self.piece.end.map(|end| end - self.origin + (shift - self.shift_by_clock()).max(0));
+
+        let limit = self
+            .piece
+            .end
+            .map(|end| end - self.origin + (shift - self.shift_by_clock()).max(0));
         samples.retain_mut(|sample| {
             let track = &init.tracks[sample.track];
             sample.dts = sample.dts.saturating_add(track.ticks(shift));
             if limit.is_some_and(|limit| track.nanos(sample.dts) >= limit) {
                 return false;
             }
+
             let end = &mut self.ends[sample.track];
             if sample.track == init.main {
-                // A recording from the archive starts with the whole fragment that contains the keyframe, so skip the
-                // frames before that keyframe.
+                // A recording from the archive starts with the whole fragment that contains the
+                // keyframe, so skip the frames before that keyframe.
                 if end.is_none() && !sample.keyframe {
                     return false;
                 }
                 self.history.push_back(track.hash(sample));
-            } else if end.is_some_and(|end| sample.dts.saturating_add(i64::from(sample.duration / 2)) < end) {
+            } else if end
+                .is_some_and(|end| sample.dts.saturating_add(i64::from(sample.duration / 2)) < end)
+            {
                 return false;
             }
+
             *end = Some(sample.end());
             true
         });
-        self.history.drain(..self.history.len().saturating_sub(HISTORY_FRAMES));
+
+        self.history
+            .drain(..self.history.len().saturating_sub(HISTORY_FRAMES));
         samples
     }
 
     /// Finds where the current input recording continues the output.
     ///
-    /// Returns how many of its `frames` to skip, and the nanoseconds to add to their times. Returns `None` if no frame
-    /// can continue the output.
+    /// Returns how many of its `frames` to skip, and the nanoseconds to add to their times. Returns
+    /// `None` if no frame can continue the output.
     fn find_join(&self, init: &Init, frames: &[&MediaSample]) -> Option<(usize, i128)> {
         let track = &init.tracks[init.main];
         let end = track.nanos(self.ends[init.main].unwrap_or_default());
@@ -230,9 +285,14 @@ impl Joiner {
 
         for damaged in 0..=DAMAGED_FRAMES.min(self.history.len().saturating_sub(1)) {
             let known = || self.history.iter().rev().skip(damaged).take(MATCH_FRAMES);
-            let matches = |count: &usize| known().zip(hashes[..count - damaged].iter().rev()).all(|(a, b)| a == b);
+            let matches = |count: &usize| {
+                known()
+                    .zip(hashes[..count - damaged].iter().rev())
+                    .all(|(a, b)| a == b)
+            };
             let candidates = (damaged + 1..=frames.len()).filter(matches);
-            let plausible = candidates.filter(|count| clock_error(count) <= OVERLAP.as_nanos() as i128 + NANOS);
+            let plausible =
+                candidates.filter(|count| clock_error(count) <= OVERLAP.as_nanos() as i128 + NANOS);
             if let Some(count) = plausible.min_by_key(clock_error) {
                 return Some((count, shift_after(count)));
             }
@@ -244,10 +304,13 @@ impl Joiner {
         if frames.is_empty() || start(&0) < end && hashes.iter().all(|hash| known.contains(hash)) {
             return None;
         }
-        // No frame matches, so decoding must restart at a keyframe. If the times overlap, prefer repeating a few frames
-        // to losing some.
+
+        // No frame matches, so decoding must restart at a keyframe. If the times overlap, prefer
+        // repeating a few frames to losing some.
         let keyframes = || (0..frames.len()).filter(|index| frames[*index].keyframe);
-        let first = keyframes().rfind(|index| start(index) <= end).or_else(|| keyframes().next())?;
+        let first = keyframes()
+            .rfind(|index| start(index) <= end)
+            .or_else(|| keyframes().next())?;
         Some((first, by_clock + (end - start(&first)).max(0)))
     }
 }

@@ -1,5 +1,5 @@
-//! Reads and writes the MP4 files of recordings, without doing any network I/O. Agents use it to serve, archive and
-//! join recordings, and workers use it to recover frames from them.
+//! Reads and writes the MP4 files of recordings, without doing any network I/O. Agents use it to
+//! serve, archive and join recordings, and workers use it to recover frames from them.
 //!
 //! | Module | Purpose |
 //! |---|---|

@@ -1,5 +1,6 @@
-//! Reads MediaMTX's recording segment files (`recordFormat: fmp4`) for the agents that serve them. It identifies a
-//! file, finds the end of its complete data and indexes its frames. A truncated file is read as far as possible.
+//! Reads MediaMTX's recording segment files (`recordFormat: fmp4`) for the agents that serve them.
+//! It identifies a file, finds the end of its complete data and indexes its frames. A truncated
+//! file is read as far as possible.
 
 mod cut;
 
@@ -19,15 +20,15 @@ pub const MAX_HEAD_BYTES: usize = 64 << 10;
 /// The number of bytes read from disk at a time.
 const PIECE: usize = 1 << 20;
 
-/// The milliseconds indexed on each side of a requested time, to allow for clock differences and long keyframe
-/// intervals.
+/// The milliseconds indexed on each side of a requested time, to allow for clock differences and
+/// long keyframe intervals.
 const AROUND: u64 = 60_000;
 
 /// The metadata in a segment file's header.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Head {
-    /// The ID of the uninterrupted recording that the segment belongs to. Segments with the same ID have no gaps
-    /// between them.
+    /// The ID of the uninterrupted recording that the segment belongs to. Segments with the same ID
+    /// have no gaps between them.
     pub run: String,
     /// The index of the segment within one uninterrupted recording.
     pub number: u64,
@@ -38,7 +39,8 @@ pub struct Head {
 }
 
 impl Head {
-    /// Parses the first [`MAX_HEAD_BYTES`] bytes of a file. Returns `None` if the file is empty or is not a segment.
+    /// Parses the first [`MAX_HEAD_BYTES`] bytes of a file. Returns `None` if the file is empty or
+    /// is not a segment.
     #[must_use]
     pub fn parse(beginning: &[u8]) -> Option<Self> {
         let mut parser = Parser::default();
@@ -46,7 +48,12 @@ impl Head {
         let _ = parser.push(beginning.get(..end_of(beginning, b"moov")?)?);
         let segment = parser.segment()?;
         let start = UnixMillis(u64::try_from(segment.ntp / 1_000_000).ok()?);
-        Some(Self { run: segment.run.clone(), number: segment.number, start, length: parser.whole() })
+        Some(Self {
+            run: segment.run.clone(),
+            number: segment.number,
+            start,
+            length: parser.whole(),
+        })
     }
 }
 
@@ -81,10 +88,17 @@ fn parts(file: &mut (impl Read + Seek), from: u64) -> io::Result<Vec<Part>> {
         let mut header = [0; 8];
         file.seek(SeekFrom::Start(at))?;
         file.read_exact(&mut header)?;
-        let size = u64::from(u32::from_be_bytes([header[0], header[1], header[2], header[3]]));
-        Ok::<_, io::Error>((header[4..] == *kind && size >= 8 && at + size <= length).then_some(at + size))
+
+        let size = u64::from(u32::from_be_bytes([
+            header[0], header[1], header[2], header[3],
+        ]));
+        Ok::<_, io::Error>(
+            (header[4..] == *kind && size >= 8 && at + size <= length).then_some(at + size),
+        )
     };
-    let (mut parts, mut begin) = (Vec::new(), from);
+
+    let mut parts = Vec::new();
+    let mut begin = from;
     while let Some(data) = behind(begin, b"moof")?
         && let Some(end) = behind(data, b"mdat")?
     {
@@ -94,8 +108,8 @@ fn parts(file: &mut (impl Read + Seek), from: u64) -> io::Result<Vec<Part>> {
     Ok(parts)
 }
 
-/// Returns the end offset of the last complete fragment, scanning from the fragment at `from`. This excludes partial
-/// data left by a power cut or a full disk.
+/// Returns the end offset of the last complete fragment, scanning from the fragment at `from`. This
+/// excludes partial data left by a power cut or a full disk.
 ///
 /// # Errors
 /// Fails if the file cannot be read.
@@ -103,19 +117,24 @@ pub fn whole(file: &mut (impl Read + Seek), from: u64) -> io::Result<u64> {
     Ok(parts(file, from)?.last().map_or(from, |last| last.end))
 }
 
-/// Returns the end time of the file's last complete fragment over all tracks, by the node's clock. `head` is the file's
-/// header.
+/// Returns the end time of the file's last complete fragment over all tracks, by the node's clock.
+/// `head` is the file's header.
 ///
 /// # Errors
 /// Fails if the file cannot be read or has no complete fragment.
 pub fn end(file: &mut (impl Read + Seek), head: &[u8]) -> io::Result<UnixMillis> {
     let parts = parts(file, head.len() as u64)?;
     let last = parts.last().ok_or(io::ErrorKind::InvalidData)?;
-    let (mut parser, mut description) = (Parser::default(), Vec::new());
+    let mut parser = Parser::default();
+    let mut description = Vec::new();
     file.seek(SeekFrom::Start(last.begin))?;
-    file.take(last.data - last.begin).read_to_end(&mut description)?;
+    file.take(last.data - last.begin)
+        .read_to_end(&mut description)?;
+
     let read = parser.push(head).and_then(|()| parser.push(&description));
-    read.ok().and_then(|()| parser.next_end()).ok_or_else(|| io::ErrorKind::InvalidData.into())
+    read.ok()
+        .and_then(|()| parser.next_end())
+        .ok_or_else(|| io::ErrorKind::InvalidData.into())
 }
 
 /// The frames of a segment's first H.264 or H.265 track, in file order.
@@ -127,7 +146,8 @@ pub struct Index {
 /// One frame in an [`Index`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Indexed {
-    /// A hash of the frame's content. Workers compute the same hash, so they can find a frame that they received live.
+    /// A hash of the frame's content. Workers compute the same hash, so they can find a frame that
+    /// they received live.
     pub hash: u64,
     /// The presentation time in track ticks, counted from when MediaMTX last started recording.
     pub ticks: i64,
@@ -147,64 +167,99 @@ impl Index {
         Self::parse(Parser::default(), file)
     }
 
-    /// Indexes one minute on each side of `time`, because a whole file can hold an hour. If no keyframe precedes `time`
-    /// in that range, the whole file is indexed.
+    /// Indexes one minute on each side of `time`, because a whole file can hold an hour. If no
+    /// keyframe precedes `time` in that range, the whole file is indexed.
     ///
-    /// `head` is the file's header. `written` is the file's modification time, on the same clock as `time`. `written`
-    /// is needed to relate `time` to the frames, whose times may come from the camera's clock. `time` is clamped to the
-    /// file's range.
+    /// `head` is the file's header. `written` is the file's modification time, on the same clock as
+    /// `time`. `written` is needed to relate `time` to the frames, whose times may come from the
+    /// camera's clock. `time` is clamped to the file's range.
     ///
     /// # Errors
     ///
     /// See [`Self::read`].
-    pub fn near(file: &mut (impl Read + Seek), head: &[u8], time: UnixMillis, written: UnixMillis) -> io::Result<Self> {
+    pub fn near(
+        file: &mut (impl Read + Seek),
+        head: &[u8],
+        time: UnixMillis,
+        written: UnixMillis,
+    ) -> io::Result<Self> {
         let parts = parts(file, head.len() as u64)?;
-        let (Some(first), Some(last)) = (parts.first(), parts.last()) else { return Self::read(head) };
+        let (Some(first), Some(last)) = (parts.first(), parts.last()) else {
+            return Self::read(head);
+        };
+
         let mut parser = Parser::default();
         parser.push(head).map_err(|_| io::ErrorKind::InvalidData)?;
         let mut begin = |part: &Part| {
             let mut description = Vec::new();
             file.seek(SeekFrom::Start(part.begin)).ok()?;
-            file.by_ref().take(part.data - part.begin).read_to_end(&mut description).ok()?;
+            file.by_ref()
+                .take(part.data - part.begin)
+                .read_to_end(&mut description)
+                .ok()?;
             parser.push(&description).ok()?;
             parser.next_begin()
         };
-        let time = begin(last).map_or(time, |last| UnixMillis((time.0 + last.0).saturating_sub(written.0)).min(last));
+
+        let time = begin(last).map_or(time, |last| {
+            UnixMillis((time.0 + last.0).saturating_sub(written.0)).min(last)
+        });
         let time = begin(first).map_or(time, |first| time.max(first));
         let mut last_by = |by: u64| {
-            let begun = parts.partition_point(|part| begin(part).is_some_and(|begin| begin.0 <= by));
+            let begun =
+                parts.partition_point(|part| begin(part).is_some_and(|begin| begin.0 <= by));
             parts[begun.saturating_sub(1)]
         };
         let from = last_by(time.0.saturating_sub(AROUND)).begin;
         let to = last_by(time.0.saturating_add(AROUND)).end;
 
-        let number = parser.segment().map(|segment| segment.number).unwrap_or_default();
+        let number = parser
+            .segment()
+            .map(|segment| segment.number)
+            .unwrap_or_default();
         file.seek(SeekFrom::Start(from))?;
-        let near = Self::parse(Parser::resuming(number, from), head.chain(file.by_ref().take(to - from)))?;
-        if from == first.begin || near.frames.iter().any(|frame| frame.keyframe && frame.wall <= time) {
+
+        let near = Self::parse(
+            Parser::resuming(number, from),
+            head.chain(file.by_ref().take(to - from)),
+        )?;
+        if from == first.begin
+            || near
+                .frames
+                .iter()
+                .any(|frame| frame.keyframe && frame.wall <= time)
+        {
             return Ok(near);
         }
+
         file.rewind()?;
         Self::read(file)
     }
 
     fn parse(mut parser: Parser, mut file: impl Read) -> io::Result<Self> {
-        let (mut index, mut piece) = (Self::default(), vec![0; PIECE]);
+        let mut index = Self::default();
+        let mut piece = vec![0; PIECE];
         loop {
             let read = file.read(&mut piece)?;
             let damaged = parser.push(&piece[..read]).is_err();
             while let Some(sample) = parser.next() {
                 index.frames.extend(indexed(&parser, &sample));
             }
+
             if read == 0 || damaged {
-                return if parser.is_described() { Ok(index) } else { Err(io::ErrorKind::InvalidData.into()) };
+                return if parser.is_described() {
+                    Ok(index)
+                } else {
+                    Err(io::ErrorKind::InvalidData.into())
+                };
             }
         }
     }
 }
 
 fn indexed(parser: &Parser, sample: &Sample) -> Option<Indexed> {
-    let (video, segment) = (parser.video()?, parser.segment()?);
+    let video = parser.video()?;
+    let segment = parser.segment()?;
     let wall = u64::try_from(segment.wall(sample.dts, video.timescale).as_millis()).ok()?;
     Some(Indexed {
         hash: frame_hash(video.codec, &sample.nals),
@@ -217,8 +272,13 @@ fn indexed(parser: &Parser, sample: &Sample) -> Option<Indexed> {
 
 /// Returns the hash that a worker computes when it receives a frame with these NAL units over RTP.
 pub(crate) fn frame_hash(codec: Codec, units: &[Bytes]) -> u64 {
-    let packet =
-        |unit: &Bytes| RtpPacket { sequence: 0, timestamp: 0, marker: false, payload: unit.clone(), extras: None };
+    let packet = |unit: &Bytes| RtpPacket {
+        sequence: 0,
+        timestamp: 0,
+        marker: false,
+        payload: unit.clone(),
+        extras: None,
+    };
     mtxfleet_stitch::content_hash(codec, &units.iter().map(packet).collect::<Vec<_>>())
 }
 

@@ -1,4 +1,5 @@
-//! Polls the agents for the fleet's membership, one agent per poll in round-robin order. The results update `Fleet`.
+//! Polls the agents for the fleet's membership, one agent per poll in round-robin order. The
+//! results update `Fleet`.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;
@@ -12,7 +13,8 @@ use tokio::time::timeout;
 
 use crate::fleet::Fleet;
 
-/// The timeout for agent requests and DNS lookups. An unresponsive agent delays the next poll by this much.
+/// The timeout for agent requests and DNS lookups. An unresponsive agent delays the next poll by
+/// this much.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// One in this many polls goes to an agent that failed its previous poll.
@@ -21,32 +23,38 @@ const RETRY_UNRESPONSIVE_EVERY: u32 = 20;
 #[derive(Debug)]
 pub struct Agents {
     client: reqwest::Client,
-    /// The agent URLs from the command line (the seeds). They are always polled in turn with the others, because all
-    /// the addresses that were learned from the fleet may become stale.
+    /// The agent URLs from the command line (the seeds). They are always polled in turn with the
+    /// others, because all the addresses that were learned from the fleet may become stale.
     seeds: Vec<String>,
-    /// The API token. It is sent only to the agents named on the command line, because addresses that were learned from
-    /// the fleet are not trusted.
+    /// The API token. It is sent only to the agents named on the command line, because addresses
+    /// that were learned from the fleet are not trusted.
     token: Option<String>,
     /// The URL of the most recently polled agent.
     last: String,
     poll_count: u32,
-    /// Agents that failed their most recent poll. This can be permanent, because an agent may listen only on loopback.
+    /// Agents that failed their most recent poll. This can be permanent, because an agent may
+    /// listen only on loopback.
     unresponsive: BTreeSet<String>,
     /// Resolved addresses of nodes that advertise a host name.
     addresses: HashMap<String, SocketAddr>,
 }
 
 pub fn client() -> reqwest::ClientBuilder {
-    let client = reqwest::Client::builder().no_proxy().pool_idle_timeout(mtxfleet_wire::CLIENT_IDLE_TIMEOUT);
-    // The connect timeout is divided among all addresses of a host name, so that one dead address does not use up the
-    // whole timeout.
+    let client = reqwest::Client::builder()
+        .no_proxy()
+        .pool_idle_timeout(mtxfleet_wire::CLIENT_IDLE_TIMEOUT);
+    // The connect timeout is divided among all addresses of a host name, so that one dead address
+    // does not use up the whole timeout.
     client.connect_timeout(TIMEOUT / 2).timeout(TIMEOUT)
 }
 
 impl Agents {
     pub fn new(seed_urls: &[String], token: Option<String>) -> Result<Self, reqwest::Error> {
         let client = client().build()?;
-        let seeds = seed_urls.iter().map(|url| url.trim_end_matches('/').to_owned()).collect();
+        let seeds = seed_urls
+            .iter()
+            .map(|url| url.trim_end_matches('/').to_owned())
+            .collect();
         Ok(Self {
             client,
             seeds,
@@ -58,8 +66,8 @@ impl Agents {
         })
     }
 
-    /// Polls the next agent. Agents are polled in rotation because any one of them may be partitioned from the fleet
-    /// without knowing.
+    /// Polls the next agent. Agents are polled in rotation because any one of them may be
+    /// partitioned from the fleet without knowing.
     pub async fn poll(&mut self, known: &Fleet) -> Result<FleetView, reqwest::Error> {
         self.last = self.next(known);
         let view = self.fleet().await;
@@ -71,39 +79,61 @@ impl Agents {
         view
     }
 
-    /// Returns the URL of the most recently polled agent, and whether that agent was named on the command line.
+    /// Returns the URL of the most recently polled agent, and whether that agent was named on the
+    /// command line.
     pub fn last(&self) -> (&str, bool) {
         (&self.last, self.seeds.contains(&self.last))
     }
 
     fn next(&mut self, known: &Fleet) -> String {
         self.poll_count = self.poll_count.wrapping_add(1);
-        // Poll each agent from the command line once first. The nodes that were saved before this process started may
-        // belong to a different fleet.
+        // Poll each agent from the command line once first. The nodes that were saved before this
+        // process started may belong to a different fleet.
         if let Some(url) = self.seeds.get(self.poll_count.wrapping_sub(1) as usize) {
             return url.clone();
         }
+
         let mut all: BTreeSet<&String> = known.agents().chain(&self.seeds).collect();
         if all.iter().all(|url| self.unresponsive.contains(*url)) {
-            // No agent is responding, so no agent can report that another one has recovered. Try the agents of all
-            // known nodes.
+            // No agent is responding, so no agent can report that another one has recovered. Try
+            // the agents of all known nodes.
             all.extend(known.nodes.values().map(|node| &node.agent));
         }
-        let (unresponsive, answering): (Vec<&String>, Vec<&String>) =
-            all.iter().partition(|url| self.unresponsive.contains(**url));
-        if !answering.is_empty() && !unresponsive.is_empty() && self.poll_count.is_multiple_of(RETRY_UNRESPONSIVE_EVERY)
+
+        let (unresponsive, answering): (Vec<&String>, Vec<&String>) = all
+            .iter()
+            .partition(|url| self.unresponsive.contains(**url));
+        if !answering.is_empty()
+            && !unresponsive.is_empty()
+            && self.poll_count.is_multiple_of(RETRY_UNRESPONSIVE_EVERY)
         {
-            return unresponsive[(self.poll_count / RETRY_UNRESPONSIVE_EVERY) as usize % unresponsive.len()].clone();
+            return unresponsive
+                [(self.poll_count / RETRY_UNRESPONSIVE_EVERY) as usize % unresponsive.len()]
+            .clone();
         }
-        let from = if answering.is_empty() { unresponsive } else { answering };
-        let next = from.iter().find(|url| ***url > self.last).or_else(|| from.first());
+
+        let from = if answering.is_empty() {
+            unresponsive
+        } else {
+            answering
+        };
+        let next = from
+            .iter()
+            .find(|url| ***url > self.last)
+            .or_else(|| from.first());
         next.map(|url| (*url).clone()).unwrap_or_default()
     }
 
-    /// Returns the streams that `nodes` are serving over HLS, according to the most recently polled agent.
-    pub async fn hls_streams_on(&self, nodes: &BTreeSet<&NodeId>) -> Result<BTreeSet<StreamName>, reqwest::Error> {
+    /// Returns the streams that `nodes` are serving over HLS, according to the most recently polled
+    /// agent.
+    pub async fn hls_streams_on(
+        &self,
+        nodes: &BTreeSet<&NodeId>,
+    ) -> Result<BTreeSet<StreamName>, reqwest::Error> {
         let streams: Vec<StreamView> = self.get("/v1/streams").await?;
-        let played = streams.into_iter().filter(|view| view.stream.hls && nodes.contains(&view.node));
+        let played = streams
+            .into_iter()
+            .filter(|view| view.stream.hls && nodes.contains(&view.node));
         Ok(played.map(|view| view.stream.name).collect())
     }
 
@@ -118,13 +148,18 @@ impl Agents {
 
     async fn fleet(&mut self) -> Result<FleetView, reqwest::Error> {
         let mut view: FleetView = self.get("/v1/fleet").await?;
-        // Resolve host names here, because HAProxy resolves them only at startup. A name that does not resolve is left
-        // unchanged.
+        // Resolve host names here, because HAProxy resolves them only at startup. A name that does
+        // not resolve is left unchanged.
         let has_name = |facts: &&mut NodeFacts| facts.rtsp.parse::<SocketAddr>().is_err();
-        let facts = view.members.iter_mut().filter_map(|member| member.facts.as_mut());
+        let facts = view
+            .members
+            .iter_mut()
+            .filter_map(|member| member.facts.as_mut());
         let named: Vec<&mut NodeFacts> = facts.filter(has_name).collect();
         let look_up = |name: String| async move { lookup_host(name).await.ok()?.next() };
-        self.addresses.extend(look_up_all(named.iter().map(|facts| facts.rtsp.clone()), look_up).await);
+        self.addresses
+            .extend(look_up_all(named.iter().map(|facts| facts.rtsp.clone()), look_up).await);
+
         for facts in named {
             if let Some(address) = self.addresses.get(&facts.rtsp) {
                 facts.rtsp = address.to_string();
@@ -143,7 +178,14 @@ async fn look_up_all<F: Future<Output = Option<SocketAddr>> + Send + 'static>(
         let looking_up = timeout(TIMEOUT, look_up(name.clone()));
         async move { Some((name, looking_up.await.ok()??)) }
     };
-    names.map(in_time).collect::<JoinSet<_>>().join_all().await.into_iter().flatten().collect()
+    names
+        .map(in_time)
+        .collect::<JoinSet<_>>()
+        .join_all()
+        .await
+        .into_iter()
+        .flatten()
+        .collect()
 }
 
 #[cfg(test)]
@@ -162,18 +204,31 @@ mod tests {
     async fn token_is_sent_only_to_seed_agents() {
         _ = rustls::crypto::ring::default_provider().install_default();
         let bind = async || TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (named, discovered) = (bind().await, bind().await);
+        let named = bind().await;
+        let discovered = bind().await;
         let url = |listener: &TcpListener| format!("http://{}", listener.local_addr().unwrap());
         let mut agents = Agents::new(&[url(&named) + "/"], Some("secret".to_owned())).unwrap();
         for (listener, expects_token) in [(named, true), (discovered, false)] {
             agents.last = url(&listener);
             let asked = async {
                 let mut request = [0; 4096];
-                let length = listener.accept().await.unwrap().0.read(&mut request).await.unwrap();
+                let length = listener
+                    .accept()
+                    .await
+                    .unwrap()
+                    .0
+                    .read(&mut request)
+                    .await
+                    .unwrap();
                 String::from_utf8_lossy(&request[..length]).to_lowercase()
             };
+
             let (_, request) = tokio::join!(agents.fleet(), asked);
-            assert_eq!(request.contains("authorization: bearer secret"), expects_token, "{request}");
+            assert_eq!(
+                request.contains("authorization: bearer secret"),
+                expects_token,
+                "{request}"
+            );
         }
     }
 
@@ -185,6 +240,7 @@ mod tests {
         let gone = SocketAddr::from(([127, 0, 0, 2], port));
         let socket = TcpSocket::new_v4().unwrap();
         socket.bind(gone).unwrap();
+
         let _listens = socket.listen(0).unwrap();
         // Fill the accept backlog, so that further connection attempts get no response.
         let mut waiting = Vec::new();
@@ -194,8 +250,12 @@ mod tests {
 
         let mut agents = Agents::new(&[], None).unwrap();
         let addresses = [gone, lives.local_addr().unwrap()];
-        agents.client = client().resolve_to_addrs("agents.example", &addresses).build().unwrap();
+        agents.client = client()
+            .resolve_to_addrs("agents.example", &addresses)
+            .build()
+            .unwrap();
         agents.last = format!("http://agents.example:{port}");
+
         // On a busy machine, the first poll may time out.
         let asks = async { while agents.fleet().await.is_err() {} };
         tokio::select! {
@@ -206,7 +266,8 @@ mod tests {
 
     #[tokio::test]
     async fn host_names_are_resolved_concurrently() {
-        let (names, address) = (["a", "b", "c"].map(str::to_owned), SocketAddr::from(([10, 0, 0, 7], 8554)));
+        let names = ["a", "b", "c"].map(str::to_owned);
+        let address = SocketAddr::from(([10, 0, 0, 7], 8554));
         // No lookup completes until all of them have started.
         let all = Arc::new(Barrier::new(names.len()));
         let look_up = |_| {
@@ -223,7 +284,11 @@ mod tests {
     fn seed_agents_are_polled_first() {
         _ = rustls::crypto::ring::default_provider().install_default();
         let mut known = Fleet::example();
-        known.nodes.values_mut().for_each(|node| node.agent = "http://10.0.0.1".to_owned());
+        known
+            .nodes
+            .values_mut()
+            .for_each(|node| node.agent = "http://10.0.0.1".to_owned());
+
         let mut agents = Agents::new(&["http://a", "http://b"].map(str::to_owned), None).unwrap();
         let asked = [(); 3].map(|()| {
             agents.last = agents.next(&known);
@@ -242,18 +307,32 @@ mod tests {
             agents.last = agents.next(&Fleet::default());
             agents.last.clone()
         };
-        assert_eq!([next(&[]), next(&[]), next(&[]), next(&[])], ["http://a", "http://b", "http://c", "http://a"]);
-        let asked: Vec<String> = (0..RETRY_UNRESPONSIVE_EVERY).map(|_| next(&["http://b", "http://c"])).collect();
-        assert_eq!(asked.iter().filter(|url| *url == "http://a").count() as u32, RETRY_UNRESPONSIVE_EVERY - 1);
-        assert_ne!(next(&["http://a", "http://b", "http://c"]), "", "an agent should be polled even if none responds");
+        assert_eq!(
+            [next(&[]), next(&[]), next(&[]), next(&[])],
+            ["http://a", "http://b", "http://c", "http://a"]
+        );
+
+        let asked: Vec<String> = (0..RETRY_UNRESPONSIVE_EVERY)
+            .map(|_| next(&["http://b", "http://c"]))
+            .collect();
+        assert_eq!(
+            asked.iter().filter(|url| *url == "http://a").count() as u32,
+            RETRY_UNRESPONSIVE_EVERY - 1
+        );
+        assert_ne!(
+            next(&["http://a", "http://b", "http://c"]),
+            "",
+            "an agent should be polled even if none responds"
+        );
     }
 
     /// Returns the agents polled during `turns` retry cycles, given which agents are unresponsive.
     fn asked(named: &[&str], known: &Fleet, unresponsive: &[&str], turns: u32) -> BTreeSet<String> {
         _ = rustls::crypto::ring::default_provider().install_default();
-        let mut agents = Agents::new(&Vec::from_iter(named.iter().map(ToString::to_string)), None).unwrap();
-        (agents.poll_count, agents.unresponsive) =
-            (RETRY_UNRESPONSIVE_EVERY, unresponsive.iter().map(ToString::to_string).collect());
+        let mut agents =
+            Agents::new(&Vec::from_iter(named.iter().map(ToString::to_string)), None).unwrap();
+        agents.poll_count = RETRY_UNRESPONSIVE_EVERY;
+        agents.unresponsive = unresponsive.iter().map(ToString::to_string).collect();
         let next = |_| {
             agents.last = agents.next(known);
             agents.last.clone()
@@ -270,10 +349,24 @@ mod tests {
     #[test]
     fn dead_agents_are_polled_when_no_other_responds() {
         let mut known = Fleet::default();
-        let members = vec![member(1, Liveness::Alive, NodeState::Active), member(2, Liveness::Dead, NodeState::Active)];
+        let members = vec![
+            member(1, Liveness::Alive, NodeState::Active),
+            member(2, Liveness::Dead, NodeState::Active),
+        ];
         known.merge(Mono::default(), &view(members));
-        known.nodes.iter_mut().for_each(|(id, node)| node.agent = format!("http://{id}"));
+        known
+            .nodes
+            .iter_mut()
+            .for_each(|(id, node)| node.agent = format!("http://{id}"));
         assert!(!asked(&["http://gone"], &known, &["http://gone"], 2).contains("http://dist-2"));
-        assert!(asked(&["http://gone"], &known, &["http://gone", "http://dist-1"], 1).contains("http://dist-2"));
+        assert!(
+            asked(
+                &["http://gone"],
+                &known,
+                &["http://gone", "http://dist-1"],
+                1
+            )
+            .contains("http://dist-2")
+        );
     }
 }

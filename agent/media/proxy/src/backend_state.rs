@@ -1,5 +1,6 @@
-//! Polls each agent's agent-check port for the backend state of its node. The proxy uses the same protocol as HAProxy,
-//! so a draining node can tell when this balancer has stopped sending it new clients.
+//! Polls each agent's agent-check port for the backend state of its node. The proxy uses the same
+//! protocol as HAProxy, so a draining node can tell when this balancer has stopped sending it new
+//! clients.
 
 use std::collections::HashMap;
 use std::io;
@@ -15,7 +16,8 @@ use tokio::time::timeout;
 
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The maximum length of an agent-check response that is read. A normal response is about ten bytes long.
+/// The maximum length of an agent-check response that is read. A normal response is about ten bytes
+/// long.
 const MAX_RESPONSE_BYTES: u64 = 64;
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -36,11 +38,15 @@ impl BackendState {
             _ => None,
         })?;
         let share = words.find_map(|word| word.strip_suffix('%')?.parse().ok());
-        Some(Self { is_open, weight: share.unwrap_or(100.0_f64).max(1.0) })
+        Some(Self {
+            is_open,
+            weight: share.unwrap_or(100.0_f64).max(1.0),
+        })
     }
 }
 
-/// Polls all agents concurrently. Agents that do not respond are omitted, so their previous state stays in effect.
+/// Polls all agents concurrently. Agents that do not respond are omitted, so their previous state
+/// stays in effect.
 pub(super) async fn poll_all(
     balancer: &str,
     own_state: Option<BalancerState>,
@@ -54,14 +60,23 @@ pub(super) async fn poll_all(
             Some((node, state.ok()?.ok()??))
         }
     });
-    asking.collect::<JoinSet<_>>().join_all().await.into_iter().flatten().collect()
+    asking
+        .collect::<JoinSet<_>>()
+        .join_all()
+        .await
+        .into_iter()
+        .flatten()
+        .collect()
 }
 
 async fn poll_one(agent: SocketAddr, greeting: &str) -> io::Result<Option<BackendState>> {
     let mut stream = TcpStream::connect(agent).await?;
     stream.write_all(greeting.as_bytes()).await?;
     let mut answer = String::new();
-    stream.take(MAX_RESPONSE_BYTES).read_to_string(&mut answer).await?;
+    stream
+        .take(MAX_RESPONSE_BYTES)
+        .read_to_string(&mut answer)
+        .await?;
     Ok(BackendState::parse(&answer))
 }
 

@@ -22,15 +22,21 @@ struct Open {
 impl Default for Connections {
     fn default() -> Self {
         let tasks = TaskTracker::new();
-        // A closed tracker still accepts tasks. Closing only lets `wait` return whenever there are none.
+        // A closed tracker still accepts tasks. Closing only lets `wait` return whenever there are
+        // none.
         tasks.close();
-        Self { tasks, open: Arc::default() }
+        Self {
+            tasks,
+            open: Arc::default(),
+        }
     }
 }
 
 impl Connections {
     pub(crate) fn spawn(&self, serving: impl Future<Output = ()> + Send + 'static) {
-        let (close, connections, mut open) = (CancellationToken::new(), self.clone(), self.lock());
+        let close = CancellationToken::new();
+        let connections = self.clone();
+        let mut open = self.lock();
         let id = open.next_id;
         open.next_id += 1;
         open.by_id.insert(id, close.clone());
@@ -45,8 +51,8 @@ impl Connections {
         self.tasks.len()
     }
 
-    /// Returns a cancellation token for each connection, oldest first. Cancelling a token closes its connection. A
-    /// token is also cancelled when its connection ends.
+    /// Returns a cancellation token for each connection, oldest first. Cancelling a token closes
+    /// its connection. A token is also cancelled when its connection ends.
     pub(crate) fn list(&self) -> Vec<CancellationToken> {
         self.lock().by_id.values().cloned().collect()
     }

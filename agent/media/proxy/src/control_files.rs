@@ -1,5 +1,6 @@
-//! The files in the balancer's directory through which its processes coordinate a drain. These are `mtxfleet balancer`
-//! (the supervisor), the current proxy process, and any retired proxy processes that still have clients.
+//! The files in the balancer's directory through which its processes coordinate a drain. These are
+//! `mtxfleet balancer` (the supervisor), the current proxy process, and any retired proxy processes
+//! that still have clients.
 
 use std::fs::{File, TryLockError};
 use std::io;
@@ -16,16 +17,17 @@ const ANNOUNCEMENT_FILE: &str = "drain-announced";
 #[serde(default)]
 pub struct DrainFile {
     pub reason: String,
-    /// The time limit for the drain. Each process counts it from the moment at which it reads this value.
+    /// The time limit for the drain. Each process counts it from the moment at which it reads this
+    /// value.
     pub within: Option<Duration>,
-    /// Whether the drain lasts only until `mtxfleet balancer` starts again, which then removes the drain file. Set by
-    /// `--drain-on-stop`.
+    /// Whether the drain lasts only until `mtxfleet balancer` starts again, which then removes the
+    /// drain file. Set by `--drain-on-stop`.
     pub until_restart: bool,
 }
 
 impl DrainFile {
-    /// Reads the drain file, or returns `None` if it does not exist. A damaged file still means that the balancer is
-    /// drained.
+    /// Reads the drain file, or returns `None` if it does not exist. A damaged file still means
+    /// that the balancer is drained.
     pub fn read(dir: &Path) -> Option<Self> {
         let path = dir.join(DRAIN_FILE);
         let parse = || serde_json::from_slice(&std::fs::read(&path).ok()?).ok();
@@ -50,8 +52,8 @@ impl DrainFile {
     }
 }
 
-/// Whether the balancer's drain was in its first step when a proxy process last recorded it. In that step, the
-/// readiness check fails but the ports are still open.
+/// Whether the balancer's drain was in its first step when a proxy process last recorded it. In
+/// that step, the readiness check fails but the ports are still open.
 pub(crate) fn is_announcing(dir: &Path) -> bool {
     dir.join(ANNOUNCEMENT_FILE).exists()
 }
@@ -61,11 +63,15 @@ pub(crate) fn is_announcing(dir: &Path) -> bool {
 /// Errors are ignored, because they only affect the step in which a new process resumes the drain.
 pub(crate) fn set_announcing(dir: &Path, is_announcing: bool) {
     let path = dir.join(ANNOUNCEMENT_FILE);
-    _ = if is_announcing { std::fs::write(path, []) } else { std::fs::remove_file(path) };
+    _ = if is_announcing {
+        std::fs::write(path, [])
+    } else {
+        std::fs::remove_file(path)
+    };
 }
 
-/// A kind of balancer process. Each process shows that it is running by holding a shared file lock for its kind. The
-/// kernel releases the lock however the process ends.
+/// A kind of balancer process. Each process shows that it is running by holding a shared file lock
+/// for its kind. The kernel releases the lock however the process ends.
 #[derive(Debug, Clone, Copy)]
 pub enum Presence {
     Supervisor,
@@ -75,8 +81,8 @@ pub enum Presence {
 }
 
 impl Presence {
-    /// Takes the lock that shows that a process of this kind is running. The lock is held until the returned file is
-    /// dropped.
+    /// Takes the lock that shows that a process of this kind is running. The lock is held until the
+    /// returned file is dropped.
     ///
     /// # Errors
     ///
@@ -88,7 +94,8 @@ impl Presence {
     }
 
     pub fn is_running(self, dir: &Path) -> bool {
-        self.open(dir).is_ok_and(|file| matches!(file.try_lock(), Err(TryLockError::WouldBlock)))
+        self.open(dir)
+            .is_ok_and(|file| matches!(file.try_lock(), Err(TryLockError::WouldBlock)))
     }
 
     fn open(self, dir: &Path) -> io::Result<File> {
@@ -97,6 +104,10 @@ impl Presence {
             Self::Proxy => "proxy.lock",
             Self::RetiredProxy => "retired.lock",
         };
-        File::options().create(true).append(true).read(true).open(dir.join(name))
+        File::options()
+            .create(true)
+            .append(true)
+            .read(true)
+            .open(dir.join(name))
     }
 }

@@ -1,5 +1,5 @@
-//! Takes the balancer out of service while its [`DrainFile`] exists. The proxy process does this, for HAProxy as well,
-//! because it keeps running when `mtxfleet balancer` is stopped.
+//! Takes the balancer out of service while its [`DrainFile`] exists. The proxy process does this,
+//! for HAProxy as well, because it keeps running when `mtxfleet balancer` is stopped.
 //!
 //! ```text
 //!   Serving --> Announced: /readyz fails --> Closed: the ports refuse connections, --> Drained
@@ -35,7 +35,10 @@ pub struct DrainSettings {
 
 impl Default for DrainSettings {
     fn default() -> Self {
-        Self { delay: Duration::from_secs(10), rate: 20 }
+        Self {
+            delay: Duration::from_secs(10),
+            rate: 20,
+        }
     }
 }
 
@@ -58,7 +61,8 @@ pub(crate) struct Drain {
     pub dir: PathBuf,
     settings: DrainSettings,
     pub stage: watch::Sender<Stage>,
-    /// Set once a newer proxy process has taken over. In a drain, this process then disconnects only its own clients.
+    /// Set once a newer proxy process has taken over. In a drain, this process then disconnects
+    /// only its own clients.
     pub is_retired: AtomicBool,
     pub disconnected: AtomicUsize,
     pub haproxy_sessions: AtomicUsize,
@@ -66,15 +70,22 @@ pub(crate) struct Drain {
 
 impl Drain {
     pub(crate) fn new(dir: &Path, settings: DrainSettings) -> Self {
-        // A new process resumes the step that was interrupted. The load balancer in front may not have noticed the drain
-        // yet, and ports that the drain has closed must stay closed.
+        // A new process resumes the step that was interrupted. The load balancer in front may not
+        // have noticed the drain yet, and ports that the drain has closed must stay closed.
         let stage = watch::Sender::new(match DrainFile::read(dir) {
             None => Stage::Serving,
             Some(_) if is_announcing(dir) => Stage::Announced,
             Some(_) => Stage::Closed,
         });
         let (is_retired, disconnected, haproxy_sessions) = Default::default();
-        Self { dir: dir.to_owned(), settings, stage, is_retired, disconnected, haproxy_sessions }
+        Self {
+            dir: dir.to_owned(),
+            settings,
+            stage,
+            is_retired,
+            disconnected,
+            haproxy_sessions,
+        }
     }
 
     pub(crate) fn state(&self) -> BalancerState {
@@ -86,8 +97,8 @@ impl Drain {
         }
     }
 
-    /// Returns when the balancer is drained and its parent process, `mtxfleet balancer`, has stopped. This process must
-    /// then exit.
+    /// Returns when the balancer is drained and its parent process, `mtxfleet balancer`, has
+    /// stopped. This process must then exit.
     pub(crate) async fn wait_until_drained_and_stopped(&self) {
         while *self.stage.borrow() != Stage::Drained || Presence::Supervisor.is_running(&self.dir) {
             sleep(POLL_INTERVAL).await;
@@ -104,16 +115,29 @@ impl Drain {
                     tracing::info!("the balancer is back in service");
                 }
                 set_announcing(&self.dir, false);
-                (closes, deadline) = (None, None);
-                [&self.disconnected, &self.haproxy_sessions].iter().for_each(|count| count.store(0, Relaxed));
+                closes = None;
+                deadline = None;
+                [&self.disconnected, &self.haproxy_sessions]
+                    .iter()
+                    .for_each(|count| count.store(0, Relaxed));
                 self.wait_for_change(None).await;
                 continue;
             };
+
             tracing::info!(reason = file.reason, within = ?file.within, "draining the balancer");
             let now = Instant::now();
-            let delay = file.within.map_or(self.settings.delay, |within| self.settings.delay.min(within / 3));
-            let closes = *closes.insert(closes.map_or(now + delay, |earlier| earlier.min(now + delay)));
-            deadline = file.within.and_then(|within| now.checked_add(within)).into_iter().chain(deadline).min();
+            let delay = file.within.map_or(self.settings.delay, |within| {
+                self.settings.delay.min(within / 3)
+            });
+            let closes =
+                *closes.insert(closes.map_or(now + delay, |earlier| earlier.min(now + delay)));
+            deadline = file
+                .within
+                .and_then(|within| now.checked_add(within))
+                .into_iter()
+                .chain(deadline)
+                .min();
+
             tokio::select! {
                 () = self.drain(clients, closes, deadline) => {}
                 () = self.wait_for_change(Some(&file)) => {}
@@ -127,8 +151,8 @@ impl Drain {
         }
     }
 
-    /// Carries out the balancer's drain. It keeps running after the clients are gone, because `mtxfleet balancer` may
-    /// have started HAProxy just before the drain began.
+    /// Carries out the balancer's drain. It keeps running after the clients are gone, because
+    /// `mtxfleet balancer` may have started HAProxy just before the drain began.
     async fn drain(&self, clients: &impl Clients, closes: Instant, deadline: Option<Instant>) {
         if Instant::now() < closes {
             set_announcing(&self.dir, true);
@@ -137,16 +161,24 @@ impl Drain {
         }
         set_announcing(&self.dir, false);
         self.stage.send_replace(Stage::Closed);
+
         loop {
-            let has_haproxy = !self.is_retired.load(Relaxed) && haproxy::stop_gracefully(&self.dir).await;
+            let has_haproxy =
+                !self.is_retired.load(Relaxed) && haproxy::stop_gracefully(&self.dir).await;
             if has_haproxy || clients.connections().count() > 0 {
                 self.disconnect_all(clients, has_haproxy, deadline).await;
             } else if !Presence::RetiredProxy.is_running(&self.dir)
-                && self.stage.send_if_modified(|stage| std::mem::replace(stage, Stage::Drained) != Stage::Drained)
+                && self.stage.send_if_modified(|stage| {
+                    std::mem::replace(stage, Stage::Drained) != Stage::Drained
+                })
             {
                 self.haproxy_sessions.store(0, Relaxed);
-                tracing::info!(disconnected = self.disconnected.load(Relaxed), "the balancer is drained");
+                tracing::info!(
+                    disconnected = self.disconnected.load(Relaxed),
+                    "the balancer is drained"
+                );
             }
+
             sleep(POLL_INTERVAL).await;
         }
     }

@@ -1,7 +1,8 @@
 //! Fleet views for tests, as an agent would return them from `GET /v1/fleet`.
 
 use mtxfleet_wire::{
-    FleetView, Liveness, LoadReport, MemberView, NodeFacts, NodeId, NodeState, Role, ServerHealth, UnixMillis,
+    FleetView, Liveness, LoadReport, MemberView, NodeFacts, NodeId, NodeState, Role, ServerHealth,
+    UnixMillis,
 };
 
 pub fn member(number: u8, liveness: Liveness, state: NodeState) -> MemberView {
@@ -14,7 +15,11 @@ pub fn member(number: u8, liveness: Liveness, state: NodeState) -> MemberView {
         node: NodeId::new(format!("dist-{number}")).unwrap(),
         liveness,
         facts: Some(facts),
-        load: Some(LoadReport { state, server: ServerHealth::Up, ..LoadReport::unknown() }),
+        load: Some(LoadReport {
+            state,
+            server: ServerHealth::Up,
+            ..LoadReport::unknown()
+        }),
         drain: None,
         moves: None,
         cameras: None,
@@ -23,5 +28,10 @@ pub fn member(number: u8, liveness: Liveness, state: NodeState) -> MemberView {
 }
 
 pub fn view(members: Vec<MemberView>) -> FleetView {
-    FleetView { cluster: "test".to_owned(), seen_by: NodeId::new("any").unwrap(), at: UnixMillis(0), members }
+    FleetView {
+        cluster: "test".to_owned(),
+        seen_by: NodeId::new("any").unwrap(),
+        at: UnixMillis(0),
+        members,
+    }
 }

@@ -1,9 +1,9 @@
 //! Routes a connection on the viewer port.
 //!
-//! The connection's first requests are rebuilt for a node. The node authenticates the client, and any refusal reaches
-//! the client unchanged. Once the node has answered DESCRIBE, the viewer is served from the balancer's single copy of
-//! the stream, which all viewers share. Workers, and viewers that cannot use the shared copy, stay connected to that
-//! node.
+//! The connection's first requests are rebuilt for a node. The node authenticates the client, and
+//! any refusal reaches the client unchanged. Once the node has answered DESCRIBE, the viewer is
+//! served from the balancer's single copy of the stream, which all viewers share. Workers, and
+//! viewers that cannot use the shared copy, stay connected to that node.
 
 mod admitted;
 
@@ -22,8 +22,9 @@ use mtxfleet_rtsp::node::Node;
 use mtxfleet_rtsp::sdp::Description;
 use mtxfleet_rtsp::target::Target;
 use mtxfleet_rtsp::{
-    Answer, AuthFailures, ConnectionGuard, Fallback, HANDSHAKE_TIMEOUT, HandoverConnection, HandoverKind, SessionInfo,
-    Sessions, Slot, Socket, Splice, Successor, Unprotected, exchange, unavailable, user_of,
+    Answer, AuthFailures, ConnectionGuard, Fallback, HANDSHAKE_TIMEOUT, HandoverConnection,
+    HandoverKind, SessionInfo, Sessions, Slot, Socket, Splice, Successor, Unprotected, exchange,
+    unavailable, user_of,
 };
 use rtsp_types::{Message, Method, Request, StatusCode, headers};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -38,9 +39,11 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// Connection counts since the process started.
 #[derive(Debug, Default)]
 pub(super) struct Totals {
-    /// Viewer connections that were served from the balancer's own copy of a stream, which its viewers share.
+    /// Viewer connections that were served from the balancer's own copy of a stream, which its
+    /// viewers share.
     pub shared: AtomicU64,
-    /// Connections that were forwarded to a node: workers, and viewers of streams that cannot be shared.
+    /// Connections that were forwarded to a node: workers, and viewers of streams that cannot be
+    /// shared.
     pub passed: AtomicU64,
 }
 
@@ -76,7 +79,8 @@ struct NodeLink {
     _counted: ConnectionGuard,
 }
 
-/// The state that is needed to serve one viewer from the balancer's own copy of a stream, which its viewers share.
+/// The state that is needed to serve one viewer from the balancer's own copy of a stream, which its
+/// viewers share.
 struct SharedViewer {
     joined: Joined,
     viewer: Viewer,
@@ -86,8 +90,9 @@ struct SharedViewer {
 /// Where a client is served. Its buffer starts with the first request that has not been answered.
 enum Route {
     Shared(Box<SharedViewer>),
-    /// The connection is forwarded straight to one node. `fallback` describes a viewer that a drain would disconnect.
-    /// It is `None` for a worker, because a worker moves between nodes automatically.
+    /// The connection is forwarded straight to one node. `fallback` describes a viewer that a drain
+    /// would disconnect. It is `None` for a worker, because a worker moves between nodes
+    /// automatically.
     Node {
         node: Box<NodeLink>,
         fallback: Option<Fallback>,
@@ -97,55 +102,106 @@ enum Route {
 impl Route {
     fn direct(node: NodeLink, target: &Target, publishes: bool, reason: &'static str) -> Self {
         let fallback = is_viewer(target).then(|| Fallback::new(&target.path, publishes, reason));
-        Self::Node { node: Box::new(node), fallback }
+        Self::Node {
+            node: Box::new(node),
+            fallback,
+        }
     }
 }
 
 impl Gate {
-    /// Serves a viewer or a worker until it disconnects. The caller enforces the deadline for the first handshake.
+    /// Serves a viewer or a worker until it disconnects. The caller enforces the deadline for the
+    /// first handshake.
     pub(super) async fn serve(&self, client: Client) -> io::Result<()> {
-        let Client { socket, read, ends, slot } = client;
+        let Client {
+            socket,
+            read,
+            ends,
+            slot,
+        } = client;
         let (Accepted::Rtsp(socket, read) | Accepted::OtherHttp(socket, read)) =
             self.tunnels.accept(socket, read, ends.1.ip()).await?
         else {
             return Ok(());
         };
-        self.serve_requests(Client { socket, read, ends, slot }).await
+
+        self.serve_requests(Client {
+            socket,
+            read,
+            ends,
+            slot,
+        })
+        .await
     }
 
     /// Serves a viewer that the previous process hands over.
-    pub(super) async fn take_over(&self, admitted: serde_json::Value, call: HandoverConnection) -> io::Result<()> {
-        let shared_viewer =
-            self.join(serde_json::from_value(admitted)?, None, Instant::now()).await.map_err(io::Error::other)?;
-        let (ends, serving) =
-            (shared_viewer.viewer.ends, self.shared.take_over(shared_viewer.joined, shared_viewer.viewer, call));
-        let released = shared_viewer.watching.expired.run_until_cancelled(serving).await.transpose()?.flatten();
+    pub(super) async fn take_over(
+        &self,
+        admitted: serde_json::Value,
+        call: HandoverConnection,
+    ) -> io::Result<()> {
+        let shared_viewer = self
+            .join(serde_json::from_value(admitted)?, None, Instant::now())
+            .await
+            .map_err(io::Error::other)?;
+        let ends = shared_viewer.viewer.ends;
+        let serving = self
+            .shared
+            .take_over(shared_viewer.joined, shared_viewer.viewer, call);
+        let released = shared_viewer
+            .watching
+            .expired
+            .run_until_cancelled(serving)
+            .await
+            .transpose()?
+            .flatten();
+
         drop(shared_viewer.watching);
-        let Some((socket, read)) = released else { return Ok(()) };
-        self.serve_requests(Client { socket, read, ends, slot: Slot::default() }).await
+        let Some((socket, read)) = released else {
+            return Ok(());
+        };
+
+        self.serve_requests(Client {
+            socket,
+            read,
+            ends,
+            slot: Slot::default(),
+        })
+        .await
     }
 
-    /// Routes and serves the client's requests. The connection is routed again after TEARDOWN, and when the client asks
-    /// for another stream.
+    /// Routes and serves the client's requests. The connection is routed again after TEARDOWN, and
+    /// when the client asks for another stream.
     async fn serve_requests(&self, mut client: Client) -> io::Result<()> {
         loop {
             match timeout(HANDSHAKE_TIMEOUT, self.route(&mut client)).await?? {
                 Some(Route::Shared(shared_viewer)) => {
                     self.totals.shared.fetch_add(1, Relaxed);
-                    let SharedViewer { joined, viewer, watching } = *shared_viewer;
-                    let serving = self.shared.serve(joined, viewer, client.socket, client.read);
-                    let Some(Some(released)) = watching.expired.run_until_cancelled(serving).await else {
+                    let SharedViewer {
+                        joined,
+                        viewer,
+                        watching,
+                    } = *shared_viewer;
+                    let serving = self
+                        .shared
+                        .serve(joined, viewer, client.socket, client.read);
+                    let Some(Some(released)) = watching.expired.run_until_cancelled(serving).await
+                    else {
                         return Ok(());
                     };
+
                     (client.socket, client.read) = released;
                 }
-                Some(Route::Node { node, fallback }) => return self.forward(client, *node, fallback).await,
+                Some(Route::Node { node, fallback }) => {
+                    return self.forward(client, *node, fallback).await;
+                }
                 None => return Ok(()),
             }
         }
     }
 
-    /// Relays requests to a node until it is clear where the client is served. Returns `None` if either side has closed.
+    /// Relays requests to a node until it is clear where the client is served. Returns `None` if
+    /// either side has closed.
     async fn route(&self, client: &mut Client) -> io::Result<Option<Route>> {
         let mut connected: Option<NodeLink> = None;
         loop {
@@ -161,14 +217,24 @@ impl Gate {
                 Err(error) => return Err(error),
             };
             if !self.logins.allows(client.ends.1, &request) {
-                return client.socket.write_all(&unavailable(&bytes)).await.map(|()| None);
+                return client
+                    .socket
+                    .write_all(&unavailable(&bytes))
+                    .await
+                    .map(|()| None);
             }
+
             let target = Target::of(&request);
-            let Some(mut node) = self.connect(connected.take(), &target, client, &bytes).await? else {
+            let Some(mut node) = self
+                .connect(connected.take(), &target, client, &bytes)
+                .await?
+            else {
                 return Ok(None);
             };
+
             let admitted = Admitted::new(&request, &target, client.ends);
-            // A viewer may start with SETUP. The node authenticates it through an equivalent DESCRIBE.
+            // A viewer may start with SETUP. The node authenticates it through an equivalent
+            // DESCRIBE.
             let describe = match (request.method(), &admitted) {
                 (Method::Describe, _) => Some(request.clone()),
                 (Method::Setup, Ok(_)) => Some(describe_for(&request, &target)),
@@ -178,31 +244,53 @@ impl Gate {
                 }
                 (Method::Announce, _) => {
                     client.unread(bytes);
-                    return Ok(Some(Route::direct(node, &target, true, "it publishes to the port for viewers")));
+                    return Ok(Some(Route::direct(
+                        node,
+                        &target,
+                        true,
+                        "it publishes to the port for viewers",
+                    )));
                 }
                 _ => None,
             };
+
             let with_ticket = match &describe {
                 Some(describe) => self.nodes.tickets.apply(&node.node, describe).await,
                 None => None,
             };
-            let for_node = with_ticket.as_ref().or(describe.as_ref()).unwrap_or(&request);
+            let for_node = with_ticket
+                .as_ref()
+                .or(describe.as_ref())
+                .unwrap_or(&request);
             let sent = Instant::now();
-            let Answer { response, bytes: response_bytes } = exchange(&mut node.link, &mut node.read, for_node).await?;
-            describe
-                .iter()
-                .for_each(|describe| self.logins.record_response(client.ends.1, describe, response.status()));
+            let Answer {
+                response,
+                bytes: response_bytes,
+            } = exchange(&mut node.link, &mut node.read, for_node).await?;
+
+            describe.iter().for_each(|describe| {
+                self.logins
+                    .record_response(client.ends.1, describe, response.status())
+            });
+
             if describe.is_none() || response.status() != StatusCode::Ok {
                 client.socket.write_all(&response_bytes).await?;
                 client.socket.flush().await?;
                 connected = Some(node);
                 continue;
             }
+
             client.slot.authenticated();
             let reason = match admitted {
                 Ok(admitted) => {
-                    let admitted = Admitted { ticket_user: with_ticket.as_ref().map(user_of), ..admitted };
-                    match self.join(admitted, Some(&Description::parse(response.body())), sent).await {
+                    let admitted = Admitted {
+                        ticket_user: with_ticket.as_ref().map(user_of),
+                        ..admitted
+                    };
+                    match self
+                        .join(admitted, Some(&Description::parse(response.body())), sent)
+                        .await
+                    {
                         Ok(shared_viewer) => {
                             client.unread(bytes);
                             return Ok(Some(Route::Shared(Box::new(shared_viewer))));
@@ -212,6 +300,7 @@ impl Gate {
                 }
                 Err(reason) => reason,
             };
+
             match request.method() {
                 Method::Describe => client.socket.write_all(&response_bytes).await?,
                 _ => client.unread(bytes),
@@ -220,8 +309,8 @@ impl Gate {
         }
     }
 
-    /// Returns the client's existing connection to a node, or opens one. If no node can be reached, it answers
-    /// `request` with 503 and returns `None`.
+    /// Returns the client's existing connection to a node, or opens one. If no node can be reached,
+    /// it answers `request` with 503 and returns `None`.
     async fn connect(
         &self,
         existing: Option<NodeLink>,
@@ -233,13 +322,22 @@ impl Gate {
             return Ok(existing);
         }
         match self.nodes.connect(&node_key(target), client.ends.1).await {
-            Ok((link, counted, node)) => Ok(Some(NodeLink { node, link, read: BytesMut::new(), _counted: counted })),
-            Err(_) => client.socket.write_all(&unavailable(request)).await.map(|()| None),
+            Ok((link, counted, node)) => Ok(Some(NodeLink {
+                node,
+                link,
+                read: BytesMut::new(),
+                _counted: counted,
+            })),
+            Err(_) => client
+                .socket
+                .write_all(&unavailable(request))
+                .await
+                .map(|()| None),
         }
     }
 
-    /// Adds a viewer to the balancer's own copy of the stream, which its viewers share. Returns the reason if this
-    /// viewer cannot use that copy.
+    /// Adds a viewer to the balancer's own copy of the stream, which its viewers share. Returns the
+    /// reason if this viewer cannot use that copy.
     async fn join(
         &self,
         admitted: Admitted,
@@ -247,16 +345,32 @@ impl Gate {
         authenticated: Instant,
     ) -> Result<SharedViewer, &'static str> {
         let handover = HandoverKind::Viewer(serde_json::to_value(&admitted).unwrap_or_default());
-        let Admitted { stream, access, own, latest, ticket_user } = admitted;
+        let Admitted {
+            stream,
+            access,
+            own,
+            latest,
+            ticket_user,
+        } = admitted;
         let registration = self.sessions.register(SessionInfo {
-            user: ticket_user.or_else(|| access.login.as_ref().map(|(user, _)| user.clone())).unwrap_or_default(),
+            user: ticket_user
+                .or_else(|| access.login.as_ref().map(|(user, _)| user.clone()))
+                .unwrap_or_default(),
             address: self.nodes.proxied_address(access.client),
             publishes: false,
             stream: stream.to_string(),
             authenticated,
         });
-        let viewer = Viewer { ends: (own, access.client), latest, handover };
-        let watching = self.viewers.add(&stream, access).until_revoked(registration);
+
+        let viewer = Viewer {
+            ends: (own, access.client),
+            latest,
+            handover,
+        };
+        let watching = self
+            .viewers
+            .add(&stream, access)
+            .until_revoked(registration);
         let joined = self.shared.join(&stream, sdp).await.map_err(|error| {
             tracing::warn!(%stream, %error, "cannot share the stream, so a drain will disconnect this viewer");
             match error {
@@ -265,13 +379,34 @@ impl Gate {
                 JoinError::TracksDiffer => "the camera's tracks were changing when the viewer connected",
             }
         })?;
-        Ok(SharedViewer { joined, viewer, watching })
+
+        Ok(SharedViewer {
+            joined,
+            viewer,
+            watching,
+        })
     }
 
-    async fn forward(&self, client: Client, node: NodeLink, fallback: Option<Fallback>) -> io::Result<()> {
+    async fn forward(
+        &self,
+        client: Client,
+        node: NodeLink,
+        fallback: Option<Fallback>,
+    ) -> io::Result<()> {
         self.totals.passed.fetch_add(1, Relaxed);
-        let splice = Splice { client: client.socket, node: node.link, for_node: client.read, for_client: node.read };
-        splice.run_in(&client.slot, &self.successor, fallback.map(|fallback| (&self.unprotected, fallback))).await
+        let splice = Splice {
+            client: client.socket,
+            node: node.link,
+            for_node: client.read,
+            for_client: node.read,
+        };
+        splice
+            .run_in(
+                &client.slot,
+                &self.successor,
+                fallback.map(|fallback| (&self.unprotected, fallback)),
+            )
+            .await
     }
 }
 
@@ -283,7 +418,8 @@ impl Client {
     }
 }
 
-/// Reads the client's next request with its bytes. Returns `None` if the client or the node has closed the connection.
+/// Reads the client's next request with its bytes. Returns `None` if the client or the node has
+/// closed the connection.
 async fn next_request(
     client: &mut Client,
     node: Option<&mut NodeLink>,
@@ -299,17 +435,21 @@ async fn next_request(
         }
     };
     let node_closed = async {
-        let Some(node) = node else { return std::future::pending().await };
+        let Some(node) = node else {
+            return std::future::pending().await;
+        };
         while node.link.read_buf(&mut node.read).await? > 0 {}
         Ok(None)
     };
+
     tokio::select! {
         request = timeout(REQUEST_TIMEOUT, request) => request?,
         closed = node_closed => closed,
     }
 }
 
-/// Builds the DESCRIBE that a viewer would have sent before this SETUP, with the same `CSeq` and credentials.
+/// Builds the DESCRIBE that a viewer would have sent before this SETUP, with the same `CSeq` and
+/// credentials.
 fn describe_for(setup: &Request<Vec<u8>>, target: &Target) -> Request<Vec<u8>> {
     let mut describe = setup.clone();
     describe.set_method(Method::Describe);
@@ -323,13 +463,16 @@ fn describe_for(setup: &Request<Vec<u8>>, target: &Target) -> Request<Vec<u8>> {
     describe
 }
 
-/// Returns why a request that the balancer cannot parse is forwarded to a node, such as an HTTP tunnel. Returns `None`
-/// if a node would not accept it either.
+/// Returns why a request that the balancer cannot parse is forwarded to a node, such as an HTTP
+/// tunnel. Returns `None` if a node would not accept it either.
 fn unparsed_reason(bytes: &[u8]) -> Option<&'static str> {
     if bytes.starts_with(b"GET /") || bytes.starts_with(b"POST /") {
         return Some("it tunnels RTSP through a WebSocket");
     }
-    bytes.windows(9).any(|part| part == b" RTSP/1.0").then_some("the balancer cannot parse its requests")
+    bytes
+        .windows(9)
+        .any(|part| part == b" RTSP/1.0")
+        .then_some("the balancer cannot parse its requests")
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! Reports the balancer's state to every agent, and carries out the drain requests that the agents return. Reporting
-//! requires the worker token.
+//! Reports the balancer's state to every agent, and carries out the drain requests that the agents
+//! return. Reporting requires the worker token.
 
 use std::io;
 use std::sync::atomic::Ordering::Relaxed;
@@ -54,9 +54,10 @@ impl<'a> Heartbeat<'a> {
             if let Some(request) = self.report().await {
                 match self.carry_out(&request) {
                     Ok(()) => {
-                        // Wait briefly for the request to take effect, so that the next report confirms the request
-                        // together with the resulting state.
-                        let has_effect = |stage: &Stage| (*stage != Stage::Serving) == request.drain;
+                        // Wait briefly for the request to take effect, so that the next report
+                        // confirms the request together with the resulting state.
+                        let has_effect =
+                            |stage: &Stage| (*stage != Stage::Serving) == request.drain;
                         _ = timeout(REPORT_INTERVAL, stage.wait_for(has_effect)).await;
                         self.last_request = Some(request.id);
                         continue;
@@ -66,6 +67,7 @@ impl<'a> Heartbeat<'a> {
                     }
                 }
             }
+
             _ = timeout(REPORT_INTERVAL, stage.changed()).await;
         }
     }
@@ -80,15 +82,26 @@ impl<'a> Heartbeat<'a> {
             serves_cameras: self.settings.ports.for_cameras,
             serves_viewers: self.settings.ports.for_viewers,
             accepts_connections: self.drain.stage.borrow().accepts_connections(),
-            connections: (self.connections.count() + self.drain.haproxy_sessions.load(Relaxed)) as u32,
+            connections: (self.connections.count() + self.drain.haproxy_sessions.load(Relaxed))
+                as u32,
             disconnected: self.drain.disconnected.load(Relaxed) as u32,
             last_request: self.last_request.clone(),
         };
+
         let send = async |node: &Node| {
-            self.agents.post::<BalancerReply>(node, "/v1/balancers", &status, REQUEST_TIMEOUT).await
+            self.agents
+                .post::<BalancerReply>(node, "/v1/balancers", &status, REQUEST_TIMEOUT)
+                .await
         };
         let nodes = self.nodes.watch().borrow().clone();
-        let replies = join_all(nodes.iter().filter(|node| node.is_alive || node.is_responding).map(send)).await;
+        let replies = join_all(
+            nodes
+                .iter()
+                .filter(|node| node.is_alive || node.is_responding)
+                .map(send),
+        )
+        .await;
+
         replies.into_iter().find_map(|reply| reply.ok()?.request)
     }
 
@@ -97,7 +110,15 @@ impl<'a> Heartbeat<'a> {
         if !request.drain {
             return DrainFile::remove(dir);
         }
-        let within = request.within_seconds.map(|seconds| Duration::from_secs(seconds.into()));
-        DrainFile { reason: request.reason.clone(), within, until_restart: false }.write(dir)
+
+        let within = request
+            .within_seconds
+            .map(|seconds| Duration::from_secs(seconds.into()));
+        DrainFile {
+            reason: request.reason.clone(),
+            within,
+            until_restart: false,
+        }
+        .write(dir)
     }
 }

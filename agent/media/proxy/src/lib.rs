@@ -1,5 +1,5 @@
-//! The RTSP proxy of `mtxfleet balancer`. It runs in its own process and keeps each viewer's connection open while
-//! nodes drain or fail.
+//! The RTSP proxy of `mtxfleet balancer`. It runs in its own process and keeps each viewer's
+//! connection open while nodes drain or fail.
 //!
 //! ```text
 //!                                          /- rejected by the node --> the node's response is forwarded
@@ -8,14 +8,16 @@
 //!                           workers, and streams that cannot be shared --> forwarded to a node byte for byte
 //! ```
 //!
-//! - `process` starts and controls the proxy process, `server` is its main loop, and `handover` replaces it during an
-//!   upgrade.
+//! - `process` starts and controls the proxy process, `server` is its main loop, and `handover`
+//!   replaces it during an upgrade.
 //! - `gate` handles each viewer connection. Cameras are handled by `mtxfleet_ingest`.
-//! - `agents`, `fleet` and `backend_state` track the nodes, and `nodes` chooses one for each connection.
+//! - `agents`, `fleet` and `backend_state` track the nodes, and `nodes` chooses one for each
+//!   connection.
 //! - `upstream` chooses the credentials with which a shared stream is read.
-//! - `record` reports the proxy's clients to the agents, and `heartbeat` reports its state and receives drain requests.
-//! - `drain` takes the balancer out of service, using `control_files`, `listeners` and `connections`. `health` tells the
-//!   load balancer in front.
+//! - `record` reports the proxy's clients to the agents, and `heartbeat` reports its state and
+//!   receives drain requests.
+//! - `drain` takes the balancer out of service, using `control_files`, `listeners` and
+//!   `connections`. `health` tells the load balancer in front.
 
 pub mod process;
 

@@ -1,5 +1,5 @@
-//! Chooses the node for each connection. A background task polls the agents for membership and backend states, and
-//! publishes the resulting node list to the rest of the proxy.
+//! Chooses the node for each connection. A background task polls the agents for membership and
+//! backend states, and publishes the resulting node list to the rest of the proxy.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -18,8 +18,8 @@ use crate::agents::Agents;
 use crate::backend_state::{self, BackendState};
 use crate::fleet::Fleet;
 
-/// The interval at which the agents are polled for the fleet's nodes and their states. It is the same as that of
-/// HAProxy's agent checks.
+/// The interval at which the agents are polled for the fleet's nodes and their states. It is the
+/// same as that of HAProxy's agent checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// After a failed connection attempt, the node is tried last for this long.
@@ -28,8 +28,8 @@ const FAILURE_PENALTY: Duration = Duration::from_secs(5);
 /// The maximum number of nodes tried for one connection.
 const MAX_ATTEMPTS: usize = 4;
 
-/// The bounded-load factor. Once a node has this multiple of its fair share of connections, streams that hash to it go
-/// to other nodes.
+/// The bounded-load factor. Once a node has this multiple of its fair share of connections, streams
+/// that hash to it go to other nodes.
 const MAX_LOAD_FACTOR: f64 = 1.5;
 
 #[derive(Debug)]
@@ -39,8 +39,8 @@ pub(super) struct Nodes {
     known: watch::Sender<Arc<Vec<Node>>>,
     cluster: watch::Sender<String>,
     agent_checks: watch::Sender<Vec<(NodeId, SocketAddr)>>,
-    /// The balancer's state, which is sent to the agents with each agent check. A process that has been replaced by a
-    /// newer one sends none.
+    /// The balancer's state, which is sent to the agents with each agent check. A process that has
+    /// been replaced by a newer one sends none.
     balancer_state: watch::Sender<Option<BalancerState>>,
     /// The time of the last failed connection attempt to each node.
     failed: Mutex<HashMap<SocketAddr, Instant>>,
@@ -54,7 +54,8 @@ pub(super) struct Nodes {
 
 impl Nodes {
     pub(super) fn new(name: &str, send_proxy: bool) -> Self {
-        let (known, cluster) = (watch::Sender::default(), watch::Sender::default());
+        let known = watch::Sender::default();
+        let cluster = watch::Sender::default();
         Self {
             name: name.to_owned(),
             known,
@@ -70,7 +71,10 @@ impl Nodes {
     }
 
     pub(super) fn with_tickets(self, tickets: Tickets) -> Self {
-        Self { tickets: Arc::new(tickets), ..self }
+        Self {
+            tickets: Arc::new(tickets),
+            ..self
+        }
     }
 
     pub(super) fn with_rtmp_port(self, rtmp_port: u16) -> Self {
@@ -80,7 +84,8 @@ impl Nodes {
     /// Creates a node list whose only distribution node is at `rtsp`.
     #[cfg(test)]
     pub(super) fn with_node(rtsp: SocketAddr) -> Arc<Self> {
-        let (nodes, mut fleet) = (Self::new("lb-1", false), Fleet::example());
+        let nodes = Self::new("lb-1", false);
+        let mut fleet = Fleet::example();
         fleet.nodes.values_mut().for_each(|node| node.rtsp = rtsp);
         nodes.update(&fleet, &HashMap::new(), |_| true);
         Arc::new(nodes)
@@ -88,14 +93,22 @@ impl Nodes {
 
     /// Polls the agents and updates the node list. Never returns.
     pub(super) async fn poll_forever(&self, mut agents: Agents, mut fleet: Fleet) {
-        let (mut states, began) = (HashMap::new(), Instant::now());
+        let mut states = HashMap::new();
+        let began = Instant::now();
         self.update(&fleet, &states, |_| true);
         let mut ticks = interval(POLL_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         loop {
             ticks.tick().await;
-            self.agent_checks
-                .send_replace(fleet.nodes.iter().map(|(id, node)| (id.clone(), node.agent_check)).collect());
+            self.agent_checks.send_replace(
+                fleet
+                    .nodes
+                    .iter()
+                    .map(|(id, node)| (id.clone(), node.agent_check))
+                    .collect(),
+            );
+
             let (view, responses) = tokio::join!(agents.poll(&fleet), self.check_agents());
             if let Ok(view) = view
                 && fleet.accepts_response_from(agents.last(), &view.cluster)
@@ -103,6 +116,7 @@ impl Nodes {
                 fleet.merge(Mono(began.elapsed()), &view);
                 fleet.forget(|_| false);
             }
+
             states.extend(responses.clone());
             states.retain(|node, _| fleet.nodes.contains_key(node));
             self.update(&fleet, &states, |node| responses.contains_key(node));
@@ -115,7 +129,8 @@ impl Nodes {
 
     /// Asks every agent for its backend state, which also tells it this balancer's state.
     pub(super) async fn check_agents(&self) -> HashMap<NodeId, BackendState> {
-        let (agents, own_state) = (self.agent_checks.borrow().clone(), *self.balancer_state.borrow());
+        let agents = self.agent_checks.borrow().clone();
+        let own_state = *self.balancer_state.borrow();
         backend_state::poll_all(&self.name, own_state, agents.into_iter()).await
     }
 
@@ -126,9 +141,13 @@ impl Nodes {
         is_responding: impl Fn(&NodeId) -> bool,
     ) {
         let node = |(id, node): (&NodeId, &crate::fleet::Member)| {
-            let state =
-                states.get(id).copied().unwrap_or(BackendState { is_open: node.is_in_service(), weight: 100.0 });
-            // A cached backend state must not override the fleet's newer report that the node is out of service.
+            let state = states.get(id).copied().unwrap_or(BackendState {
+                is_open: node.is_in_service(),
+                weight: 100.0,
+            });
+
+            // A cached backend state must not override the fleet's newer report that the node is
+            // out of service.
             let is_open = state.is_open && (is_responding(id) || node.is_in_service());
             Node {
                 id: id.clone(),
@@ -141,26 +160,47 @@ impl Nodes {
                 weight: state.weight,
                 rtmp: node.rtmp(self.rtmp_port),
                 agent: node.http().map(|address| {
-                    let pinned = |fingerprint| Encryption::Pinned(Rtsps { port: address.port(), fingerprint });
-                    (address, node.offers.agent.clone().map(pinned).unwrap_or_default())
+                    let pinned = |fingerprint| {
+                        Encryption::Pinned(Rtsps {
+                            port: address.port(),
+                            fingerprint,
+                        })
+                    };
+                    (
+                        address,
+                        node.offers.agent.clone().map(pinned).unwrap_or_default(),
+                    )
                 }),
             }
         };
+
         self.cluster.send_replace(fleet.cluster().to_owned());
         let nodes: Vec<Node> = fleet.nodes.iter().map(node).collect();
         self.known.send_if_modified(|known| {
             let differs = **known != nodes;
             if differs {
                 let is_unverified = |node: &&Node| node.encryption == Encryption::AnyCertificate;
-                let was_unverified = |node: &&Node| known.iter().filter(is_unverified).any(|old| old.id == node.id);
-                for node in nodes.iter().filter(is_unverified).filter(|node| !was_unverified(node)) {
+                let was_unverified = |node: &&Node| {
+                    known
+                        .iter()
+                        .filter(is_unverified)
+                        .any(|old| old.id == node.id)
+                };
+                for node in nodes
+                    .iter()
+                    .filter(is_unverified)
+                    .filter(|node| !was_unverified(node))
+                {
                     tracing::warn!(
                         node = %node.id,
-                        "this TLS-only node announces no certificate fingerprint, so any certificate is accepted; upgrade its agent"
+                        "this TLS-only node announces no certificate fingerprint, so any \
+                         certificate is accepted; upgrade its agent"
                     );
                 }
+
                 *known = Arc::new(nodes);
             }
+
             differs
         });
     }
@@ -172,35 +212,65 @@ impl Nodes {
     /// Waits until at least one node is known.
     pub(super) async fn wait_until_known(&self) {
         // This cannot fail, because `self` owns the sender.
-        _ = self.known.subscribe().wait_for(|nodes| !nodes.is_empty()).await;
+        _ = self
+            .known
+            .subscribe()
+            .wait_for(|nodes| !nodes.is_empty())
+            .await;
     }
 
     pub(super) fn cluster(&self) -> String {
         self.cluster.borrow().clone()
     }
 
-    /// Returns the distribution nodes in order of preference. The order is a rendezvous hash of `key`, so all readers
-    /// of a stream prefer the same node.
+    /// Returns the distribution nodes in order of preference. The order is a rendezvous hash of
+    /// `key`, so all readers of a stream prefer the same node.
     pub(super) fn ranked(&self, key: &str) -> Vec<Node> {
         let distributes = |node: &&Node| node.role == Role::Distribution;
-        let mut nodes: Vec<Node> = self.known.borrow().iter().filter(distributes).cloned().collect();
+        let mut nodes: Vec<Node> = self
+            .known
+            .borrow()
+            .iter()
+            .filter(distributes)
+            .cloned()
+            .collect();
         let mut failed = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
         failed.retain(|_, at| at.elapsed() < FAILURE_PENALTY);
+
         let load = |node: &Node| self.load.of(&node.rtsp);
         let open = nodes.iter().filter(|node| node.is_open);
-        let (all, weights) = open.fold((0, 0.0), |(all, weights), node| (all + load(node) + 1, weights + node.weight));
-        let is_full = |node: &Node| load(node) as f64 * weights > all as f64 * node.weight * MAX_LOAD_FACTOR;
-        // The score is positive, so its bit pattern sorts in numeric order.
-        let score = |node: &Node| Reverse(rendezvous_score(key, node.id.as_str(), node.weight).to_bits());
-        nodes.sort_by_cached_key(|node| {
-            (!node.is_open, !node.is_alive, failed.contains_key(&node.rtsp), is_full(node), score(node))
+        let (all, weights) = open.fold((0, 0.0), |(all, weights), node| {
+            (all + load(node) + 1, weights + node.weight)
         });
+        let is_full =
+            |node: &Node| load(node) as f64 * weights > all as f64 * node.weight * MAX_LOAD_FACTOR;
+
+        // The score is positive, so its bit pattern sorts in numeric order.
+        let score =
+            |node: &Node| Reverse(rendezvous_score(key, node.id.as_str(), node.weight).to_bits());
+        nodes.sort_by_cached_key(|node| {
+            (
+                !node.is_open,
+                !node.is_alive,
+                failed.contains_key(&node.rtsp),
+                is_full(node),
+                score(node),
+            )
+        });
+
         nodes
     }
 
     /// Connects to the most preferred node that is reachable, on behalf of `client`.
-    pub(super) async fn connect(&self, key: &str, client: SocketAddr) -> io::Result<(Socket, ConnectionGuard, Node)> {
-        let mut failed = io::Error::new(io::ErrorKind::NotConnected, "no distribution node is known yet");
+    pub(super) async fn connect(
+        &self,
+        key: &str,
+        client: SocketAddr,
+    ) -> io::Result<(Socket, ConnectionGuard, Node)> {
+        let mut failed = io::Error::new(
+            io::ErrorKind::NotConnected,
+            "no distribution node is known yet",
+        );
         for node in self.ranked(key).into_iter().take(MAX_ATTEMPTS) {
             match node::open(node.rtsp, &node.encryption, self.proxied_address(client)).await {
                 Ok(socket) => return Ok((socket, self.load.add(node.rtsp), node)),
@@ -211,33 +281,47 @@ impl Nodes {
                 }
             }
         }
+
         Err(failed)
     }
 
-    /// Returns the credentials to send to the node at `address` for a client that presented `login`.
+    /// Returns the credentials to send to the node at `address` for a client that presented
+    /// `login`.
     pub(super) async fn credentials_at(
         &self,
         address: Option<SocketAddr>,
         login: (String, String),
     ) -> (String, String) {
-        let node = self.known.borrow().iter().find(|node| Some(node.rtsp) == address).cloned();
+        let node = self
+            .known
+            .borrow()
+            .iter()
+            .find(|node| Some(node.rtsp) == address)
+            .cloned();
         match node {
             Some(node) => self.tickets.credentials(&node, login).await,
             None => login,
         }
     }
-    /// Adds a connection that was inherited from the previous process to its node's load. `peer` is the node's plain or
-    /// TLS address.
+    /// Adds a connection that was inherited from the previous process to its node's load. `peer` is
+    /// the node's plain or TLS address.
     pub(super) fn count_connection_to(&self, peer: SocketAddr) -> Option<ConnectionGuard> {
         let has_peer = |node: &&Node| match &node.encryption {
             Encryption::Pinned(tls) if peer == SocketAddr::new(node.rtsp.ip(), tls.port) => true,
             _ => peer == node.rtsp,
         };
-        self.known.borrow().iter().find(has_peer).map(|node| self.load.add(node.rtsp))
+        self.known
+            .borrow()
+            .iter()
+            .find(has_peer)
+            .map(|node| self.load.add(node.rtsp))
     }
 
     pub(super) fn mark_failed(&self, node: SocketAddr) {
-        self.failed.lock().unwrap_or_else(PoisonError::into_inner).insert(node, Instant::now());
+        self.failed
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .insert(node, Instant::now());
     }
 
     /// Returns the client address to send in a PROXY protocol header, if that is enabled.
@@ -245,14 +329,21 @@ impl Nodes {
         self.send_proxy.then_some(client)
     }
 
-    /// Returns the encryption to use for the RTSP server at `address`. If the address is unknown and any known node
-    /// uses a pinned certificate, this fails.
+    /// Returns the encryption to use for the RTSP server at `address`. If the address is unknown
+    /// and any known node uses a pinned certificate, this fails.
     pub(super) fn encryption_of(&self, address: Option<SocketAddr>) -> io::Result<Encryption> {
         let known = self.known.borrow();
         match known.iter().find(|node| Some(node.rtsp) == address) {
             Some(node) => Ok(node.encryption.clone()),
-            None if known.iter().all(|node| !matches!(node.encryption, Encryption::Pinned(_))) => Ok(Encryption::Plain),
-            None => Err(io::Error::other("the balancer has not discovered this node yet")),
+            None if known
+                .iter()
+                .all(|node| !matches!(node.encryption, Encryption::Pinned(_))) =>
+            {
+                Ok(Encryption::Plain)
+            }
+            None => Err(io::Error::other(
+                "the balancer has not discovered this node yet",
+            )),
         }
     }
 }
@@ -266,7 +357,13 @@ mod tests {
 
     /// Merges a response in which only the given nodes, out of three, are alive.
     fn report_alive(fleet: &mut Fleet, alive: &[u8]) {
-        let liveness = |number| if alive.contains(&number) { Liveness::Alive } else { Liveness::Dead };
+        let liveness = |number| {
+            if alive.contains(&number) {
+                Liveness::Alive
+            } else {
+                Liveness::Dead
+            }
+        };
         let members = (1..=3).map(|number| member(number, liveness(number), NodeState::Active));
         fleet.merge(Mono::default(), &view(members.collect()));
     }
@@ -274,7 +371,12 @@ mod tests {
     fn open(fleet: &Fleet, is_responding: impl Fn(&NodeId) -> bool) -> Vec<bool> {
         let nodes = Nodes::new("lb-1", false);
         nodes.update(fleet, &HashMap::new(), is_responding);
-        nodes.watch().borrow().iter().map(|node| node.is_open).collect()
+        nodes
+            .watch()
+            .borrow()
+            .iter()
+            .map(|node| node.is_open)
+            .collect()
     }
 
     #[test]
@@ -288,15 +390,37 @@ mod tests {
             report_alive(&mut fleet, &[1, 2]);
             assert_eq!(open(&fleet, |_| true), [true, true, false]);
         }
+
         report_alive(&mut fleet, &[1, 3]);
-        assert_eq!(open(&fleet, |node| node.as_str() != "dist-2"), [true, false, true]);
+        assert_eq!(
+            open(&fleet, |node| node.as_str() != "dist-2"),
+            [true, false, true]
+        );
     }
 
     #[test]
     fn drained_node_is_closed_despite_a_stale_ready_state() {
-        let (mut fleet, nodes) = (Fleet::default(), Nodes::new("lb-1", false));
-        fleet.merge(Mono::default(), &view(vec![member(1, Liveness::Alive, NodeState::Offline)]));
-        let states = fleet.nodes.keys().map(|id| (id.clone(), BackendState { is_open: true, weight: 100.0 })).collect();
+        let mut fleet = Fleet::default();
+        let nodes = Nodes::new("lb-1", false);
+        fleet.merge(
+            Mono::default(),
+            &view(vec![member(1, Liveness::Alive, NodeState::Offline)]),
+        );
+
+        let states = fleet
+            .nodes
+            .keys()
+            .map(|id| {
+                (
+                    id.clone(),
+                    BackendState {
+                        is_open: true,
+                        weight: 100.0,
+                    },
+                )
+            })
+            .collect();
+
         for is_responding in [true, false] {
             nodes.update(&fleet, &states, |_| is_responding);
             assert_eq!(nodes.watch().borrow()[0].is_open, is_responding);
@@ -313,7 +437,9 @@ mod tests {
 
     #[test]
     fn low_weight_nodes_get_few_connections_under_load() {
-        let (nodes, mut fleet, mut states) = (Nodes::new("lb-1.zone-a", false), Fleet::example(), HashMap::new());
+        let nodes = Nodes::new("lb-1.zone-a", false);
+        let mut fleet = Fleet::example();
+        let mut states = HashMap::new();
         let one = fleet
             .nodes
             .values()
@@ -321,14 +447,24 @@ mod tests {
             .expect("the example fleet has a distribution node")
             .clone();
         fleet.nodes.clear();
+
         for (number, weight) in (1..).zip([100.0, 100.0, 1.0, 1.0, 1.0, 1.0]) {
-            let (id, mut node) = (NodeId::new(format!("dist-{number}")).expect("valid"), one.clone());
+            let id = NodeId::new(format!("dist-{number}")).expect("valid");
+            let mut node = one.clone();
             node.rtsp.set_port(number);
             fleet.nodes.insert(id.clone(), node);
-            states.insert(id, BackendState { is_open: true, weight });
+            states.insert(
+                id,
+                BackendState {
+                    is_open: true,
+                    weight,
+                },
+            );
         }
+
         nodes.update(&fleet, &states, |_| true);
-        let (mut near, mut held) = (0, Vec::new());
+        let mut near = 0;
+        let mut held = Vec::new();
         for stream in 0..300 {
             let first = nodes.ranked(&format!("cam{stream}")).swap_remove(0);
             assert!(first.is_open);

@@ -1,5 +1,5 @@
-//! Controls the RTSP proxy process from `mtxfleet balancer`. It starts the process, checks that it is running, and
-//! replaces it when its settings or the executable change.
+//! Controls the RTSP proxy process from `mtxfleet balancer`. It starts the process, checks that it
+//! is running, and replaces it when its settings or the executable change.
 
 use std::io;
 use std::net::SocketAddr;
@@ -52,11 +52,13 @@ pub struct Ports {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RtspSettings {
-    /// The balancer's name. It is the prefix of the worker names under which the proxy reads streams.
+    /// The balancer's name. It is the prefix of the worker names under which the proxy reads
+    /// streams.
     pub name: String,
     pub agents: Vec<String>,
     pub token: Option<String>,
-    /// The file with the worker token. The proxy needs it to fetch, from recordings, the frames lost when a node fails.
+    /// The file with the worker token. The proxy needs it to fetch, from recordings, the frames
+    /// lost when a node fails.
     pub worker_token_file: Option<PathBuf>,
     pub binds: Vec<Bind>,
     pub certificate: Option<String>,
@@ -77,19 +79,25 @@ pub struct RtspSettings {
 }
 
 impl RtspSettings {
-    /// Identifies the running executable by inode, size and modification time. This works even after the file has been
-    /// replaced on disk.
+    /// Identifies the running executable by inode, size and modification time. This works even
+    /// after the file has been replaced on disk.
     pub fn executable_id() -> io::Result<String> {
         let file = std::fs::metadata("/proc/self/exe")?;
         Ok(format!("{}-{}-{}", file.ino(), file.len(), file.mtime()))
     }
 
     pub(super) fn addresses(&self) -> impl Iterator<Item = SocketAddr> {
-        self.binds.iter().map(|bind| bind.address).chain(self.health)
+        self.binds
+            .iter()
+            .map(|bind| bind.address)
+            .chain(self.health)
     }
 
     pub(super) fn identity(&self) -> io::Result<String> {
-        Ok(format!("{:016x}", fnv1a(serde_json::to_string(self)?.as_bytes())))
+        Ok(format!(
+            "{:016x}",
+            fnv1a(serde_json::to_string(self)?.as_bytes())
+        ))
     }
 }
 
@@ -106,31 +114,51 @@ pub struct Process {
 
 impl Process {
     pub fn new(program: PathBuf, dir: &Path, settings: RtspSettings) -> Self {
-        Self { program, dir: dir.to_owned(), settings, child: None, started: None, has_run: false }
+        Self {
+            program,
+            dir: dir.to_owned(),
+            settings,
+            child: None,
+            started: None,
+            has_run: false,
+        }
     }
 
     /// Ensures that a proxy process is running with the current settings.
     ///
-    /// The process is needed even if there are no RTSP listen addresses, because it performs drains. It outlives its
-    /// parent. Set `has_ports` if HAProxy may still hold the RTSP ports, which it does until it is reloaded.
+    /// The process is needed even if there are no RTSP listen addresses, because it performs
+    /// drains. It outlives its parent. Set `has_ports` if HAProxy may still hold the RTSP ports,
+    /// which it does until it is reloaded.
     ///
     /// # Errors
     ///
-    /// Fails if the process cannot be started, or with [`io::ErrorKind::AddrInUse`] if another program listens on one
-    /// of the addresses.
+    /// Fails if the process cannot be started, or with [`io::ErrorKind::AddrInUse`] if another
+    /// program listens on one of the addresses.
     pub async fn ensure_running(&mut self, has_ports: bool) -> io::Result<()> {
         let running = handover::running_identity(&self.dir).await?;
         if running.as_deref() == Some(&*self.settings.identity()?) {
             self.has_run = true;
             return Ok(());
         }
-        if let Some(status) = self.child.as_mut().map(Child::try_wait).transpose()?.flatten() {
+
+        if let Some(status) = self
+            .child
+            .as_mut()
+            .map(Child::try_wait)
+            .transpose()?
+            .flatten()
+        {
             tracing::error!(%status, "the RTSP proxy process exited, see its last log lines for the reason");
             self.child = None;
         }
-        if self.started.is_some_and(|started| started.elapsed() < RESTART_DELAY) {
+
+        if self
+            .started
+            .is_some_and(|started| started.elapsed() < RESTART_DELAY)
+        {
             return Ok(());
         }
+
         if running.is_none() && !has_ports {
             check_ports_free(self.settings.addresses())?;
         }
@@ -144,22 +172,31 @@ impl Process {
     async fn start(&mut self) -> io::Result<()> {
         self.started = Some(Instant::now());
         let mut command = Command::new(&self.program);
-        command.arg("balancer-rtsp").arg("--dir").arg(&self.dir).stdin(Stdio::piped()).process_group(0);
+        command
+            .arg("balancer-rtsp")
+            .arg("--dir")
+            .arg(&self.dir)
+            .stdin(Stdio::piped())
+            .process_group(0);
+
         let mut child = command.spawn()?;
         if let Some(mut input) = child.stdin.take() {
-            input.write_all(serde_json::to_string(&self.settings)?.as_bytes()).await?;
+            input
+                .write_all(serde_json::to_string(&self.settings)?.as_bytes())
+                .await?;
         }
+
         tracing::info!("started the RTSP proxy process");
         self.child = Some(child);
         Ok(())
     }
 }
 
-/// Finishes stopping `mtxfleet balancer`, which must already have released the file lock that shows it as running
-/// ([`Presence`]).
+/// Finishes stopping `mtxfleet balancer`, which must already have released the file lock that shows
+/// it as running ([`Presence`]).
 ///
-/// If `drain_within` is set, this drains the balancer and waits for its processes to exit. Returns whether they have
-/// exited.
+/// If `drain_within` is set, this drains the balancer and waits for its processes to exit. Returns
+/// whether they have exited.
 ///
 /// # Errors
 ///
@@ -168,41 +205,56 @@ pub async fn finish_stop(dir: &Path, drain_within: Option<Duration>) -> io::Resu
     let earlier = DrainFile::read(dir);
     if let Some(limit) = drain_within {
         let reason = "the balancer is stopping".to_owned();
-        let file = earlier.unwrap_or(DrainFile { reason, within: None, until_restart: true });
-        DrainFile { within: Some(limit - EXIT_TIME.min(limit / 4)), ..file }.write(dir)?;
+        let file = earlier.unwrap_or(DrainFile {
+            reason,
+            within: None,
+            until_restart: true,
+        });
+        DrainFile {
+            within: Some(limit - EXIT_TIME.min(limit / 4)),
+            ..file
+        }
+        .write(dir)?;
     } else if earlier.is_none() {
         return Ok(false);
     }
+
     let exit = async {
         while Presence::Proxy.is_running(dir) {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    let has_exited = tokio::time::timeout(drain_within.unwrap_or(EXIT_TIME), exit).await.is_ok();
+    let has_exited = tokio::time::timeout(drain_within.unwrap_or(EXIT_TIME), exit)
+        .await
+        .is_ok();
     if has_exited {
-        // Normally the proxy process has already stopped HAProxy. Terminate HAProxy here in case the proxy process was
-        // not running.
+        // Normally the proxy process has already stopped HAProxy. Terminate HAProxy here in case
+        // the proxy process was not running.
         haproxy::terminate(dir).await;
     }
+
     Ok(has_exited)
 }
 
 /// Checks that nothing listens on these addresses.
 ///
-/// HAProxy uses `SO_REUSEPORT` for seamless reloads, so it would silently share a port with an unrelated HAProxy. The
-/// unrelated HAProxy would receive half of the clients and would ignore this fleet's drains.
+/// HAProxy uses `SO_REUSEPORT` for seamless reloads, so it would silently share a port with an
+/// unrelated HAProxy. The unrelated HAProxy would receive half of the clients and would ignore this
+/// fleet's drains.
 ///
 /// # Errors
 ///
 /// Fails if one of the addresses is in use.
 pub fn check_ports_free(binds: impl IntoIterator<Item = SocketAddr>) -> io::Result<()> {
     let taken = |bind: &SocketAddr| {
-        std::net::TcpListener::bind(bind).is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
+        std::net::TcpListener::bind(bind)
+            .is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
     };
     binds.into_iter().find(taken).map_or(Ok(()), |bind| {
         let why = format!(
-            "{bind} is already in use. If it belongs to a `mtxfleet balancer` with a different --dir, stop that balancer or use \
-             its --dir. If it belongs to MediaMTX on this machine, choose another port"
+            "{bind} is already in use. If it belongs to a `mtxfleet balancer` with a different \
+             --dir, stop that balancer or use its --dir. If it belongs to MediaMTX on this \
+             machine, choose another port"
         );
         Err(io::Error::new(io::ErrorKind::AddrInUse, why))
     })

@@ -1,7 +1,7 @@
 //! Reports the proxy's viewers and cameras to an agent.
 //!
-//! Nodes cannot determine these themselves. A node sees only one reader for all viewers of a shared stream, and sees
-//! each camera under the camera's own address instead of the balancer's.
+//! Nodes cannot determine these themselves. A node sees only one reader for all viewers of a shared
+//! stream, and sees each camera under the camera's own address instead of the balancer's.
 
 use std::time::Duration;
 
@@ -14,8 +14,9 @@ use crate::process::RtspSettings;
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Sends reports periodically while `serving` runs, and once more when it ends. `agents` is the URL of the local proxy
-/// to the agents. After a failure, a new connection is opened, which reaches the next agent.
+/// Sends reports periodically while `serving` runs, and once more when it ends. `agents` is the URL
+/// of the local proxy to the agents. After a failure, a new connection is opened, which reaches the
+/// next agent.
 pub(super) async fn report_while(
     serving: impl Future<Output = ()>,
     settings: &RtspSettings,
@@ -26,15 +27,30 @@ pub(super) async fn report_while(
     let new_client = || crate::agents::client().build().unwrap_or_default();
     let mut client = new_client();
     let mut report = async || {
-        let token = settings.worker_token_file.as_ref().and_then(|file| std::fs::read(file).and_then(decode_text).ok());
+        let token = settings
+            .worker_token_file
+            .as_ref()
+            .and_then(|file| std::fs::read(file).and_then(decode_text).ok());
         let Some(token) = token else { return };
-        let body = ReportedRecords { records: Vec::new(), balancer: Some(record(&settings.name, gate, publishing)) };
-        let request = client.post(format!("{agents}/v1/worker-records")).bearer_auth(token.trim());
-        if let Err(error) = request.json(&body).send().await.and_then(reqwest::Response::error_for_status) {
+
+        let body = ReportedRecords {
+            records: Vec::new(),
+            balancer: Some(record(&settings.name, gate, publishing)),
+        };
+        let request = client
+            .post(format!("{agents}/v1/worker-records"))
+            .bearer_auth(token.trim());
+        if let Err(error) = request
+            .json(&body)
+            .send()
+            .await
+            .and_then(reqwest::Response::error_for_status)
+        {
             tracing::debug!(%error, "cannot report viewers and cameras to an agent");
             client = new_client();
         }
     };
+
     let reporting = async {
         loop {
             report().await;
@@ -48,13 +64,21 @@ pub(super) async fn report_while(
 }
 
 fn record(name: &str, gate: &Gate, publishing: &Publishing) -> BalancerRecord {
-    let watched = gate.shared.status().into_iter().filter(|stream| !stream.readers.is_empty());
+    let watched = gate
+        .shared
+        .status()
+        .into_iter()
+        .filter(|stream| !stream.readers.is_empty());
     let cameras = publishing.status().cameras.into_iter();
     BalancerRecord {
         balancer: name.to_owned(),
         process: std::process::id(),
-        viewers: watched.map(|stream| (stream.stream, stream.readers.len() as u32)).collect(),
-        cameras: cameras.filter_map(|path| StreamName::new(path).ok()).collect(),
+        viewers: watched
+            .map(|stream| (stream.stream, stream.readers.len() as u32))
+            .collect(),
+        cameras: cameras
+            .filter_map(|path| StreamName::new(path).ok())
+            .collect(),
         refused: gate.logins.repeated_failures(),
         unprotected: [gate.unprotected.list(), publishing.unprotected.list()].concat(),
         updated: Clock::wall(),

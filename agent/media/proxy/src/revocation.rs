@@ -1,8 +1,8 @@
 //! Disconnects the balancer's cameras and viewers whose access was revoked.
 //!
-//! The balancer does not know the fleet's users, so it asks the agents in turn. Each agent reports a revision number
-//! that changes when access is revoked, and the balancer sends its session list only after that number has changed. It
-//! never sends a password.
+//! The balancer does not know the fleet's users, so it asks the agents in turn. Each agent reports
+//! a revision number that changes when access is revoked, and the balancer sends its session list
+//! only after that number has changed. It never sends a password.
 
 use std::collections::HashMap;
 use std::io;
@@ -19,12 +19,12 @@ const CHECK_PATH: &str = "/v1/revocations/check";
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The maximum number of agents that one check for revoked access tries. More than one may be needed, because an agent
-/// may be down or run an earlier release.
+/// The maximum number of agents that one check for revoked access tries. More than one may be
+/// needed, because an agent may be down or run an earlier release.
 const MAX_AGENTS_PER_POLL: usize = 4;
 
-/// The maximum size of the session list in one request. The agent accepts 256 KiB, so this leaves room for JSON
-/// escapes.
+/// The maximum size of the session list in one request. The agent accepts 256 KiB, so this leaves
+/// room for JSON escapes.
 const MAX_REQUEST_BYTES: usize = 40 * 1024;
 
 /// Approximate size of a session in JSON, without its names.
@@ -34,14 +34,19 @@ pub(super) struct RevocationPoller {
     balancer: String,
     sessions: Sessions,
     agents: AgentClient,
-    /// Each agent's revocation counter when it last checked all sessions. The counter changes when access is revoked,
-    /// and the sessions are then checked again.
+    /// Each agent's revocation counter when it last checked all sessions. The counter changes when
+    /// access is revoked, and the sessions are then checked again.
     revisions: HashMap<NodeId, u64>,
 }
 
 impl RevocationPoller {
     pub(super) fn new(balancer: &str, sessions: Sessions, agents: AgentClient) -> Self {
-        Self { balancer: balancer.to_owned(), sessions, agents, revisions: HashMap::new() }
+        Self {
+            balancer: balancer.to_owned(),
+            sessions,
+            agents,
+            revisions: HashMap::new(),
+        }
     }
 
     /// Polls the agents for revoked sessions until the process exits.
@@ -52,26 +57,38 @@ impl RevocationPoller {
             if self.sessions.is_empty() {
                 continue;
             }
+
             let nodes = Arc::clone(&nodes.borrow());
-            self.revisions.retain(|id, _| nodes.iter().any(|node| node.id == *id));
+            self.revisions
+                .retain(|id, _| nodes.iter().any(|node| node.id == *id));
             let responding: Vec<&Node> = nodes.iter().filter(|node| node.is_responding).collect();
-            let candidates = if responding.is_empty() { nodes.iter().collect() } else { responding };
+            let candidates = if responding.is_empty() {
+                nodes.iter().collect()
+            } else {
+                responding
+            };
             for _ in 0..candidates.len().min(MAX_AGENTS_PER_POLL) {
                 turn = turn.wrapping_add(1);
                 let node = candidates[turn % candidates.len()];
                 match self.poll(node).await {
                     Ok(()) => break,
-                    Err(error) => tracing::debug!(node = %node.id, %error, "cannot ask for revoked sessions"),
+                    Err(error) => {
+                        tracing::debug!(node = %node.id, %error, "cannot ask for revoked sessions")
+                    }
                 }
             }
         }
     }
 
     async fn poll(&mut self, node: &Node) -> io::Result<()> {
-        let SessionCheckResult { revision, .. } = self.agents.get(node, CHECK_PATH, &(), REQUEST_TIMEOUT).await?;
+        let SessionCheckResult { revision, .. } = self
+            .agents
+            .get(node, CHECK_PATH, &(), REQUEST_TIMEOUT)
+            .await?;
         if revision == self.revisions.get(&node.id).copied().unwrap_or_default() {
             return Ok(());
         }
+
         let mut remaining = self.sessions.list();
         while !remaining.is_empty() {
             let mut bytes = 0;
@@ -92,22 +109,33 @@ impl RevocationPoller {
                 }
             }
         }
+
         self.revisions.insert(node.id.clone(), revision);
         Ok(())
     }
 
     /// Returns the indices of the revoked sessions.
     async fn check(&self, node: &Node, sessions: &[BalancerSession]) -> io::Result<Vec<usize>> {
-        let body = SessionCheck { balancer: self.balancer.clone(), sessions: sessions.to_vec() };
-        if let Ok(SessionCheckResult { revoked, .. }) = self.agents.post(node, CHECK_PATH, &body, REQUEST_TIMEOUT).await
+        let body = SessionCheck {
+            balancer: self.balancer.clone(),
+            sessions: sessions.to_vec(),
+        };
+        if let Ok(SessionCheckResult { revoked, .. }) = self
+            .agents
+            .post(node, CHECK_PATH, &body, REQUEST_TIMEOUT)
+            .await
         {
             return Ok(revoked);
         }
-        // Revocation must work even without a valid worker token. Without one, each session is checked with its own
-        // unauthenticated request.
+
+        // Revocation must work even without a valid worker token. Without one, each session is
+        // checked with its own unauthenticated request.
         let mut revoked = Vec::new();
         for (index, session) in sessions.iter().enumerate() {
-            let result: SessionCheckResult = self.agents.get(node, CHECK_PATH, session, REQUEST_TIMEOUT).await?;
+            let result: SessionCheckResult = self
+                .agents
+                .get(node, CHECK_PATH, session, REQUEST_TIMEOUT)
+                .await?;
             revoked.extend(result.revoked.first().map(|_| index));
         }
         Ok(revoked)

@@ -1,6 +1,6 @@
-//! The main loop of the RTSP proxy process. It listens for cameras and viewers and dispatches their connections. After
-//! a successor has taken over, the process exits when its last connection is gone. It also exits when the balancer
-//! is both drained and stopped.
+//! The main loop of the RTSP proxy process. It listens for cameras and viewers and dispatches their
+//! connections. After a successor has taken over, the process exits when its last connection is
+//! gone. It also exits when the balancer is both drained and stopped.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -14,8 +14,8 @@ use mtxfleet_fanout::{Shared, SharedConfig, worker};
 use mtxfleet_ingest::{PublishSettings, Publishing};
 use mtxfleet_reader::{MetricsListener, StreamConfig};
 use mtxfleet_rtsp::{
-    Admission, AgentClient, AuthFailures, ClientKind, HandoverConnection, HandoverKind, Sessions, Slot, Socket, Splice,
-    Successor, Tickets, transfer, unavailable,
+    Admission, AgentClient, AuthFailures, ClientKind, HandoverConnection, HandoverKind, Sessions,
+    Slot, Socket, Splice, Successor, Tickets, transfer, unavailable,
 };
 use mtxfleet_wire::{BalancerSession, StreamName};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -40,8 +40,8 @@ use crate::tls::Certificate;
 use crate::upstream::Viewers;
 use crate::{any_agent, listeners, record};
 
-/// How long to wait for the first node list before accepting clients, so that early clients are not rejected. HAProxy's
-/// startup waits equally long.
+/// How long to wait for the first node list before accepting clients, so that early clients are not
+/// rejected. HAProxy's startup waits equally long.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(3);
 
 const METRICS_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -49,18 +49,19 @@ const METRICS_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long the balancer keeps reading a stream from the fleet after its last viewer leaves.
 const LINGER: Duration = Duration::from_secs(10);
 
-/// How long a node may take to open a stream. A node can be slow while many viewers authenticate. A frozen node is
-/// detected much sooner than this, because it does not answer OPTIONS.
+/// How long a node may take to open a stream. A node can be slow while many viewers authenticate. A
+/// frozen node is detected much sooner than this, because it does not answer OPTIONS.
 const LEG_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// File descriptors reserved for everything other than client connections.
 const RESERVED_FDS: u64 = 256;
 
-/// A refused client gets this long to send its first request, so that the 503 can repeat the `CSeq`.
+/// A refused client gets this long to send its first request, so that the 503 can repeat the
+/// `CSeq`.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The maximum number of refused clients whose first request is being waited for. Further refused clients get their 503
-/// immediately, without a `CSeq`.
+/// The maximum number of refused clients whose first request is being waited for. Further refused
+/// clients get their 503 immediately, without a `CSeq`.
 const MAX_PENDING_REFUSALS: usize = 64;
 
 struct Server {
@@ -72,23 +73,27 @@ struct Server {
     connections: Connections,
 }
 
-/// Runs the proxy until another process has taken over and all remaining connections have closed, or until the
-/// balancer is drained and stopped.
+/// Runs the proxy until another process has taken over and all remaining connections have closed,
+/// or until the balancer is drained and stopped.
 ///
 /// # Errors
 /// Fails if an address cannot be bound or the TLS certificate cannot be loaded.
 pub async fn run(settings: RtspSettings, dir: &Path) -> io::Result<()> {
     let _running = Presence::Proxy.announce(dir)?;
-    // Test the addresses first, because the previous process stops accepting clients once it has handed over its
-    // listeners.
-    settings.addresses().try_for_each(|address| listeners::bind(address).map(drop))?;
+    // Test the addresses first, because the previous process stops accepting clients once it has
+    // handed over its listeners.
+    settings
+        .addresses()
+        .try_for_each(|address| listeners::bind(address).map(drop))?;
+
     let nodes = Arc::new(
         Nodes::new(&settings.name, settings.send_proxy)
             .with_tickets(Tickets::new(settings.worker_token_file.clone()))
             .with_rtmp_port(settings.rtmp_port),
     );
     let agents = Agents::new(&settings.agents, settings.token.clone()).map_err(io::Error::other)?;
-    let (following, known) = (Arc::clone(&nodes), Fleet::saved(dir, settings.agents.len()));
+    let following = Arc::clone(&nodes);
+    let known = Fleet::saved(dir, settings.agents.len());
     tokio::spawn(async move { following.poll_forever(agents, known).await });
     _ = tokio::time::timeout(DISCOVERY_TIMEOUT, nodes.wait_until_known()).await;
 
@@ -97,33 +102,52 @@ pub async fn run(settings: RtspSettings, dir: &Path) -> io::Result<()> {
     tokio::spawn(any_agent::serve(to_agents, Arc::clone(&nodes)));
 
     let successor = Successor::at(handover::path(dir));
-    let (succeeded, drain) = (successor.started.clone(), Arc::new(Drain::new(dir, settings.drain)));
+    let succeeded = successor.started.clone();
+    let drain = Arc::new(Drain::new(dir, settings.drain));
     let server = Arc::new(Server::new(&settings, nodes, &agents_url, successor)?);
     let agent_client = AgentClient::new(settings.worker_token_file.clone());
-    let revocations = RevocationPoller::new(&settings.name, server.gate.sessions.clone(), agent_client);
+    let revocations =
+        RevocationPoller::new(&settings.name, server.gate.sessions.clone(), agent_client);
     tokio::spawn(revocations.run(server.gate.nodes.watch()));
+
     // Listen before the previous process stops, so that no health check fails during an upgrade.
-    let health = settings.health.map(|address| listeners::listen(&listeners::bind(address)?)).transpose()?;
+    let health = settings
+        .health
+        .map(|address| listeners::listen(&listeners::bind(address)?))
+        .transpose()?;
     let sockets = listeners::bind_all(&settings.binds, handover::take_listeners(dir).await?)?;
     let calls = ControlSocket::listen(dir)?;
     for (bind, socket) in settings.binds.iter().copied().zip(&sockets) {
         tracing::info!(address = %bind.address, who = ?bind.who, tls = bind.tls, "listening for connections");
         let server = Arc::clone(&server);
         let admit = move |socket, peer| server.admit(bind, socket, peer);
-        let accepting = listeners::accept_while_open(socket.try_clone()?, drain.stage.subscribe(), admit);
+        let accepting =
+            listeners::accept_while_open(socket.try_clone()?, drain.stage.subscribe(), admit);
         tokio::spawn(succeeded.clone().run_until_cancelled_owned(accepting));
     }
-    let (nodes, connections) = (&server.gate.nodes, &server.connections);
+
+    let nodes = &server.gate.nodes;
+    let connections = &server.connections;
     if let Some(listener) = health {
-        let health =
-            Health { drain: Arc::clone(&drain), nodes: Arc::clone(nodes), needs_haproxy: settings.ports.in_haproxy };
-        tokio::spawn(succeeded.clone().run_until_cancelled_owned(health.serve(listener)));
+        let health = Health {
+            drain: Arc::clone(&drain),
+            nodes: Arc::clone(nodes),
+            needs_haproxy: settings.ports.in_haproxy,
+        };
+        tokio::spawn(
+            succeeded
+                .clone()
+                .run_until_cancelled_owned(health.serve(listener)),
+        );
     }
+
     if let Some(listen) = settings.metrics {
         let metrics = serve_metrics(listen, Arc::clone(&server), Arc::clone(&drain));
         tokio::spawn(succeeded.clone().run_until_cancelled_owned(metrics));
     }
-    let (identity, mut heartbeat) = (settings.identity()?, Heartbeat::new(&settings, nodes, &drain, connections));
+
+    let identity = settings.identity()?;
+    let mut heartbeat = Heartbeat::new(&settings, nodes, &drain, connections);
     let lifetime = async {
         let take_over = |kind, call| connections.spawn(Arc::clone(&server).take_over(kind, call));
         let is_replaced = tokio::select! {
@@ -136,7 +160,10 @@ pub async fn run(settings: RtspSettings, dir: &Path) -> io::Result<()> {
             let _retired = Presence::RetiredProxy.announce(dir);
             drain.is_retired.store(true, Relaxed);
             nodes.set_balancer_state(None);
-            tracing::info!(connections = connections.count(), "no longer accepting connections");
+            tracing::info!(
+                connections = connections.count(),
+                "no longer accepting connections"
+            );
             connections.wait_until_empty().await;
         } else {
             // Tell the agents that the balancer is drained, so that they do not report it as down.
@@ -144,6 +171,7 @@ pub async fn run(settings: RtspSettings, dir: &Path) -> io::Result<()> {
             tokio::join!(heartbeat.report(), nodes.check_agents());
         }
     };
+
     let serving = async {
         tokio::select! {
             () = lifetime => {}
@@ -151,7 +179,15 @@ pub async fn run(settings: RtspSettings, dir: &Path) -> io::Result<()> {
             () = disconnect_superseded_cameras(&server.publishing, &agents_url) => {}
         }
     };
-    record::report_while(serving, &settings, &agents_url, &server.gate, &server.publishing).await;
+    record::report_while(
+        serving,
+        &settings,
+        &agents_url,
+        &server.gate,
+        &server.publishing,
+    )
+    .await;
+
     tracing::info!("all connections are closed or handed over, exiting");
     Ok(())
 }
@@ -163,22 +199,45 @@ impl Clients for Server {
 
     fn media_clients(&self) -> Vec<MediaClient> {
         let mut sessions = self.gate.sessions.list();
-        // Sort by stream so that a camera and its viewers are disconnected together. Those viewers are then interrupted
-        // only once.
+        // Sort by stream so that a camera and its viewers are disconnected together. Those viewers
+        // are then interrupted only once.
         sessions.sort_by(|(a, _), (b, _)| a.stream.cmp(&b.stream));
+
         let client = |(session, disconnect): (BalancerSession, _)| {
-            let of_viewers = || self.gate.shared.keyframes(&StreamName::new(session.stream.as_str()).ok()?);
-            let keyframes = self.publishing.keyframes(&session.stream).or_else(of_viewers);
-            MediaClient { keyframes: keyframes.unwrap_or_default(), disconnect }
+            let of_viewers = || {
+                self.gate
+                    .shared
+                    .keyframes(&StreamName::new(session.stream.as_str()).ok()?)
+            };
+            let keyframes = self
+                .publishing
+                .keyframes(&session.stream)
+                .or_else(of_viewers);
+            MediaClient {
+                keyframes: keyframes.unwrap_or_default(),
+                disconnect,
+            }
         };
+
         sessions.into_iter().map(client).collect()
     }
 }
 
 impl Server {
-    fn new(settings: &RtspSettings, nodes: Arc<Nodes>, agents_url: &str, successor: Successor) -> io::Result<Self> {
-        let certificate = settings.certificate.as_deref().map(Certificate::new).transpose()?;
-        let max = settings.max_connections.map_or_else(default_max_connections, |max| max as usize);
+    fn new(
+        settings: &RtspSettings,
+        nodes: Arc<Nodes>,
+        agents_url: &str,
+        successor: Successor,
+    ) -> io::Result<Self> {
+        let certificate = settings
+            .certificate
+            .as_deref()
+            .map(Certificate::new)
+            .transpose()?;
+        let max = settings
+            .max_connections
+            .map_or_else(default_max_connections, |max| max as usize);
         let viewers = Viewers::new(Arc::clone(&nodes));
         let shared = Shared::new(SharedConfig {
             upstream: upstream(settings, &nodes, &viewers, agents_url.to_owned()),
@@ -186,7 +245,8 @@ impl Server {
             max_streams: max,
             successor: successor.clone(),
         });
-        let (logins, sessions) = (AuthFailures::default(), Sessions::default());
+        let logins = AuthFailures::default();
+        let sessions = Sessions::default();
         let publishing = Publishing::new(PublishSettings {
             nodes: nodes.watch(),
             send_proxy: nodes.send_proxy,
@@ -195,6 +255,7 @@ impl Server {
             tickets: Arc::clone(&nodes.tickets),
             sessions: sessions.clone(),
         });
+
         let gate = Gate {
             nodes,
             viewers,
@@ -206,7 +267,14 @@ impl Server {
             tunnels: Default::default(),
             unprotected: Default::default(),
         };
-        let admission = Admission::new(max, settings.binds.iter().any(|bind| bind.who != ListenerKind::Viewers));
+        let admission = Admission::new(
+            max,
+            settings
+                .binds
+                .iter()
+                .any(|bind| bind.who != ListenerKind::Viewers),
+        );
+
         Ok(Self {
             gate,
             publishing,
@@ -220,7 +288,11 @@ impl Server {
     /// Serves or refuses a new connection in its own task.
     fn admit(self: &Arc<Self>, bind: Bind, socket: TcpStream, peer: SocketAddr) {
         let server = Arc::clone(self);
-        let kind = if bind.who == ListenerKind::Viewers { ClientKind::Viewer } else { ClientKind::Camera };
+        let kind = if bind.who == ListenerKind::Viewers {
+            ClientKind::Viewer
+        } else {
+            ClientKind::Camera
+        };
         let Some(slot) = self.admission.admit(kind) else {
             tracing::warn!(%peer, "connection rejected: the connection limit has been reached");
             if kind == ClientKind::Camera {
@@ -231,8 +303,12 @@ impl Server {
             }
             return;
         };
+
         self.connections.spawn(async move {
-            if let Err(error) = slot.supervise(server.serve(bind, socket, peer, &slot)).await {
+            if let Err(error) = slot
+                .supervise(server.serve(bind, socket, peer, &slot))
+                .await
+            {
                 tracing::debug!(%peer, %error, "connection closed with an error");
             }
         });
@@ -243,7 +319,9 @@ impl Server {
         if let Ok(_permit) = self.refusals.try_acquire() {
             let reading = async {
                 while !request.windows(4).any(|part| part == b"\r\n\r\n") && request.len() < 4096 {
-                    let Ok(1..) = socket.read_buf(&mut request).await else { break };
+                    let Ok(1..) = socket.read_buf(&mut request).await else {
+                        break;
+                    };
                 }
             };
             _ = tokio::time::timeout(REFUSAL_TIMEOUT, reading).await;
@@ -252,7 +330,13 @@ impl Server {
         _ = socket.write_all(&unavailable(&request)).await;
     }
 
-    async fn serve(&self, bind: Bind, socket: TcpStream, peer: SocketAddr, slot: &Slot) -> io::Result<()> {
+    async fn serve(
+        &self,
+        bind: Bind,
+        socket: TcpStream,
+        peer: SocketAddr,
+        slot: &Slot,
+    ) -> io::Result<()> {
         Shared::prepare(&socket);
         let ends = (socket.local_addr()?, peer);
         let socket = match self.certificate.as_ref().filter(|_| bind.tls) {
@@ -261,7 +345,14 @@ impl Server {
         };
         match bind.who {
             ListenerKind::Viewers => {
-                self.gate.serve(Client { socket, read: BytesMut::new(), ends, slot: slot.clone() }).await
+                self.gate
+                    .serve(Client {
+                        socket,
+                        read: BytesMut::new(),
+                        ends,
+                        slot: slot.clone(),
+                    })
+                    .await
             }
             ListenerKind::Cameras => self.publishing.serve(socket, peer, slot).await,
             ListenerKind::RtmpCameras => self.publishing.serve_rtmp(socket, peer, slot).await,
@@ -270,17 +361,27 @@ impl Server {
 
     /// Takes over a connection from the previous process and serves it.
     async fn take_over(self: Arc<Self>, kind: HandoverKind, call: HandoverConnection) {
-        let client_kind = if matches!(kind, HandoverKind::Viewer(_)) { ClientKind::Viewer } else { ClientKind::Camera };
-        let Some(slot) = self.admission.admit(client_kind) else { return };
+        let client_kind = if matches!(kind, HandoverKind::Viewer(_)) {
+            ClientKind::Viewer
+        } else {
+            ClientKind::Camera
+        };
+        let Some(slot) = self.admission.admit(client_kind) else {
+            return;
+        };
+
         slot.authenticated();
         let served = match kind {
             HandoverKind::Viewer(admitted) => self.gate.take_over(admitted, call).await,
             HandoverKind::Camera => self.publishing.take_over(call).await,
             HandoverKind::Splice => self.take_over_splice(call).await,
-            HandoverKind::GetSettings | HandoverKind::Retire | HandoverKind::TakeListeners => return,
+            HandoverKind::GetSettings | HandoverKind::Retire | HandoverKind::TakeListeners => {
+                return;
+            }
         };
         if let Err(error) = served {
-            tracing::debug!(%error, "a connection from the previous process was not taken over or closed with an error");
+            tracing::debug!(%error, "a connection from the previous process was not taken over or closed with an \
+                 error");
         }
     }
 
@@ -288,12 +389,17 @@ impl Server {
         let (mut splice, fallback) = Splice::take_over(call).await?;
         let peer = transfer::tcp_mut(&mut splice.node).and_then(|node| node.peer_addr().ok());
         let _counted = peer.and_then(|peer| self.gate.nodes.count_connection_to(peer));
-        splice.run(&self.gate.successor, fallback.map(|fallback| (&self.gate.unprotected, fallback))).await
+        splice
+            .run(
+                &self.gate.successor,
+                fallback.map(|fallback| (&self.gate.unprotected, fallback)),
+            )
+            .await
     }
 }
 
-/// Returns the configuration for reading shared streams from the fleet. The proxy reads as a worker, so drains wait for
-/// it to move.
+/// Returns the configuration for reading shared streams from the fleet. The proxy reads as a
+/// worker, so drains wait for it to move.
 fn upstream(
     settings: &RtspSettings,
     nodes: &Arc<Nodes>,
@@ -302,7 +408,9 @@ fn upstream(
 ) -> Box<mtxfleet_fanout::Upstream> {
     // Include the process ID, because the old and the new process both read during a handover.
     let prefix = mtxfleet_wire::balancer_worker_prefix(&settings.name, std::process::id());
-    let (token, nodes, viewers) = (settings.worker_token_file.clone(), Arc::clone(nodes), Arc::clone(viewers));
+    let token = settings.worker_token_file.clone();
+    let nodes = Arc::clone(nodes);
+    let viewers = Arc::clone(viewers);
     Box::new(move |stream: &StreamName| {
         Some(StreamConfig {
             agents: vec![url.clone()],
@@ -310,26 +418,42 @@ fn upstream(
             open_timeout: LEG_TIMEOUT,
             leg_timeout: LEG_TIMEOUT,
             connector: Some(viewers.connector(stream)),
-            ..StreamConfig::new(stream.as_str(), worker(&prefix, stream), "rtsp://fleet.invalid", nodes.cluster())
+            ..StreamConfig::new(
+                stream.as_str(),
+                worker(&prefix, stream),
+                "rtsp://fleet.invalid",
+                nodes.cluster(),
+            )
         })
     })
 }
 
-/// Derives the connection limit from the file descriptor limit. Like HAProxy, it assumes two descriptors per client.
+/// Derives the connection limit from the file descriptor limit. Like HAProxy, it assumes two
+/// descriptors per client.
 fn default_max_connections() -> usize {
-    let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current.unwrap_or(1 << 20);
+    let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile)
+        .current
+        .unwrap_or(1 << 20);
     (limit.saturating_sub(RESERVED_FDS) / 2).clamp(16, 500_000) as usize
 }
 
-/// Serves the metrics endpoint and never returns. Binding is retried, because the previous process may hold the port a
-/// little longer.
+/// Serves the metrics endpoint and never returns. Binding is retried, because the previous process
+/// may hold the port a little longer.
 async fn serve_metrics(listen: SocketAddr, server: Arc<Server>, drain: Arc<Drain>) {
     loop {
-        let (server, drain) = (Arc::clone(&server), Arc::clone(&drain));
-        match MetricsListener::start(listen, move || metrics_page(&server, !drain.state().is_in_service())).await {
+        let server = Arc::clone(&server);
+        let drain = Arc::clone(&drain);
+        match MetricsListener::start(listen, move || {
+            metrics_page(&server, !drain.state().is_in_service())
+        })
+        .await
+        {
             Ok(_listens) => return std::future::pending().await,
-            Err(error) => tracing::info!(%listen, %error, "cannot listen for metrics requests, will retry"),
+            Err(error) => {
+                tracing::info!(%listen, %error, "cannot listen for metrics requests, will retry")
+            }
         }
+
         tokio::time::sleep(METRICS_RETRY_DELAY).await;
     }
 }
@@ -359,26 +483,52 @@ mod tests {
 
     #[tokio::test]
     async fn camera_over_the_connection_limit_is_rejected_and_counted() -> io::Result<()> {
-        let settings = RtspSettings { max_connections: Some(1), ..RtspSettings::default() };
-        let server = Arc::new(Server::new(&settings, Arc::new(Nodes::new("lb-1", false)), "", Successor::default())?);
+        let settings = RtspSettings {
+            max_connections: Some(1),
+            ..RtspSettings::default()
+        };
+        let server = Arc::new(Server::new(
+            &settings,
+            Arc::new(Nodes::new("lb-1", false)),
+            "",
+            Successor::default(),
+        )?);
         let listener = TcpListener::bind("127.0.0.1:0").await?;
-        let bind = Bind { address: listener.local_addr()?, who: ListenerKind::Cameras, tls: false };
+        let bind = Bind {
+            address: listener.local_addr()?,
+            who: ListenerKind::Cameras,
+            tls: false,
+        };
+
         tokio::spawn(accept(Arc::clone(&server), bind, listener));
-        let first = server.admission.admit(ClientKind::Camera).expect("the slot is free");
+        let first = server
+            .admission
+            .admit(ClientKind::Camera)
+            .expect("the slot is free");
         first.authenticated();
+
         let mut second = TcpStream::connect(bind.address).await?;
-        second.write_all(b"OPTIONS rtsp://lb/cam1 RTSP/1.0\r\nCSeq: 7\r\n\r\n").await?;
+        second
+            .write_all(b"OPTIONS rtsp://lb/cam1 RTSP/1.0\r\nCSeq: 7\r\n\r\n")
+            .await?;
+
         let mut answer = String::new();
         tokio::time::timeout(Duration::from_secs(10), second.read_to_string(&mut answer)).await??;
-        assert!(answer.starts_with("RTSP/1.0 503 ") && answer.contains("\r\nCSeq: 7\r\n"), "{answer}");
-        assert!(metrics_page(&server, false).contains("\nmtxfleet_balancer_cameras_refused_total 1\n"));
+        assert!(
+            answer.starts_with("RTSP/1.0 503 ") && answer.contains("\r\nCSeq: 7\r\n"),
+            "{answer}"
+        );
+        assert!(
+            metrics_page(&server, false).contains("\nmtxfleet_balancer_cameras_refused_total 1\n")
+        );
         Ok(())
     }
 
     #[tokio::test]
     async fn bind_failure_leaves_the_previous_process_running() -> io::Result<()> {
         _ = rustls::crypto::ring::default_provider().install_default();
-        let (dir, taken) = (tempfile::tempdir()?, std::net::TcpListener::bind("127.0.0.1:0")?);
+        let dir = tempfile::tempdir()?;
+        let taken = std::net::TcpListener::bind("127.0.0.1:0")?;
         let old = listeners::bind(([127, 0, 0, 1], 0).into())?;
         let binds = [old.local_addr()?, taken.local_addr()?].map(|address| Bind {
             address,
@@ -386,44 +536,88 @@ mod tests {
             tls: false,
         });
         tokio::spawn(ControlSocket::listen(dir.path())?.serve("old", vec![old], |_, _| {}));
-        let settings = RtspSettings { binds: binds.to_vec(), ..RtspSettings::default() };
-        let failed = tokio::time::timeout(Duration::from_secs(10), run(settings, dir.path())).await?.unwrap_err();
-        assert!(failed.to_string().starts_with(&format!("{}: ", binds[1].address)), "{failed}");
-        assert_eq!(handover::running_identity(dir.path()).await?.as_deref(), Some("old"));
+
+        let settings = RtspSettings {
+            binds: binds.to_vec(),
+            ..RtspSettings::default()
+        };
+        let failed = tokio::time::timeout(Duration::from_secs(10), run(settings, dir.path()))
+            .await?
+            .unwrap_err();
+        assert!(
+            failed
+                .to_string()
+                .starts_with(&format!("{}: ", binds[1].address)),
+            "{failed}"
+        );
+        assert_eq!(
+            handover::running_identity(dir.path()).await?.as_deref(),
+            Some("old")
+        );
+
         Ok(())
     }
 
     /// Starts a balancer without nodes, and returns its address.
     async fn listening(who: ListenerKind, max_connections: u32) -> io::Result<SocketAddr> {
-        let settings = RtspSettings { max_connections: Some(max_connections), ..RtspSettings::default() };
-        let server = Arc::new(Server::new(&settings, Arc::new(Nodes::new("lb-1", false)), "", Successor::default())?);
+        let settings = RtspSettings {
+            max_connections: Some(max_connections),
+            ..RtspSettings::default()
+        };
+        let server = Arc::new(Server::new(
+            &settings,
+            Arc::new(Nodes::new("lb-1", false)),
+            "",
+            Successor::default(),
+        )?);
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let address = listener.local_addr()?;
-        tokio::spawn(accept(server, Bind { address, who, tls: false }, listener));
+
+        tokio::spawn(accept(
+            server,
+            Bind {
+                address,
+                who,
+                tls: false,
+            },
+            listener,
+        ));
         Ok(address)
     }
 
     #[tokio::test]
     async fn idle_client_is_disconnected_to_make_room() -> io::Result<()> {
         let address = listening(ListenerKind::Cameras, 1).await?;
-        let (mut idle, _camera) = (TcpStream::connect(address).await?, TcpStream::connect(address).await?);
-        assert_eq!(tokio::time::timeout(Duration::from_secs(10), idle.read(&mut [0])).await??, 0);
+        let mut idle = TcpStream::connect(address).await?;
+        let _camera = TcpStream::connect(address).await?;
+        assert_eq!(
+            tokio::time::timeout(Duration::from_secs(10), idle.read(&mut [0])).await??,
+            0
+        );
         Ok(())
     }
 
     #[tokio::test(start_paused = true)]
-    async fn client_that_trickles_bytes_is_disconnected_at_the_handshake_deadline() -> io::Result<()> {
+    async fn client_that_trickles_bytes_is_disconnected_at_the_handshake_deadline() -> io::Result<()>
+    {
         for who in [ListenerKind::Cameras, ListenerKind::Viewers] {
             let mut client = TcpStream::connect(listening(who, 10).await?).await?;
             let began = tokio::time::Instant::now();
-            for byte in b"DESCRIBE rtsp://lb/".iter().chain(std::iter::repeat(&b'a')) {
-                assert!(began.elapsed() < 2 * mtxfleet_rtsp::HANDSHAKE_TIMEOUT, "{who:?} is still connected");
+            for byte in b"DESCRIBE rtsp://lb/"
+                .iter()
+                .chain(std::iter::repeat(&b'a'))
+            {
+                assert!(
+                    began.elapsed() < 2 * mtxfleet_rtsp::HANDSHAKE_TIMEOUT,
+                    "{who:?} is still connected"
+                );
                 if client.write_u8(*byte).await.is_err() {
                     break;
                 }
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
         }
+
         Ok(())
     }
 }

@@ -22,11 +22,16 @@ pub(super) struct Certificate {
 
 impl Certificate {
     pub(super) fn new(file: &str) -> io::Result<Self> {
-        Ok(Self { file: file.to_owned(), read: Mutex::new((modified_time(file), acceptor(file)?)) })
+        Ok(Self {
+            file: file.to_owned(),
+            read: Mutex::new((modified_time(file), acceptor(file)?)),
+        })
     }
 
     pub(super) async fn accept(&self, socket: TcpStream) -> io::Result<Socket> {
-        Ok(Socket::Right(Box::new(timeout(HANDSHAKE_TIMEOUT, self.acceptor().accept(socket)).await??)))
+        Ok(Socket::Right(Box::new(
+            timeout(HANDSHAKE_TIMEOUT, self.acceptor().accept(socket)).await??,
+        )))
     }
 
     fn acceptor(&self) -> TlsAcceptor {
@@ -36,22 +41,30 @@ impl Certificate {
         if now != *read
             && let Ok(new) = self::acceptor(&self.file)
         {
-            (*read, *acceptor) = (now, new);
+            *read = now;
+            *acceptor = new;
         }
         acceptor.clone()
     }
 }
 
 fn modified_time(file: &str) -> Option<SystemTime> {
-    std::fs::metadata(file).and_then(|file| file.modified()).ok()
+    std::fs::metadata(file)
+        .and_then(|file| file.modified())
+        .ok()
 }
 
 fn acceptor(file: &str) -> io::Result<TlsAcceptor> {
-    let named = |why: &dyn std::fmt::Display| io::Error::other(format!("cannot load the certificate in {file}: {why}"));
+    let named = |why: &dyn std::fmt::Display| {
+        io::Error::other(format!("cannot load the certificate in {file}: {why}"))
+    };
     let file = Path::new(file);
-    let chain = CertificateDer::pem_file_iter(file).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+    let chain =
+        CertificateDer::pem_file_iter(file).and_then(Iterator::collect::<Result<Vec<_>, _>>);
     let key = PrivateKeyDer::from_pem_file(file).map_err(|error| named(&error))?;
     let config = ServerConfig::builder().with_no_client_auth();
-    let config = config.with_single_cert(chain.map_err(|error| named(&error))?, key).map_err(|error| named(&error))?;
+    let config = config
+        .with_single_cert(chain.map_err(|error| named(&error))?, key)
+        .map_err(|error| named(&error))?;
     Ok(TlsAcceptor::from(Arc::new(config)))
 }

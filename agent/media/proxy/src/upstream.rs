@@ -1,6 +1,7 @@
-//! Chooses the credentials and the node with which a shared stream is read. The proxy reuses the credentials of one of
-//! the stream's viewers, each of which a node has already accepted. If a node rejects them, the proxy tries another
-//! viewer's. If rejections continue, the affected viewers are disconnected and must authenticate again.
+//! Chooses the credentials and the node with which a shared stream is read. The proxy reuses the
+//! credentials of one of the stream's viewers, each of which a node has already accepted. If a node
+//! rejects them, the proxy tries another viewer's. If rejections continue, the affected viewers are
+//! disconnected and must authenticate again.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, RandomState};
@@ -21,11 +22,12 @@ use tokio_util::sync::CancellationToken;
 
 use crate::nodes::Nodes;
 
-/// If a stream reconnects to the fleet within this time of its previous connection, that is treated as a retry after a
-/// failure.
+/// If a stream reconnects to the fleet within this time of its previous connection, that is treated
+/// as a retry after a failure.
 const RETRY_WINDOW: Duration = Duration::from_secs(15);
 
-/// How long nodes must keep rejecting the credentials with which a stream is read before its viewers are disconnected.
+/// How long nodes must keep rejecting the credentials with which a stream is read before its
+/// viewers are disconnected.
 ///
 /// This lets viewers survive a short outage of the authentication server.
 const REJECTION_GRACE_PERIOD: Duration = Duration::from_secs(60);
@@ -47,15 +49,24 @@ impl Access {
     }
 
     fn pass(&self) -> LegCredentials {
-        let login = self.login.clone().map(|(user, password)| Credentials { user, password });
-        LegCredentials { id: self.id(), login, query: self.query.clone() }
+        let login = self
+            .login
+            .clone()
+            .map(|(user, password)| Credentials { user, password });
+        LegCredentials {
+            id: self.id(),
+            login,
+            query: self.query.clone(),
+        }
     }
 }
 
 /// Omits the credentials and the query string, to keep them out of logs.
 impl std::fmt::Debug for Access {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Access").field("client", &self.client).finish_non_exhaustive()
+        f.debug_struct("Access")
+            .field("client", &self.client)
+            .finish_non_exhaustive()
     }
 }
 
@@ -63,8 +74,8 @@ impl std::fmt::Debug for Access {
 struct Viewer {
     id: u64,
     access: Access,
-    /// A cached hash of the viewer's credentials and query ([`Access::id`]), which is equal for viewers that use the
-    /// same ones.
+    /// A cached hash of the viewer's credentials and query ([`Access::id`]), which is equal for
+    /// viewers that use the same ones.
     access_id: u64,
     was_refused: bool,
     expired: CancellationToken,
@@ -72,13 +83,13 @@ struct Viewer {
 
 #[derive(Debug, Default)]
 struct Stream {
-    /// The stream's viewers. The last one's credentials are used when the balancer next connects to a node for this
-    /// stream.
+    /// The stream's viewers. The last one's credentials are used when the balancer next connects to
+    /// a node for this stream.
     viewers: Vec<Viewer>,
     /// The node to which the balancer last connected for this stream, and when.
     last: Option<(SocketAddr, Instant)>,
-    /// When nodes first and most recently rejected the credentials for this stream, in the current series of
-    /// rejections.
+    /// When nodes first and most recently rejected the credentials for this stream, in the current
+    /// series of rejections.
     refused: Option<(Instant, Instant)>,
 }
 
@@ -101,13 +112,18 @@ pub(super) struct ViewerGuard {
 }
 
 impl ViewerGuard {
-    /// Ties the viewer to its entry in the list of authenticated sessions, so that the viewer is also disconnected when
-    /// its access is revoked.
+    /// Ties the viewer to its entry in the list of authenticated sessions, so that the viewer is
+    /// also disconnected when its access is revoked.
     pub(super) fn until_revoked(mut self, registration: Registration) -> Self {
         self.expired = registration.revoked.clone();
         let mut streams = self.viewers.lock();
-        let viewers = streams.get_mut(&self.stream).into_iter().flat_map(|stream| &mut stream.viewers);
-        viewers.filter(|viewer| viewer.id == self.id).for_each(|viewer| viewer.expired = self.expired.clone());
+        let viewers = streams
+            .get_mut(&self.stream)
+            .into_iter()
+            .flat_map(|stream| &mut stream.viewers);
+        viewers
+            .filter(|viewer| viewer.id == self.id)
+            .for_each(|viewer| viewer.expired = self.expired.clone());
         drop(streams);
         self.registration = Some(registration);
         self
@@ -116,21 +132,45 @@ impl ViewerGuard {
 
 impl Viewers {
     pub(super) fn new(nodes: Arc<Nodes>) -> Arc<Self> {
-        Arc::new(Self { nodes, streams: Mutex::default() })
+        Arc::new(Self {
+            nodes,
+            streams: Mutex::default(),
+        })
     }
 
     pub(super) fn add(self: &Arc<Self>, stream: &StreamName, access: Access) -> ViewerGuard {
-        let (expired, mut streams) = (CancellationToken::new(), self.lock());
+        let expired = CancellationToken::new();
+        let mut streams = self.lock();
         let viewers = &mut streams.entry(stream.clone()).or_default().viewers;
-        let id = viewers.iter().map(|viewer| viewer.id + 1).max().unwrap_or_default();
-        viewers.push(Viewer { id, access_id: access.id(), access, was_refused: false, expired: expired.clone() });
-        ViewerGuard { viewers: Arc::clone(self), stream: stream.clone(), id, expired, registration: None }
+        let id = viewers
+            .iter()
+            .map(|viewer| viewer.id + 1)
+            .max()
+            .unwrap_or_default();
+        viewers.push(Viewer {
+            id,
+            access_id: access.id(),
+            access,
+            was_refused: false,
+            expired: expired.clone(),
+        });
+
+        ViewerGuard {
+            viewers: Arc::clone(self),
+            stream: stream.clone(),
+            id,
+            expired,
+            registration: None,
+        }
     }
 
-    /// Returns the connector with which the balancer reads `stream` from a node, using the credentials of one of its
-    /// viewers.
+    /// Returns the connector with which the balancer reads `stream` from a node, using the
+    /// credentials of one of its viewers.
     pub(super) fn connector(self: &Arc<Self>, stream: &StreamName) -> Arc<dyn Connector> {
-        Arc::new(Upstream { viewers: Arc::clone(self), stream: stream.clone() })
+        Arc::new(Upstream {
+            viewers: Arc::clone(self),
+            stream: stream.clone(),
+        })
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<StreamName, Stream>> {
@@ -141,7 +181,9 @@ impl Viewers {
 impl Drop for ViewerGuard {
     fn drop(&mut self) {
         let mut streams = self.viewers.lock();
-        let Some(stream) = streams.get_mut(&self.stream) else { return };
+        let Some(stream) = streams.get_mut(&self.stream) else {
+            return;
+        };
         stream.viewers.retain(|viewer| viewer.id != self.id);
         if stream.viewers.is_empty() {
             streams.remove(&self.stream);
@@ -156,13 +198,19 @@ struct Upstream {
 }
 
 impl Upstream {
-    async fn prepare_leg(&self, requested: Option<&str>, apart: bool) -> io::Result<NodeConnection> {
+    async fn prepare_leg(
+        &self,
+        requested: Option<&str>,
+        apart: bool,
+    ) -> io::Result<NodeConnection> {
         let nodes = &self.viewers.nodes;
         let (node, access) = {
             let mut streams = self.viewers.lock();
-            let watched =
-                streams.get_mut(&self.stream).and_then(|stream| Some((stream.viewers.last()?.access.clone(), stream)));
-            let (access, stream) = watched.ok_or_else(|| io::Error::other("the stream has no viewers left"))?;
+            let watched = streams
+                .get_mut(&self.stream)
+                .and_then(|stream| Some((stream.viewers.last()?.access.clone(), stream)));
+            let (access, stream) =
+                watched.ok_or_else(|| io::Error::other("the stream has no viewers left"))?;
             let node = match requested {
                 Some(node) => {
                     stream.last = node.parse().ok().map(|node| (node, Instant::now()));
@@ -170,72 +218,124 @@ impl Upstream {
                 }
                 None => self.choose(stream, apart)?.to_string(),
             };
+
             (node, access)
         };
-        // When a drain names the node to move to, it gives the address that the node advertises, which may be a host
-        // name.
+
+        // When a drain names the node to move to, it gives the address that the node advertises,
+        // which may be a host name.
         let address = match node.parse() {
             Ok(address) => address,
-            Err(_) => tokio::net::lookup_host(&node).await?.next().ok_or(io::ErrorKind::NotFound)?,
+            Err(_) => tokio::net::lookup_host(&node)
+                .await?
+                .next()
+                .ok_or(io::ErrorKind::NotFound)?,
         };
         let mut pass = access.pass();
         if let Some(login) = access.login {
             let (user, password) = nodes.credentials_at(Some(address), login).await;
             pass.login = Some(Credentials { user, password });
         }
-        let socket =
-            node::open(address, &nodes.encryption_of(Some(address))?, nodes.proxied_address(access.client)).await;
-        Ok(NodeConnection { socket: socket.inspect_err(|_| nodes.mark_failed(address))?, address: node, pass })
+
+        let socket = node::open(
+            address,
+            &nodes.encryption_of(Some(address))?,
+            nodes.proxied_address(access.client),
+        )
+        .await;
+        Ok(NodeConnection {
+            socket: socket.inspect_err(|_| nodes.mark_failed(address))?,
+            address: node,
+            pass,
+        })
     }
 
     fn choose(&self, stream: &mut Stream, apart: bool) -> io::Result<SocketAddr> {
-        let avoided = stream.last.filter(|(_, at)| apart || at.elapsed() < RETRY_WINDOW).map(|(node, _)| node);
+        let avoided = stream
+            .last
+            .filter(|(_, at)| apart || at.elapsed() < RETRY_WINDOW)
+            .map(|(node, _)| node);
         let order = self.viewers.nodes.ranked(self.stream.as_str());
-        let best = order.iter().find(|node| node.is_open && Some(node.rtsp) != avoided).or_else(|| order.first());
-        let node = best.ok_or_else(|| io::Error::other("no distribution node is known"))?.rtsp;
+        let best = order
+            .iter()
+            .find(|node| node.is_open && Some(node.rtsp) != avoided)
+            .or_else(|| order.first());
+        let node = best
+            .ok_or_else(|| io::Error::other("no distribution node is known"))?
+            .rtsp;
+
         stream.last = Some((node, Instant::now()));
         Ok(node)
     }
 }
 
 impl Connector for Upstream {
-    fn connect<'a>(&'a self, node: Option<&'a str>, apart: bool) -> BoxFuture<'a, io::Result<NodeConnection>> {
+    fn connect<'a>(
+        &'a self,
+        node: Option<&'a str>,
+        apart: bool,
+    ) -> BoxFuture<'a, io::Result<NodeConnection>> {
         self.prepare_leg(node, apart).boxed()
     }
 
     fn viewer(&self) -> Option<(LegCredentials, IpAddr)> {
-        let access = self.viewers.lock().get(&self.stream)?.viewers.last()?.access.clone();
+        let access = self
+            .viewers
+            .lock()
+            .get(&self.stream)?
+            .viewers
+            .last()?
+            .access
+            .clone();
         Some((access.pass(), access.client.ip()))
     }
 
-    /// Whether no current viewer uses these credentials, and a viewer has others to try. A node disconnects a reader
-    /// whose user is revoked, so the balancer should read with a current viewer's credentials.
+    /// Whether no current viewer uses these credentials, and a viewer has others to try. A node
+    /// disconnects a reader whose user is revoked, so the balancer should read with a current
+    /// viewer's credentials.
     ///
-    /// If nodes have refused all of those, for example because their tokens have expired, the working leg is kept.
-    /// MediaMTX also lets a viewer stay after its token has expired.
+    /// If nodes have refused all of those, for example because their tokens have expired, the
+    /// working leg is kept. MediaMTX also lets a viewer stay after its token has expired.
     fn is_outdated(&self, pass: &LegCredentials) -> bool {
-        self.viewers.lock().get(&self.stream).is_some_and(|Stream { viewers, .. }| {
-            viewers.iter().all(|viewer| viewer.access_id != pass.id) && viewers.iter().any(|viewer| !viewer.was_refused)
-        })
+        self.viewers
+            .lock()
+            .get(&self.stream)
+            .is_some_and(|Stream { viewers, .. }| {
+                viewers.iter().all(|viewer| viewer.access_id != pass.id)
+                    && viewers.iter().any(|viewer| !viewer.was_refused)
+            })
     }
 
     fn refused(&self, pass: &LegCredentials) {
         let mut streams = self.viewers.lock();
-        let Some(stream) = streams.get_mut(&self.stream) else { return };
+        let Some(stream) = streams.get_mut(&self.stream) else {
+            return;
+        };
 
         let uses_rejected_credentials = |viewer: &Viewer| viewer.access_id == pass.id;
-        stream.viewers.iter_mut().for_each(|viewer| viewer.was_refused |= uses_rejected_credentials(viewer));
+        stream
+            .viewers
+            .iter_mut()
+            .for_each(|viewer| viewer.was_refused |= uses_rejected_credentials(viewer));
+
         // Move the rejected viewers to the front, so that their credentials are tried last.
-        stream.viewers.sort_by_key(|viewer| !uses_rejected_credentials(viewer));
+        stream
+            .viewers
+            .sort_by_key(|viewer| !uses_rejected_credentials(viewer));
+
         let since = stream
             .refused
             .filter(|(_, last)| last.elapsed() < RETRY_WINDOW)
             .map_or_else(Instant::now, |(since, _)| since);
         stream.refused = Some((since, Instant::now()));
         if since.elapsed() >= REJECTION_GRACE_PERIOD {
-            tracing::warn!(stream = %self.stream, "nodes keep rejecting viewers' credentials, disconnecting those viewers so that they \
-             authenticate again");
-            stream.viewers.iter().filter(|viewer| viewer.was_refused).for_each(|viewer| viewer.expired.cancel());
+            tracing::warn!(stream = %self.stream, "nodes keep rejecting viewers' credentials, disconnecting those viewers so that \
+                 they authenticate again");
+            stream
+                .viewers
+                .iter()
+                .filter(|viewer| viewer.was_refused)
+                .for_each(|viewer| viewer.expired.cancel());
         }
     }
 }
@@ -247,9 +347,21 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn leg_of_a_departed_viewer_is_kept_if_the_remaining_tokens_have_expired() {
         let at: SocketAddr = ([127, 0, 0, 1], 1).into();
-        let (viewers, stream) = (Viewers::new(Nodes::with_node(at)), StreamName::new("cam1").expect("a name"));
-        let add = |query: &str| viewers.add(&stream, Access { login: None, query: query.to_owned(), client: at });
-        let (first, connector) = (add("jwt=first"), viewers.connector(&stream));
+        let viewers = Viewers::new(Nodes::with_node(at));
+        let stream = StreamName::new("cam1").expect("a name");
+        let add = |query: &str| {
+            viewers.add(
+                &stream,
+                Access {
+                    login: None,
+                    query: query.to_owned(),
+                    client: at,
+                },
+            )
+        };
+
+        let first = add("jwt=first");
+        let connector = viewers.connector(&stream);
         let (of_leg, _) = connector.viewer().expect("a viewer");
         let _second = add("jwt=second");
         drop(first);
@@ -261,43 +373,91 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn rejected_credentials_rotate_and_viewers_expire_after_the_grace_period() {
         let at: SocketAddr = ([127, 0, 0, 1], 1).into();
-        let (viewers, stream) = (Viewers::new(Nodes::with_node(at)), StreamName::new("cam1").expect("a name"));
+        let viewers = Viewers::new(Nodes::with_node(at));
+        let stream = StreamName::new("cam1").expect("a name");
         let login = |user: &str| Some((user.to_owned(), "secret".to_owned()));
-        let add = |user| viewers.add(&stream, Access { login: login(user), query: String::new(), client: at });
+        let add = |user| {
+            viewers.add(
+                &stream,
+                Access {
+                    login: login(user),
+                    query: String::new(),
+                    client: at,
+                },
+            )
+        };
+
         let watching = ["ann", "bob"].map(add);
         let connector = viewers.connector(&stream);
         for (number, user) in ["bob", "ann"].into_iter().cycle().take(13).enumerate() {
-            assert!(!watching.iter().any(|viewer| viewer.expired.is_cancelled()), "{number}");
+            assert!(
+                !watching.iter().any(|viewer| viewer.expired.is_cancelled()),
+                "{number}"
+            );
             let (pass, _) = connector.viewer().expect("a viewer");
             assert_eq!(pass.login.as_ref().map(|login| &*login.user), Some(user));
             connector.refused(&pass);
             tokio::time::advance(Duration::from_secs(5)).await;
         }
+
         assert!(watching.iter().all(|viewer| viewer.expired.is_cancelled()));
     }
 
     #[tokio::test(start_paused = true)]
     async fn valid_viewer_stays_connected_when_other_tokens_expire() {
         let at: SocketAddr = ([127, 0, 0, 1], 1).into();
-        let (viewers, stream) = (Viewers::new(Nodes::with_node(at)), StreamName::new("cam1").expect("a name"));
-        let add = |token| viewers.add(&stream, Access { login: None, query: format!("token={token}"), client: at });
-        let (good, expired) = (add(0), Vec::from_iter((1..=25).map(add)));
+        let viewers = Viewers::new(Nodes::with_node(at));
+        let stream = StreamName::new("cam1").expect("a name");
+        let add = |token| {
+            viewers.add(
+                &stream,
+                Access {
+                    login: None,
+                    query: format!("token={token}"),
+                    client: at,
+                },
+            )
+        };
+
+        let good = add(0);
+        let expired = Vec::from_iter((1..=25).map(add));
         let connector = viewers.connector(&stream);
         for _ in &expired {
             connector.refused(&connector.viewer().expect("a viewer").0);
             tokio::time::advance(Duration::from_secs(3)).await;
         }
-        assert!(expired.iter().all(|viewer| viewer.expired.is_cancelled()) && !good.expired.is_cancelled());
+
+        assert!(
+            expired.iter().all(|viewer| viewer.expired.is_cancelled())
+                && !good.expired.is_cancelled()
+        );
     }
 
     #[tokio::test]
     async fn leg_is_outdated_when_no_remaining_viewer_has_its_credentials() {
-        let node = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let node = tokio::net::TcpListener::bind("127.0.0.1:0")
+            .await
+            .expect("a port");
         let at = node.local_addr().expect("bound");
-        let (viewers, stream) = (Viewers::new(Nodes::with_node(at)), StreamName::new("cam1").expect("a name"));
-        let add = |token| viewers.add(&stream, Access { login: None, query: format!("token={token}"), client: at });
-        let ([_other, first, second], connector) = ([1, 2, 2].map(add), viewers.connector(&stream));
-        let NodeConnection { pass, .. } = connector.connect(None, false).await.expect("the node listens");
+        let viewers = Viewers::new(Nodes::with_node(at));
+        let stream = StreamName::new("cam1").expect("a name");
+        let add = |token| {
+            viewers.add(
+                &stream,
+                Access {
+                    login: None,
+                    query: format!("token={token}"),
+                    client: at,
+                },
+            )
+        };
+
+        let [_other, first, second] = [1, 2, 2].map(add);
+        let connector = viewers.connector(&stream);
+        let NodeConnection { pass, .. } = connector
+            .connect(None, false)
+            .await
+            .expect("the node listens");
         drop(second);
         assert!(!connector.is_outdated(&pass));
         drop(first);

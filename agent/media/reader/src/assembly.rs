@@ -1,7 +1,8 @@
-//! Turns RTP packets from legs and frames from recordings into items for the application. This module does no I/O.
+//! Turns RTP packets from legs and frames from recordings into items for the application. This
+//! module does no I/O.
 //!
-//! The stitch merges the live legs, and `Splice` fills the remaining gaps from recordings. This module combines the
-//! two, and adds capture times and frame data.
+//! The stitch merges the live legs, and `Splice` fills the remaining gaps from recordings. This
+//! module combines the two, and adds capture times and frame data.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -9,7 +10,8 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use mtxfleet_stitch::{
-    AccessUnit, Codec, DiscontinuityKind, LegKey, OWNER_CHANGE_SKIP, Output, Stitch, StitchConfig, TrackConfig, TrackId,
+    AccessUnit, Codec, DiscontinuityKind, LegKey, OWNER_CHANGE_SKIP, Output, Stitch, StitchConfig,
+    TrackConfig, TrackId,
 };
 use mtxfleet_wire::StitchCounters;
 
@@ -23,43 +25,46 @@ use crate::pace::Pace;
 use crate::playback;
 use crate::resume::{DeliveredFrame, Live, Out, Splice};
 
-/// The tolerance for deciding whether a frame was captured before the worker restarted. It is needed because node
-/// clocks differ, and because B-frames carry presentation times.
+/// The tolerance for deciding whether a frame was captured before the worker restarted. It is
+/// needed because node clocks differ, and because B-frames carry presentation times.
 const CLOCK_TOLERANCE: Duration = Duration::from_millis(500);
 
-/// If a camera's stream is unavailable for longer than this, the camera is assumed to have been switched off, so no
-/// frames are counted as missed. Time during which no server responded does not count towards this limit.
+/// If a camera's stream is unavailable for longer than this, the camera is assumed to have been
+/// switched off, so no frames are counted as missed. Time during which no server responded does not
+/// count towards this limit.
 const MAX_CRASH_GAP: Duration = Duration::from_secs(30);
 
-/// The maximum number of live frames that are held back while a gap is filled from a recording. The `budget` module
-/// also limits their total size.
+/// The maximum number of live frames that are held back while a gap is filled from a recording. The
+/// `budget` module also limits their total size.
 ///
-/// Above either limit, the held frames are dropped if the recording also contains them. Otherwise the worker stops
-/// reading the recording.
+/// Above either limit, the held frames are dropped if the recording also contains them. Otherwise
+/// the worker stops reading the recording.
 const MAX_HELD_FRAMES: usize = 4096;
 
-/// The shortest gap within one leg that a transparent stream (one that is forwarded to viewers) fills from the
-/// recording.
+/// The shortest gap within one leg that a transparent stream (one that is forwarded to viewers)
+/// fills from the recording.
 ///
-/// Shorter gaps come from the camera, so the recording has the same gap. Requesting the recording would only delay the
-/// viewers.
+/// Shorter gaps come from the camera, so the recording has the same gap. Requesting the recording
+/// would only delay the viewers.
 const MIN_REPAIRED_GAP: Duration = Duration::from_millis(500);
 
-/// A gap of at most this many packets within one leg is attributed to the camera and is not filled from the recording.
+/// A gap of at most this many packets within one leg is attributed to the camera and is not filled
+/// from the recording.
 ///
-/// The gap must also last no longer than one frame interval per lost packet, plus [`REORDERED_FRAMES`] intervals. This
-/// rule is needed because at a low frame rate, a few lost packets can span more than [`MIN_REPAIRED_GAP`].
+/// The gap must also last no longer than one frame interval per lost packet, plus
+/// [`REORDERED_FRAMES`] intervals. This rule is needed because at a low frame rate, a few lost
+/// packets can span more than [`MIN_REPAIRED_GAP`].
 const MAX_CAMERA_GAP_PACKETS: u64 = 16;
 
 /// With B-frames, the timestamps of consecutive frames can be this many frame intervals apart.
 const REORDERED_FRAMES: u32 = 5;
 
-/// The number of closed legs whose H.264 or H.265 parameter sets are kept, because frames from those legs may still be
-/// queued.
+/// The number of closed legs whose H.264 or H.265 parameter sets are kept, because frames from
+/// those legs may still be queued.
 const LEGS_REMEMBERED: usize = 4;
 
-/// The maximum age of a live frame when a slow application reads it. A frame cannot be older, because the server does
-/// not buffer more than this.
+/// The maximum age of a live frame when a slow application reads it. A frame cannot be older,
+/// because the server does not buffer more than this.
 const MAX_UNREAD_AGE: Duration = Duration::from_secs(120);
 
 pub(crate) struct Assembly {
@@ -69,45 +74,49 @@ pub(crate) struct Assembly {
     /// True if frames carry their RTP packets.
     rtp_packets: bool,
     transparent: bool,
-    /// How often a node's relay has signalled a gap with [`OWNER_CHANGE_SKIP`]. Those sequence numbers are not lost packets.
+    /// How often a node's relay has signalled a gap with [`OWNER_CHANGE_SKIP`]. Those sequence
+    /// numbers are not lost packets.
     owner_change_skips: u64,
     stitch: Stitch,
-    /// The leg that delivered the latest frame of the `watched` track, and the time of that delivery on the stitch's
-    /// clock.
+    /// The leg that delivered the latest frame of the `watched` track, and the time of that
+    /// delivery on the stitch's clock.
     latest: Option<(LegKey, Duration)>,
-    /// The leg that most recently replaced another leg. A gap before its first frame was not caused by that
-    /// replacement.
+    /// The leg that most recently replaced another leg. A gap before its first frame was not caused
+    /// by that replacement.
     last_covered: Option<LegKey>,
-    /// The total time for which reading from the legs was paused. It is subtracted from the stitch's clock, so that the
-    /// stitch does not mistake a pause for legs that send no data.
+    /// The total time for which reading from the legs was paused. It is subtracted from the
+    /// stitch's clock, so that the stitch does not mistake a pause for legs that send no data.
     unread: Duration,
-    /// The last time that was passed to the stitch. It is kept so that the stitch's clock never runs backwards.
+    /// The last time that was passed to the stitch. It is kept so that the stitch's clock never
+    /// runs backwards.
     stitch_now: Duration,
     clocks: Vec<WallClock<LegKey>>,
-    /// The RTP timestamp and capture time of the last frame with a known capture time on the main track (`watched`).
+    /// The RTP timestamp and capture time of the last frame with a known capture time on the main
+    /// track (`watched`).
     taken: Option<(i64, SystemTime)>,
-    /// The parameter sets per track for each open or recently closed leg. They can differ after a camera reconnects.
+    /// The parameter sets per track for each open or recently closed leg. They can differ after a
+    /// camera reconnects.
     parameters: Vec<(LegKey, Vec<Bytes>)>,
     /// The most recently closed legs, oldest first.
     closed: VecDeque<LegKey>,
-    /// The index of the main track, whose gaps are filled from recordings. It is the first video track, or the first
-    /// track if there is no video.
+    /// The index of the main track, whose gaps are filled from recordings. It is the first video
+    /// track, or the first track if there is no video.
     watched: usize,
     pace: Pace,
-    /// Inserts recorded frames into the gaps of the `watched` track. If a `Splice` method produces frames, call it only
-    /// through `Assembly`, which collects those frames.
+    /// Inserts recorded frames into the gaps of the `watched` track. If a `Splice` method produces
+    /// frames, call it only through `Assembly`, which collects those frames.
     pub splice: Splice<Frame>,
-    /// True if recordings or checkpoints are in use, so that frames pass through `splice`, which fills gaps. Otherwise
-    /// frames are queued directly and need no content hash.
+    /// True if recordings or checkpoints are in use, so that frames pass through `splice`, which
+    /// fills gaps. Otherwise frames are queued directly and need no content hash.
     is_spliced: bool,
-    /// The last reported number of unproven handovers. A handover is unproven if the stitch could not confirm that no
-    /// frame was lost or repeated.
+    /// The last reported number of unproven handovers. A handover is unproven if the stitch could
+    /// not confirm that no frame was lost or repeated.
     unproven: u64,
-    /// The number of handovers that had not been confirmed as lossless (`unproven`) when the current handover or outage
-    /// began.
+    /// The number of handovers that had not been confirmed as lossless (`unproven`) when the
+    /// current handover or outage began.
     unproven_before: u64,
-    /// `unserved` is how long no server has responded during the current outage. `tried` is the time of the last update
-    /// to `unserved`.
+    /// `unserved` is how long no server has responded during the current outage. `tried` is the
+    /// time of the last update to `unserved`.
     unserved: Duration,
     tried: Duration,
     /// The total number of frames missed during outages and not recovered from a recording.
@@ -115,8 +124,8 @@ pub(crate) struct Assembly {
     recordings: bool,
     /// Records delivered frames for checkpoints.
     ledger: Option<Arc<Ledger>>,
-    /// The Unix time at which the worker resumed from a checkpoint. The worker may have processed frames older than
-    /// this before it restarted.
+    /// The Unix time at which the worker resumed from a checkpoint. The worker may have processed
+    /// frames older than this before it restarted.
     resumed_at: Option<Duration>,
     /// Items for the application, in order.
     out: VecDeque<Item>,
@@ -126,10 +135,11 @@ pub(crate) struct Assembly {
     share: Share,
     /// True if the memory budget is exhausted.
     is_full: bool,
-    /// The new legs that are ready to replace the old leg, because the stitch has aligned all their tracks. The session
-    /// empties this list.
+    /// The new legs that are ready to replace the old leg, because the stitch has aligned all their
+    /// tracks. The session empties this list.
     pub covered: Vec<LegKey>,
-    /// The number of frames delivered on the main track, which is the first video track if there is one.
+    /// The number of frames delivered on the main track, which is the first video track if there is
+    /// one.
     pub watched_frames: u64,
 }
 
@@ -142,11 +152,21 @@ impl Assembly {
         ledger: Option<Arc<Ledger>>,
     ) -> Self {
         let stitch = stitch_for(&tracks, StitchConfig::default());
-        let clocks = tracks.iter().map(|track| WallClock::new(track.clock_rate)).collect();
-        let watched = tracks.iter().position(|track| track.media == "video").unwrap_or(0);
+        let clocks = tracks
+            .iter()
+            .map(|track| WallClock::new(track.clock_rate))
+            .collect();
+        let watched = tracks
+            .iter()
+            .position(|track| track.media == "video")
+            .unwrap_or(0);
         let needed = |track: &Track| ledger.is_some() || recordings && track.codec != Codec::Other;
         let is_spliced = tracks.get(watched).is_some_and(needed);
-        let splice = Splice::new(watched, tracks.get(watched).map_or(1, |track| track.clock_rate));
+        let splice = Splice::new(
+            watched,
+            tracks.get(watched).map_or(1, |track| track.clock_rate),
+        );
+
         Self {
             started,
             tracks,
@@ -183,11 +203,17 @@ impl Assembly {
         }
     }
 
-    /// Prepares for a stream that is forwarded to viewers instead of decoded ([`crate::StreamConfig::transparent`]).
-    /// Must be called before the first leg is opened.
+    /// Prepares for a stream that is forwarded to viewers instead of decoded
+    /// ([`crate::StreamConfig::transparent`]). Must be called before the first leg is opened.
     pub(crate) fn make_transparent(&mut self) {
         self.transparent = true;
-        self.stitch = stitch_for(&self.tracks, StitchConfig { transparent: true, ..StitchConfig::default() });
+        self.stitch = stitch_for(
+            &self.tracks,
+            StitchConfig {
+                transparent: true,
+                ..StitchConfig::default()
+            },
+        );
     }
 
     /// The index of the first video track, or 0 if there is no video.
@@ -199,7 +225,13 @@ impl Assembly {
     pub(crate) fn open_leg(&mut self, now: Duration, described: &[Track]) -> LegKey {
         let now = self.stitch_time(now);
         let leg = self.stitch.open_leg(now);
-        self.parameters.push((leg, described.iter().map(|track| track.parameter_sets.clone()).collect()));
+        self.parameters.push((
+            leg,
+            described
+                .iter()
+                .map(|track| track.parameter_sets.clone())
+                .collect(),
+        ));
         leg
     }
 
@@ -223,8 +255,9 @@ impl Assembly {
         self.stitch.close_leg(now, leg);
         self.collect();
         self.clocks.iter_mut().for_each(|clock| clock.forget(&leg));
-        // Keep the closed leg's parameter sets for now. Its frames may still be queued in the stitch, and recorded
-        // frames use the parameter sets of the newest leg.
+
+        // Keep the closed leg's parameter sets for now. Its frames may still be queued in the
+        // stitch, and recorded frames use the parameter sets of the newest leg.
         self.closed.push_back(leg);
         if self.closed.len() > LEGS_REMEMBERED {
             let oldest = self.closed.pop_front();
@@ -239,8 +272,8 @@ impl Assembly {
         self.collect();
     }
 
-    /// Records that reading from the legs was paused for `time`, so that the stitch does not conclude that the legs
-    /// stopped sending data.
+    /// Records that reading from the legs was paused for `time`, so that the stitch does not
+    /// conclude that the legs stopped sending data.
     pub(crate) fn not_read_for(&mut self, time: Duration) {
         self.unread += time;
     }
@@ -275,12 +308,13 @@ impl Assembly {
 
     pub(crate) fn begin_measuring_pause(&mut self, now: Duration) {
         self.unproven_before = self.unproven;
-        (self.unserved, self.tried) = (Duration::ZERO, now);
+        self.unserved = Duration::ZERO;
+        self.tried = now;
         self.pace.begin();
     }
 
-    /// Records a failed attempt to open a leg. `may_be_off` is true if the failure suggests that the stream is not
-    /// published.
+    /// Records a failed attempt to open a leg. `may_be_off` is true if the failure suggests that
+    /// the stream is not published.
     pub(crate) fn record_failed_attempt(&mut self, now: Duration, may_be_off: bool) {
         let passed = now.saturating_sub(std::mem::replace(&mut self.tried, now));
         if !may_be_off {
@@ -297,47 +331,60 @@ impl Assembly {
         self.pace.usual()
     }
 
-    /// Returns how much media time is missing from the output since the current handover or outage began. The second
-    /// value is the frame interval from before it began.
+    /// Returns how much media time is missing from the output since the current handover or outage
+    /// began. The second value is the frame interval from before it began.
     pub(crate) fn missing(&self) -> (Duration, Duration) {
         self.pace.missing()
     }
 
-    /// Estimates from frame timestamps how many frames were lost in a handover whose legs the stitch could not align.
-    /// Sequence numbers cannot be used, because each connection to a camera numbers its packets independently.
+    /// Estimates from frame timestamps how many frames were lost in a handover whose legs the
+    /// stitch could not align. Sequence numbers cannot be used, because each connection to a camera
+    /// numbers its packets independently.
     pub(crate) fn count_missed(&mut self) {
         let (missing, interval) = self.missing();
-        let frames = missing.as_micros().checked_div(interval.as_micros()).unwrap_or(0);
+        let frames = missing
+            .as_micros()
+            .checked_div(interval.as_micros())
+            .unwrap_or(0);
         if self.unproven > self.unproven_before && missing <= MAX_CRASH_GAP + self.unserved {
             self.missed_frames += frames as u64;
         }
     }
 
     fn watched_rate(&self) -> u32 {
-        self.tracks.get(self.watched).map_or(1, |track| track.clock_rate.max(1))
+        self.tracks
+            .get(self.watched)
+            .map_or(1, |track| track.clock_rate.max(1))
     }
 
-    /// Updates the frame count and the frame timing statistics after a frame of the main track was delivered.
+    /// Updates the frame count and the frame timing statistics after a frame of the main track was
+    /// delivered.
     fn record_delivery(&mut self, time: i64) {
         let clock = i128::from(self.watched_rate());
         self.watched_frames += 1;
-        self.pace.record_media_time((i128::from(time) * 1_000_000 / clock) as i64);
+        self.pace
+            .record_media_time((i128::from(time) * 1_000_000 / clock) as i64);
         self.pace.frame(self.started.elapsed());
     }
 
-    /// Returns the counters, which never decrease. A gap counts as lost only when no recording can fill it, and a frame
-    /// counts only when it is delivered.
+    /// Returns the counters, which never decrease. A gap counts as lost only when no recording can
+    /// fill it, and a frame counts only when it is delivered.
     pub(crate) fn counters(&self) -> StitchCounters {
         let counted = self.stitch.counters();
-        let Splice { replayed, given_before, repaired_packets, .. } = self.splice;
+        let Splice {
+            replayed,
+            given_before,
+            repaired_packets,
+            ..
+        } = self.splice;
         let undecided = self.splice.undecided();
         StitchCounters {
             frames: (counted.frames + replayed).saturating_sub(given_before + undecided.frames),
             handovers: counted.handovers,
             unproven_handovers: self.unproven,
-            lost_packets: counted
-                .lost_packets
-                .saturating_sub(repaired_packets + undecided.packets + self.owner_change_skips * OWNER_CHANGE_SKIP),
+            lost_packets: counted.lost_packets.saturating_sub(
+                repaired_packets + undecided.packets + self.owner_change_skips * OWNER_CHANGE_SKIP,
+            ),
             duplicates_dropped: counted.duplicates_dropped,
             replayed,
             missed_frames: self.missed_frames,
@@ -346,8 +393,8 @@ impl Assembly {
 
     /// Updates the count of handovers that were not confirmed as lossless, and never lowers it.
     ///
-    /// The count excludes handovers that a recording may still repair. `splice` registers such a handover slightly
-    /// before the stitch counts it, so the computed value can briefly drop.
+    /// The count excludes handovers that a recording may still repair. `splice` registers such a
+    /// handover slightly before the stitch counts it, so the computed value can briefly drop.
     fn note_unproven(&mut self) {
         let made_up_for = self.splice.repaired_switches + self.splice.undecided().switches;
         let counted = self.stitch.counters().unproven_handovers;
@@ -355,7 +402,8 @@ impl Assembly {
     }
 
     fn collect(&mut self) {
-        // The stitch emits a gap directly before the frame that follows it. Keep the gap until that frame arrives.
+        // The stitch emits a gap directly before the frame that follows it. Keep the gap until that
+        // frame arrives.
         let mut pending = None;
         while let Some(output) = self.stitch.poll() {
             match output {
@@ -363,9 +411,16 @@ impl Assembly {
                 Output::Unit(unit) => {
                     let mut unreported_gap = 0;
                     match pending.take() {
-                        Some(gap) if gap.track.0 == self.watched && gap.lost_packets == Some(OWNER_CHANGE_SKIP) => {
+                        Some(gap)
+                            if gap.track.0 == self.watched
+                                && gap.lost_packets == Some(OWNER_CHANGE_SKIP) =>
+                        {
                             self.owner_change_skips += 1;
-                            let gap = mtxfleet_stitch::Discontinuity { lost_packets: None, ..gap }.into();
+                            let gap = mtxfleet_stitch::Discontinuity {
+                                lost_packets: None,
+                                ..gap
+                            }
+                            .into();
                             if self.is_spliced {
                                 self.splice.gap(gap);
                             } else {
@@ -375,10 +430,13 @@ impl Assembly {
                         Some(gap) if self.is_camera_gap(&gap, unit.leg) => {
                             unreported_gap = gap.lost_packets.unwrap_or(0);
                         }
-                        Some(gap) if self.is_spliced && gap.track.0 == self.watched => self.splice.gap(gap.into()),
+                        Some(gap) if self.is_spliced && gap.track.0 == self.watched => {
+                            self.splice.gap(gap.into())
+                        }
                         Some(gap) => self.out.push_back(Item::Discontinuity(gap.into())),
                         None => {}
                     }
+
                     self.unit(&unit, unreported_gap);
                 }
                 Output::Covered { leg, lossless } => {
@@ -388,39 +446,61 @@ impl Assembly {
                 }
             }
         }
+
         self.drain_splice();
     }
 
-    /// Returns whether this gap in a stream that is forwarded to viewers comes from the camera, so that a recording
-    /// could not fill it.
+    /// Returns whether this gap in a stream that is forwarded to viewers comes from the camera, so
+    /// that a recording could not fill it.
     ///
     /// See [`MIN_REPAIRED_GAP`]. The frame after the gap comes from `next_leg`.
     fn is_camera_gap(&self, gap: &mtxfleet_stitch::Discontinuity, next_leg: LegKey) -> bool {
-        let Some((leg, at)) = self.latest else { return false };
+        let Some((leg, at)) = self.latest else {
+            return false;
+        };
         if !self.transparent || gap.track.0 != self.watched || gap.kind != DiscontinuityKind::Lost {
             return false;
         }
-        let lasted = frame::Discontinuity::from(*gap).lasted(self.watched_rate()).unwrap_or_default();
+
+        let lasted = frame::Discontinuity::from(*gap)
+            .lasted(self.watched_rate())
+            .unwrap_or_default();
         if let Some(lost @ ..=MAX_CAMERA_GAP_PACKETS) = gap.lost_packets
             && (leg == next_leg || self.last_covered == Some(next_leg))
-            && (self.interval().is_zero() || lasted <= self.interval() * (lost as u32 + REORDERED_FRAMES))
+            && (self.interval().is_zero()
+                || lasted <= self.interval() * (lost as u32 + REORDERED_FRAMES))
         {
             return true;
         }
+
         let is_short = |lasted: Duration| lasted < MIN_REPAIRED_GAP || lasted < 3 * self.interval();
-        // A gap can be attributed to the camera only if the same leg is still delivering. If that leg has been closed
-        // or has stalled, another leg is taking over, and every gap should be filled.
+        // A gap can be attributed to the camera only if the same leg is still delivering. If that
+        // leg has been closed or has stalled, another leg is taking over, and every gap should be
+        // filled.
         !self.closed.contains(&leg) && is_short(self.stitch_now - at) && is_short(lasted)
     }
 
     fn unit(&mut self, unit: &AccessUnit, unreported_gap: u64) {
         let index = unit.track.0;
-        let (Some(track), Some(clock)) = (self.tracks.get(index), self.clocks.get_mut(index)) else { return };
+        let (Some(track), Some(clock)) = (self.tracks.get(index), self.clocks.get_mut(index))
+        else {
+            return;
+        };
+
         let mut none = Bytes::new();
         let sets = self.parameters.iter_mut().find(|(leg, _)| *leg == unit.leg);
-        let sets = sets.and_then(|(_, sets)| sets.get_mut(index)).unwrap_or(&mut none);
+        let sets = sets
+            .and_then(|(_, sets)| sets.get_mut(index))
+            .unwrap_or(&mut none);
         let own = unit.packets.first().map_or(0, |packet| packet.timestamp);
-        let (data, parameter_sets) = frame::data(&unit.packets, unit.keyframe, track.codec, sets, self.rtp_packets);
+        let (data, parameter_sets) = frame::data(
+            &unit.packets,
+            unit.keyframe,
+            track.codec,
+            sets,
+            self.rtp_packets,
+        );
+
         let wall = clock.of_frame(unit.leg, own, unit.rtp_time);
         let later = wall.is_none().then(|| Box::new(clock.later(unit.rtp_time)));
         let mut frame = Frame {
@@ -433,38 +513,64 @@ impl Assembly {
             unreported_gap,
             ..Frame::new(index, track.codec, unit.rtp_time, unit.keyframe, data)
         };
-        frame.received = frame.received.min(self.started + unit.received + self.unread);
+
+        frame.received = frame
+            .received
+            .min(self.started + unit.received + self.unread);
         if index != self.watched {
             return self.out(frame);
         }
+
         self.latest = Some((unit.leg, self.stitch_now));
         if !self.is_spliced {
             self.record_delivery(unit.rtp_time);
             return self.out(frame);
         }
-        let (hash, read) = (unit.content_hash(track.codec), wall_now());
-        let (time, wall) = (unit.rtp_time, taken(frame.wall, read));
-        self.splice.live(Live { hash, time, wall, read, received: unit.received, frame });
+
+        let hash = unit.content_hash(track.codec);
+        let read = wall_now();
+        let time = unit.rtp_time;
+        let wall = taken(frame.wall, read);
+        self.splice.live(Live {
+            hash,
+            time,
+            wall,
+            read,
+            received: unit.received,
+            frame,
+        });
+
         self.enforce_limits();
     }
 
-    /// Enforces the size limits on the application's queue and on the live frames that are held back while a recording
-    /// is read.
+    /// Enforces the size limits on the application's queue and on the live frames that are held
+    /// back while a recording is read.
     fn enforce_limits(&mut self) {
-        let held: usize = self.splice.held_frames().map(|frame| frame.data.len()).sum();
+        let held: usize = self
+            .splice
+            .held_frames()
+            .map(|frame| frame.data.len())
+            .sum();
         self.is_full = !self.share.hold(self.out_bytes + held);
-        // Frames in the application's queue are freed as the application reads them. A full budget therefore counts
-        // only if the held-back live frames use at least as much memory as that queue.
+
+        // Frames in the application's queue are freed as the application reads them. A full budget
+        // therefore counts only if the held-back live frames use at least as much memory as that
+        // queue.
         let is_too_much = self.is_full && held >= self.out_bytes;
         if !self.is_spliced || !is_too_much && self.splice.held() <= MAX_HELD_FRAMES {
             return;
         }
+
         if self.splice.skip_live() {
             tracing::debug!(
-                "too many live frames are waiting for the recording; skipping them because the recording has them"
+                "too many live frames are waiting for the recording; skipping them because the \
+                 recording has them"
             );
         } else {
-            tracing::warn!("too many live frames are waiting for the recording; continuing without the recording");
+            tracing::warn!(
+                "too many live frames are waiting for the recording; continuing without the \
+                 recording"
+            );
             self.splice.abandon();
         }
     }
@@ -474,24 +580,38 @@ impl Assembly {
         self.out.push_back(Item::Frame(frame));
     }
 
-    /// Returns whether the worker may have processed a frame with this capture time before it restarted.
+    /// Returns whether the worker may have processed a frame with this capture time before it
+    /// restarted.
     fn may_be_known(&self, wall: impl FnOnce() -> Duration) -> bool {
-        self.resumed_at.is_some_and(|resumed_at| wall() < resumed_at + CLOCK_TOLERANCE)
+        self.resumed_at
+            .is_some_and(|resumed_at| wall() < resumed_at + CLOCK_TOLERANCE)
     }
 
-    /// Moves all frames and gap reports that are ready from `splice`, which merges live and recorded frames, to the
-    /// application's queue.
+    /// Moves all frames and gap reports that are ready from `splice`, which merges live and
+    /// recorded frames, to the application's queue.
     fn drain_splice(&mut self) {
         self.note_unproven();
         while let Some(out) = self.splice.poll() {
             let frame = match out {
                 Out::Live { known, frame } => {
-                    // A newly opened leg has no sender report yet, so extrapolate the capture time from an earlier
-                    // frame.
-                    let wall = frame.wall.or_else(|| capture_time::at(self.taken?, known.time, self.watched_rate()));
-                    Frame { rtp_time: known.time, wall, entry: self.note(known), ..frame }
+                    // A newly opened leg has no sender report yet, so extrapolate the capture time
+                    // from an earlier frame.
+                    let wall = frame
+                        .wall
+                        .or_else(|| capture_time::at(self.taken?, known.time, self.watched_rate()));
+                    Frame {
+                        rtp_time: known.time,
+                        wall,
+                        entry: self.note(known),
+                        ..frame
+                    }
                 }
-                Out::Recorded { known, wall, decode_only, frame } => Frame {
+                Out::Recorded {
+                    known,
+                    wall,
+                    decode_only,
+                    frame,
+                } => Frame {
                     rtp_time: known.time,
                     wall: UNIX_EPOCH.checked_add(wall),
                     decode_only,
@@ -504,6 +624,7 @@ impl Assembly {
                     continue;
                 }
             };
+
             if !frame.decode_only {
                 self.record_delivery(frame.rtp_time);
             }
@@ -518,29 +639,57 @@ impl Assembly {
 
     /// Returns the track to request from recordings, or `None` if recordings cannot be used.
     pub(crate) fn wanted(&self) -> Option<playback::Wanted> {
-        let track = self.tracks.get(self.watched).filter(|track| self.recordings && track.codec != Codec::Other)?;
-        let (codec, clock_rate) = (track.codec, track.clock_rate);
-        Some(playback::Wanted { codec, clock_rate, cut: self.rtp_packets, found_none_before: false })
+        let track = self
+            .tracks
+            .get(self.watched)
+            .filter(|track| self.recordings && track.codec != Codec::Other)?;
+        let codec = track.codec;
+        let clock_rate = track.clock_rate;
+        Some(playback::Wanted {
+            codec,
+            clock_rate,
+            cut: self.rtp_packets,
+            found_none_before: false,
+        })
     }
 
-    /// Resumes after `tail`, the last frames that the worker processed before it restarted. Live frames are held back
-    /// until the recording has filled the gap.
+    /// Resumes after `tail`, the last frames that the worker processed before it restarted. Live
+    /// frames are held back until the recording has filled the gap.
     pub(crate) fn resume(&mut self, tail: Vec<DeliveredFrame>) {
-        self.taken = tail.last().and_then(|last| Some((last.time, UNIX_EPOCH.checked_add(last.wall)?)));
+        self.taken = tail
+            .last()
+            .and_then(|last| Some((last.time, UNIX_EPOCH.checked_add(last.wall)?)));
         self.splice.resume(tail);
         self.resumed_at = Some(wall_now());
     }
 
     /// Adds the next frame from the recording.
     pub(crate) fn recorded(&mut self, mut unit: playback::Unit) {
-        let Some(track) = self.tracks.get(self.watched) else { return };
-        let (packets, keyframe) = (std::mem::take(&mut unit.frame), unit.keyframe);
-        // Recordings normally contain parameter sets. If not, the camera's current ones are the best guess.
-        let mut sets = self.parameters.last().and_then(|(_, sets)| sets.get(self.watched)).cloned().unwrap_or_default();
-        let (data, parameter_sets) = frame::data(&packets, keyframe, track.codec, &mut sets, self.rtp_packets);
+        let Some(track) = self.tracks.get(self.watched) else {
+            return;
+        };
+        let packets = std::mem::take(&mut unit.frame);
+        let keyframe = unit.keyframe;
+
+        // Recordings normally contain parameter sets. If not, the camera's current ones are the
+        // best guess.
+        let mut sets = self
+            .parameters
+            .last()
+            .and_then(|(_, sets)| sets.get(self.watched))
+            .cloned()
+            .unwrap_or_default();
+        let (data, parameter_sets) =
+            frame::data(&packets, keyframe, track.codec, &mut sets, self.rtp_packets);
         let packets = self.rtp_packets.then(|| Arc::new(packets));
         let frame = Frame::new(self.watched, track.codec, 0, keyframe, data);
-        self.splice.recorded(unit.with(Frame { parameter_sets, recorded: true, packets, ..frame }));
+
+        self.splice.recorded(unit.with(Frame {
+            parameter_sets,
+            recorded: true,
+            packets,
+            ..frame
+        }));
         self.drain_splice();
     }
 
@@ -564,16 +713,24 @@ impl Assembly {
 
 fn stitch_for(tracks: &[Track], config: StitchConfig) -> Stitch {
     Stitch::new(
-        tracks.iter().map(|track| TrackConfig { codec: track.codec, clock_rate: track.clock_rate }).collect(),
+        tracks
+            .iter()
+            .map(|track| TrackConfig {
+                codec: track.codec,
+                clock_rate: track.clock_rate,
+            })
+            .collect(),
         config,
     )
 }
 
-/// Returns the capture time of a live frame. The reported time is used only if it is plausible, because a camera's
-/// clock can be arbitrarily wrong.
+/// Returns the capture time of a live frame. The reported time is used only if it is plausible,
+/// because a camera's clock can be arbitrarily wrong.
 fn taken(reported: Option<SystemTime>, now: Duration) -> Duration {
     let reported = reported.and_then(|wall| wall.duration_since(UNIX_EPOCH).ok());
-    reported.filter(|wall| *wall <= now && now - *wall <= MAX_UNREAD_AGE).unwrap_or(now)
+    reported
+        .filter(|wall| *wall <= now && now - *wall <= MAX_UNREAD_AGE)
+        .unwrap_or(now)
 }
 
 fn size(item: &Item) -> usize {

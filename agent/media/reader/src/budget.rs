@@ -1,11 +1,12 @@
-//! Limits the memory used by frames that wait for a slow application or for a recording. Each stream has a guaranteed
-//! allowance, so that no stream can starve another. Anything above that comes from a process-wide pool, first come,
-//! first served.
+//! Limits the memory used by frames that wait for a slow application or for a recording. Each
+//! stream has a guaranteed allowance, so that no stream can starve another. Anything above that
+//! comes from a process-wide pool, first come, first served.
 
 use std::cmp::Ordering::{Equal, Greater, Less};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// The guaranteed allowance per stream, in bytes. This is several seconds of video for most cameras.
+/// The guaranteed allowance per stream, in bytes. This is several seconds of video for most
+/// cameras.
 pub(crate) const PER_STREAM_BYTES: usize = 4 << 20;
 
 const SHARED_BYTES: usize = 64 << 20;
@@ -38,8 +39,8 @@ impl Share {
         Self { budget, taken: 0 }
     }
 
-    /// Sets the stream's memory usage to `bytes`. Returns false and keeps the previous reservation if the shared pool
-    /// does not have enough bytes left.
+    /// Sets the stream's memory usage to `bytes`. Returns false and keeps the previous reservation
+    /// if the shared pool does not have enough bytes left.
     pub(crate) fn hold(&mut self, bytes: usize) -> bool {
         let wanted = bytes.saturating_sub(PER_STREAM_BYTES);
         let left = &self.budget.0;
@@ -49,11 +50,15 @@ impl Share {
             Greater => {
                 let more = wanted - self.taken;
                 let take = |left: usize| left.checked_sub(more);
-                if left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_err() {
+                if left
+                    .fetch_update(Ordering::Relaxed, Ordering::Relaxed, take)
+                    .is_err()
+                {
                     return false;
                 }
             }
         }
+
         self.taken = wanted;
         true
     }
@@ -73,18 +78,29 @@ mod tests {
     fn streams_have_an_allowance_and_share_the_rest() {
         static BUDGET: Budget = Budget::new(100);
         let mut streams = [(); 3].map(|()| Share::of(&BUDGET));
-        assert!(streams.iter_mut().all(|stream| stream.hold(PER_STREAM_BYTES)));
+        assert!(
+            streams
+                .iter_mut()
+                .all(|stream| stream.hold(PER_STREAM_BYTES))
+        );
+
         let [first, second, third] = &mut streams;
         assert!(first.hold(PER_STREAM_BYTES + 70) && second.hold(PER_STREAM_BYTES + 30));
         assert!(
-            !third.hold(PER_STREAM_BYTES + 1) && !second.hold(PER_STREAM_BYTES + 31) && third.hold(PER_STREAM_BYTES)
+            !third.hold(PER_STREAM_BYTES + 1)
+                && !second.hold(PER_STREAM_BYTES + 31)
+                && third.hold(PER_STREAM_BYTES)
         );
         assert!(
             first.hold(PER_STREAM_BYTES + 60)
                 && third.hold(PER_STREAM_BYTES + 10)
                 && !second.hold(PER_STREAM_BYTES + 31)
         );
+
         drop(streams);
-        assert!(Share::of(&BUDGET).hold(PER_STREAM_BYTES + 100), "dropping the shares refills the pool");
+        assert!(
+            Share::of(&BUDGET).hold(PER_STREAM_BYTES + 100),
+            "dropping the shares refills the pool"
+        );
     }
 }

@@ -1,7 +1,8 @@
-//! Derives the capture times of frames from RTCP sender reports (RFC 3550, section 6.4.1). It does no I/O.
+//! Derives the capture times of frames from RTCP sender reports (RFC 3550, section 6.4.1). It does
+//! no I/O.
 //!
-//! A new leg's first report can arrive seconds after its first frame. The stitch puts all legs on one timeline, so an
-//! earlier leg's report is used until then.
+//! A new leg's first report can arrive seconds after its first frame. The stitch puts all legs on
+//! one timeline, so an earlier leg's report is used until then.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -17,16 +18,17 @@ pub(crate) struct WallClock<Leg> {
     clock_rate: u32,
     /// An output timestamp and its capture time.
     known: Option<(i64, SystemTime)>,
-    /// The newest sender report of each leg, if it has not been applied to a frame yet. Each value holds the leg's own
-    /// RTP timestamp and the wall-clock time.
+    /// The newest sender report of each leg, if it has not been applied to a frame yet. Each value
+    /// holds the leg's own RTP timestamp and the wall-clock time.
     reports: HashMap<Leg, (u32, SystemTime)>,
-    /// The last frame that arrived before any RTCP sender report: its leg, its timestamp on that leg, and its output
-    /// timestamp.
+    /// The last frame that arrived before any RTCP sender report: its leg, its timestamp on that
+    /// leg, and its output timestamp.
     last: Option<(Leg, u32, i64)>,
     first: Arc<OnceLock<(i64, SystemTime)>>,
 }
 
-/// Provides the capture time of a frame that arrived before the first RTCP sender report, once that report arrives.
+/// Provides the capture time of a frame that arrived before the first RTCP sender report, once that
+/// report arrives.
 #[derive(Debug, Clone)]
 pub(crate) struct DeferredTime {
     clock_rate: u32,
@@ -40,16 +42,31 @@ impl DeferredTime {
     }
 }
 
-/// Extrapolates the wall-clock time at `rtp_time` from a known pair of timestamp and wall-clock time.
-pub(crate) fn at((known, wall): (i64, SystemTime), rtp_time: i64, clock_rate: u32) -> Option<SystemTime> {
+/// Extrapolates the wall-clock time at `rtp_time` from a known pair of timestamp and wall-clock
+/// time.
+pub(crate) fn at(
+    (known, wall): (i64, SystemTime),
+    rtp_time: i64,
+    clock_rate: u32,
+) -> Option<SystemTime> {
     let ticks = rtp_time - known;
     let away = Duration::from_secs_f64(ticks.unsigned_abs() as f64 / f64::from(clock_rate.max(1)));
-    if ticks < 0 { wall.checked_sub(away) } else { wall.checked_add(away) }
+    if ticks < 0 {
+        wall.checked_sub(away)
+    } else {
+        wall.checked_add(away)
+    }
 }
 
 impl<Leg: Eq + Hash> WallClock<Leg> {
     pub(crate) fn new(clock_rate: u32) -> Self {
-        Self { clock_rate, known: None, reports: HashMap::new(), last: None, first: Arc::default() }
+        Self {
+            clock_rate,
+            known: None,
+            reports: HashMap::new(),
+            last: None,
+            first: Arc::default(),
+        }
     }
 
     /// Records a sender report with its 64-bit NTP time and the leg's corresponding RTP timestamp.
@@ -61,7 +78,8 @@ impl<Leg: Eq + Hash> WallClock<Leg> {
         self.reports.insert(leg, (rtp, wall));
     }
 
-    /// Returns a frame's capture time. `own` is the leg's timestamp, and `rtp_time` is the output timestamp.
+    /// Returns a frame's capture time. `own` is the leg's timestamp, and `rtp_time` is the output
+    /// timestamp.
     pub(crate) fn of_frame(&mut self, leg: Leg, own: u32, rtp_time: i64) -> Option<SystemTime> {
         if let Some((rtp, wall)) = self.reports.remove(&leg) {
             let known = (rtp_time + between(own, rtp), wall);
@@ -74,9 +92,14 @@ impl<Leg: Eq + Hash> WallClock<Leg> {
         at(self.known?, rtp_time, self.clock_rate)
     }
 
-    /// Returns a handle that provides a frame's capture time once the first RTCP sender report arrives.
+    /// Returns a handle that provides a frame's capture time once the first RTCP sender report
+    /// arrives.
     pub(crate) fn later(&self, rtp_time: i64) -> DeferredTime {
-        DeferredTime { clock_rate: self.clock_rate, rtp_time, first: Arc::clone(&self.first) }
+        DeferredTime {
+            clock_rate: self.clock_rate,
+            rtp_time,
+            first: Arc::clone(&self.first),
+        }
     }
 
     pub(crate) fn forget(&mut self, leg: &Leg) {
@@ -84,12 +107,14 @@ impl<Leg: Eq + Hash> WallClock<Leg> {
     }
 }
 
-/// Returns the signed distance in ticks from a frame to a nearby report, allowing for 32-bit wraparound.
+/// Returns the signed distance in ticks from a frame to a nearby report, allowing for 32-bit
+/// wraparound.
 fn between(frame: u32, report: u32) -> i64 {
     i64::from(report.wrapping_sub(frame) as i32)
 }
 
-/// Converts an NTP time. Returns `None` for times before 1970, which a server without a clock sends.
+/// Converts an NTP time. Returns `None` for times before 1970, which a server without a clock
+/// sends.
 fn from_ntp(ntp: u64) -> Option<SystemTime> {
     let seconds = (ntp >> 32).checked_sub(NTP_TO_UNIX)?;
     let nanos = ((ntp & 0xffff_ffff) * 1_000_000_000) >> 32;
@@ -105,7 +130,11 @@ mod tests {
     }
 
     fn seconds(time: Option<SystemTime>) -> Option<f64> {
-        time.map(|time| time.duration_since(UNIX_EPOCH).expect("after 1970").as_secs_f64())
+        time.map(|time| {
+            time.duration_since(UNIX_EPOCH)
+                .expect("after 1970")
+                .as_secs_f64()
+        })
     }
 
     #[test]
@@ -124,8 +153,14 @@ mod tests {
         let frame = clock.later(0);
         assert_eq!(clock.of_frame("a", 45_500, 45_000), None);
         assert_eq!(frame.wall(), None);
+
         clock.report("b", ntp(7), 45_500);
-        assert_eq!(frame.wall(), None, "a report from another leg does not apply");
+        assert_eq!(
+            frame.wall(),
+            None,
+            "a report from another leg does not apply"
+        );
+
         clock.report("a", ntp(1000), 90_500);
         assert_eq!(seconds(frame.wall()), Some(999.0));
         assert_eq!(seconds(clock.of_frame("a", 180_500, 180_000)), Some(1001.0));
@@ -136,11 +171,19 @@ mod tests {
         let mut clock = WallClock::new(90_000);
         clock.report("a", ntp(1000), 500);
         assert_eq!(seconds(clock.of_frame("a", 500, 500)), Some(1000.0));
+
         clock.forget(&"a");
         // Leg b has different timestamps, which the stitch has mapped to the output timeline.
-        assert_eq!(seconds(clock.of_frame("b", 7_000_000, 90_500)), Some(1001.0));
+        assert_eq!(
+            seconds(clock.of_frame("b", 7_000_000, 90_500)),
+            Some(1001.0)
+        );
+
         clock.report("b", ntp(3000), 7_000_000);
-        assert_eq!(seconds(clock.of_frame("b", 7_090_000, 180_500)), Some(3001.0));
+        assert_eq!(
+            seconds(clock.of_frame("b", 7_090_000, 180_500)),
+            Some(3001.0)
+        );
     }
 
     #[test]

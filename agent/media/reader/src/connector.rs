@@ -1,5 +1,5 @@
-//! Lets a program that serves streams itself, such as the balancer, open the connections that the library uses for
-//! legs.
+//! Lets a program that serves streams itself, such as the balancer, open the connections that the
+//! library uses for legs.
 
 use futures::future::BoxFuture;
 use mtxfleet_rtsp::Socket;
@@ -15,29 +15,38 @@ pub struct Credentials {
 
 impl std::fmt::Debug for Credentials {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Credentials").field("user", &self.user).finish_non_exhaustive()
+        f.debug_struct("Credentials")
+            .field("user", &self.user)
+            .finish_non_exhaustive()
     }
 }
 
 /// Chooses the node and the credentials for each new leg, and connects to that node.
 pub trait Connector: std::fmt::Debug + Send + Sync {
-    /// Connects to `node`, given as `host:port`, or to any suitable node if `node` is `None`. If `apart` is true, the
-    /// chosen node must differ from the node that currently delivers the stream.
+    /// Connects to `node`, given as `host:port`, or to any suitable node if `node` is `None`. If
+    /// `apart` is true, the chosen node must differ from the node that currently delivers the
+    /// stream.
     ///
     /// # Errors
     ///
     /// Fails if no node can be reached.
-    fn connect<'a>(&'a self, node: Option<&'a str>, apart: bool) -> BoxFuture<'a, std::io::Result<NodeConnection>>;
+    fn connect<'a>(
+        &'a self,
+        node: Option<&'a str>,
+        apart: bool,
+    ) -> BoxFuture<'a, std::io::Result<NodeConnection>>;
 
     /// Reports that a node rejected these credentials.
     fn refused(&self, _pass: &LegCredentials) {}
 
-    /// Whether a leg that uses these credentials should be replaced, because they may soon be revoked.
+    /// Whether a leg that uses these credentials should be replaced, because they may soon be
+    /// revoked.
     fn is_outdated(&self, _pass: &LegCredentials) -> bool {
         false
     }
 
-    /// Returns the credentials and address of a viewer of this stream. Recordings are read on that viewer's behalf.
+    /// Returns the credentials and address of a viewer of this stream. Recordings are read on that
+    /// viewer's behalf.
     fn viewer(&self) -> Option<(LegCredentials, std::net::IpAddr)> {
         None
     }

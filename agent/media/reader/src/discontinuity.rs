@@ -19,18 +19,32 @@ pub struct Discontinuity {
 }
 
 impl Discontinuity {
-    /// Returns the time between the frames on either side of the gap, or `None` if no frame preceded it. Pass the
-    /// `clock_rate` of the gap's [`crate::Track`].
+    /// Returns the time between the frames on either side of the gap, or `None` if no frame
+    /// preceded it. Pass the `clock_rate` of the gap's [`crate::Track`].
     #[must_use]
     pub fn lasted(&self, clock_rate: u32) -> Option<Duration> {
         let ticks = u64::try_from(self.before.checked_sub(self.after?)?).unwrap_or(0);
-        Some(Duration::from_secs_f64(ticks as f64 / f64::from(clock_rate.max(1))))
+        Some(Duration::from_secs_f64(
+            ticks as f64 / f64::from(clock_rate.max(1)),
+        ))
     }
 }
 
 impl From<mtxfleet_stitch::Discontinuity> for Discontinuity {
     fn from(found: mtxfleet_stitch::Discontinuity) -> Self {
-        let mtxfleet_stitch::Discontinuity { track, after, before, lost_packets, kind } = found;
-        Self { track: track.0, after, before, lost_packets, kind }
+        let mtxfleet_stitch::Discontinuity {
+            track,
+            after,
+            before,
+            lost_packets,
+            kind,
+        } = found;
+        Self {
+            track: track.0,
+            after,
+            before,
+            lost_packets,
+            kind,
+        }
     }
 }

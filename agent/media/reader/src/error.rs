@@ -6,7 +6,8 @@ use mtxfleet_wire::{InvalidCheckpoint, StreamName, WorkerId};
 
 use crate::journal::JournalError;
 
-/// The reason why a stream could not be opened or has ended. After an error, [`crate::Stream::next`] returns `None`.
+/// The reason why a stream could not be opened or has ended. After an error,
+/// [`crate::Stream::next`] returns `None`.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The configuration is invalid. No tasks were started.
@@ -17,12 +18,16 @@ pub enum Error {
     Http(#[source] reqwest::Error),
     #[error("{}", not_opened(*after, why))]
     NotOpened { after: Duration, why: String },
-    #[error("the stream has been unavailable for {after:.1?}, longer than `give_up_after`. Last error: {why}")]
+    #[error(
+        "the stream has been unavailable for {after:.1?}, longer than `give_up_after`. Last \
+         error: {why}"
+    )]
     Gone { after: Duration, why: String },
     /// The camera's tracks or codecs changed. Recreate your decoders and open the stream again.
     #[error("the camera's tracks have changed, so open the stream again ({0})")]
     TracksChanged(String),
-    /// The checkpoint cannot be used, or another instance has taken it over. The stream did not open or has ended.
+    /// The checkpoint cannot be used, or another instance has taken it over. The stream did not
+    /// open or has ended.
     #[error(transparent)]
     Checkpoint(#[from] CheckpointError),
     #[error("the stream's task ended unexpectedly; this is a bug")]
@@ -32,12 +37,13 @@ pub enum Error {
 fn not_opened(after: Duration, why: &str) -> String {
     if why.ends_with("(401)") {
         return format!(
-            "the stream cannot be opened: {why}; check the user and password, and that they may read this stream"
+            "the stream cannot be opened: {why}; check the user and password, and that they may \
+             read this stream"
         );
     }
     format!(
-        "the stream did not open in {after:.1?}; check that the camera is publishing and the stable URL is \
-         correct. Last error: {why}"
+        "the stream did not open in {after:.1?}; check that the camera is publishing and the \
+         stable URL is correct. Last error: {why}"
     )
 }
 
@@ -45,8 +51,8 @@ fn not_opened(after: Duration, why: &str) -> String {
 #[derive(Debug, thiserror::Error)]
 pub enum CheckpointError {
     #[error(
-        "checkpoint {place} cannot be used: {why}. Nothing was changed. Repair it, or remove it to start \
-         from the live stream"
+        "checkpoint {place} cannot be used: {why}. Nothing was changed. Repair it, or remove it \
+         to start from the live stream"
     )]
     Invalid {
         place: String,
@@ -55,10 +61,16 @@ pub enum CheckpointError {
     },
     #[error("the journal cannot be used")]
     Journal(#[from] JournalError),
-    /// Another instance with the same worker name has claimed the checkpoint, so this instance can no longer write it.
+    /// Another instance with the same worker name has claimed the checkpoint, so this instance can
+    /// no longer write it.
     #[error(
-        "another instance of worker {worker} has taken over {stream} (epoch {epoch}, this instance had {own}); \
-     stopping"
+        "another instance of worker {worker} has taken over {stream} (epoch {epoch}, this \
+         instance had {own}); stopping"
     )]
-    Superseded { worker: WorkerId, stream: StreamName, epoch: u64, own: u64 },
+    Superseded {
+        worker: WorkerId,
+        stream: StreamName,
+        epoch: u64,
+        own: u64,
+    },
 }

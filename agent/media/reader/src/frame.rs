@@ -23,11 +23,13 @@ pub struct Track {
     pub codec: Codec,
     /// Ticks of the RTP clock in a second.
     pub clock_rate: u32,
-    /// For H.264 and H.265, the parameter sets from the initial SDP in Annex B format. Empty if the SDP had none.
+    /// For H.264 and H.265, the parameter sets from the initial SDP in Annex B format. Empty if the
+    /// SDP had none.
     pub parameter_sets: Bytes,
     /// RTP payload type in the SDP.
     pub payload_type: u8,
-    /// Value of the SDP's `rtpmap`, without the payload type: `H264/90000`. `None` for static types that have none.
+    /// Value of the SDP's `rtpmap`, without the payload type: `H264/90000`. `None` for static types
+    /// that have none.
     pub rtpmap: Option<String>,
     /// Value of the SDP's `fmtp`, without the payload type: `packetization-mode=1;...`.
     pub fmtp: Option<String>,
@@ -35,7 +37,11 @@ pub struct Track {
 
 impl std::fmt::Display for Track {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{} {} at {} Hz", self.media, self.encoding, self.clock_rate)
+        write!(
+            f,
+            "{} {} at {} Hz",
+            self.media, self.encoding, self.clock_rate
+        )
     }
 }
 
@@ -53,34 +59,36 @@ pub struct Frame {
     /// The index of this frame's track in [`crate::Stream::tracks`].
     pub track: usize,
     pub codec: Codec,
-    /// The unwrapped RTP timestamp in ticks of the track's clock. It stays continuous when the stream moves to another
-    /// node.
+    /// The unwrapped RTP timestamp in ticks of the track's clock. It stays continuous when the
+    /// stream moves to another node.
     ///
     /// It can decrease with B-frames, because frames arrive in decode order.
     pub rtp_time: i64,
-    /// The capture time according to the camera, or to the server if it rewrites timestamps. `None` until an RTCP
-    /// sender report has arrived.
+    /// The capture time according to the camera, or to the server if it rewrites timestamps. `None`
+    /// until an RTCP sender report has arrived.
     pub wall: Option<SystemTime>,
-    /// True if a decoder can start at this frame. Always true for codecs other than H.264 and H.265.
+    /// True if a decoder can start at this frame. Always true for codecs other than H.264 and
+    /// H.265.
     pub keyframe: bool,
     pub data: Data,
-    /// For an H.264 or H.265 keyframe, the parameter sets needed to decode it. `None` if neither the stream nor the SDP
-    /// had any.
+    /// For an H.264 or H.265 keyframe, the parameter sets needed to decode it. `None` if neither
+    /// the stream nor the SDP had any.
     pub parameter_sets: Option<ParameterSets>,
     /// The arrival time of the frame's last packet.
     pub received: Instant,
-    /// True if the frame comes from a recording. [`Frame::rtp_time`] may then be a few ticks off, and [`Frame::wall`]
-    /// uses the recording node's clock. The slices are identical to the camera's, but parameter sets and delimiters may
-    /// differ.
+    /// True if the frame comes from a recording. [`Frame::rtp_time`] may then be a few ticks off,
+    /// and [`Frame::wall`] uses the recording node's clock. The slices are identical to the
+    /// camera's, but parameter sets and delimiters may differ.
     pub recorded: bool,
-    /// True if the frame was already delivered and is repeated only because later frames reference it. Decode it, but
-    /// do not process it again.
+    /// True if the frame was already delivered and is repeated only because later frames reference
+    /// it. Decode it, but do not process it again.
     pub decode_only: bool,
-    /// True if the frame was captured before this worker restarted, with half a second of tolerance for clock
-    /// differences. The worker may already have processed it between its last checkpoint and the restart.
+    /// True if the frame was captured before this worker restarted, with half a second of tolerance
+    /// for clock differences. The worker may already have processed it between its last checkpoint
+    /// and the restart.
     pub replayed: bool,
-    /// The number of frames on this track that [`crate::StreamConfig::latest`] skipped directly before this frame. Gaps
-    /// among the skipped frames are not reported separately.
+    /// The number of frames on this track that [`crate::StreamConfig::latest`] skipped directly
+    /// before this frame. Gaps among the skipped frames are not reported separately.
     pub skipped: u64,
     /// The handle through which the frame is marked as processed for checkpoints.
     pub(crate) entry: Option<LedgerEntry>,
@@ -90,7 +98,8 @@ pub struct Frame {
     pub(crate) leg: Option<LegKey>,
     /// Provides the capture time if it becomes known after the frame was delivered.
     pub(crate) later: Option<Box<DeferredTime>>,
-    /// The number of RTP sequence numbers that the camera skipped before this frame. See [`Frame::unreported_gap`].
+    /// The number of RTP sequence numbers that the camera skipped before this frame. See
+    /// [`Frame::unreported_gap`].
     pub(crate) unreported_gap: u64,
 }
 
@@ -103,7 +112,8 @@ pub struct Packet<'a> {
 }
 
 impl Frame {
-    /// Creates a frame that belongs to no stream, for example for tests. [`Frame::done`] has no effect on it.
+    /// Creates a frame that belongs to no stream, for example for tests. [`Frame::done`] has no
+    /// effect on it.
     #[must_use]
     pub fn new(track: usize, codec: Codec, rtp_time: i64, keyframe: bool, data: Data) -> Self {
         Self {
@@ -127,44 +137,60 @@ impl Frame {
         }
     }
 
-    /// Returns the capture time. Unlike [`Frame::wall`], this also works if the time became known after the frame was
-    /// delivered. That can happen because a server sends its first RTCP sender report only with the first keyframe.
+    /// Returns the capture time. Unlike [`Frame::wall`], this also works if the time became known
+    /// after the frame was delivered. That can happen because a server sends its first RTCP sender
+    /// report only with the first keyframe.
     #[must_use]
     pub fn taken(&self) -> Option<SystemTime> {
         self.wall.or_else(|| self.later.as_ref()?.wall())
     }
 
-    /// Marks this frame and all earlier frames on its track as processed, so that a restarted worker resumes after
-    /// them. Never blocks.
+    /// Marks this frame and all earlier frames on its track as processed, so that a restarted
+    /// worker resumes after them. Never blocks.
     ///
-    /// This requires [`crate::StreamConfig::checkpoints`]. It applies only to the first video track, or to the first
-    /// track if there is no video. It has no effect on frames that have `decode_only` set.
+    /// This requires [`crate::StreamConfig::checkpoints`]. It applies only to the first video
+    /// track, or to the first track if there is no video. It has no effect on frames that have
+    /// `decode_only` set.
     pub fn done(&self) {
         if let Some(entry) = &self.entry {
             entry.done();
         }
     }
 
-    /// Returns the frame's RTP packets in order. Empty unless [`crate::StreamConfig::rtp_packets`] is set.
+    /// Returns the frame's RTP packets in order. Empty unless [`crate::StreamConfig::rtp_packets`]
+    /// is set.
     ///
-    /// Sequence numbers and timestamps are omitted because they differ between legs. Use [`Frame::rtp_time`] for all
-    /// packets of the frame.
+    /// Sequence numbers and timestamps are omitted because they differ between legs. Use
+    /// [`Frame::rtp_time`] for all packets of the frame.
     pub fn packets(&self) -> impl Iterator<Item = Packet<'_>> {
-        let packets = self.packets.as_deref().map(Vec::as_slice).unwrap_or_default();
-        packets.iter().map(|packet| Packet { payload: &packet.payload, marker: packet.marker })
+        let packets = self
+            .packets
+            .as_deref()
+            .map(Vec::as_slice)
+            .unwrap_or_default();
+        packets.iter().map(|packet| Packet {
+            payload: &packet.payload,
+            marker: packet.marker,
+        })
     }
 
     /// The complete RTP packets, and the leg whose sequence numbers they carry.
     #[doc(hidden)]
     #[must_use]
     pub fn raw_packets(&self) -> (&[RtpPacket], Option<LegKey>) {
-        (self.packets.as_deref().map(Vec::as_slice).unwrap_or_default(), self.leg)
+        (
+            self.packets
+                .as_deref()
+                .map(Vec::as_slice)
+                .unwrap_or_default(),
+            self.leg,
+        )
     }
 
     /// The number of RTP sequence numbers that the camera skipped before this frame.
     ///
-    /// A stream that is forwarded to viewers (`transparent`) reports such gaps here instead of with a
-    /// [`Discontinuity`].
+    /// A stream that is forwarded to viewers (`transparent`) reports such gaps here instead of with
+    /// a [`Discontinuity`].
     #[doc(hidden)]
     #[must_use]
     pub const fn unreported_gap(&self) -> u64 {
@@ -175,8 +201,9 @@ impl Frame {
 /// The bytes of a frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Data {
-    /// H.264 or H.265 NAL units with start codes (ITU-T H.264, Annex B). If a keyframe has no parameter sets, the most
-    /// recent ones from the stream or the SDP are inserted, so that a decoder can start at it.
+    /// H.264 or H.265 NAL units with start codes (ITU-T H.264, Annex B). If a keyframe has no
+    /// parameter sets, the most recent ones from the stream or the SDP are inserted, so that a
+    /// decoder can start at it.
     AnnexB(Bytes),
     /// The unmodified RTP payloads, one per packet. Used for other codecs, and for all codecs if
     /// [`crate::StreamConfig::rtp_packets`] is set.
@@ -213,8 +240,8 @@ impl Data {
 pub struct ParameterSets {
     /// The NAL units, each preceded by a start code.
     pub annex_b: Bytes,
-    /// True if the camera sent the parameter sets with this frame. Otherwise they are the most recent ones from the
-    /// stream or the SDP.
+    /// True if the camera sent the parameter sets with this frame. Otherwise they are the most
+    /// recent ones from the stream or the SDP.
     pub in_frame: bool,
 }
 
@@ -225,8 +252,8 @@ impl ParameterSets {
     }
 }
 
-/// Builds a frame's data and, for a keyframe, its parameter sets. `sets` holds the most recent parameter sets. It is
-/// used if the keyframe has none, and updated if the keyframe has its own.
+/// Builds a frame's data and, for a keyframe, its parameter sets. `sets` holds the most recent
+/// parameter sets. It is used if the keyframe has none, and updated if the keyframe has its own.
 pub(crate) fn data(
     packets: &[RtpPacket],
     keyframe: bool,
@@ -234,26 +261,40 @@ pub(crate) fn data(
     sets: &mut Bytes,
     as_packets: bool,
 ) -> (Data, Option<ParameterSets>) {
-    let payloads = || Data::Payloads(packets.iter().map(|packet| packet.payload.clone()).collect());
+    let payloads = || {
+        Data::Payloads(
+            packets
+                .iter()
+                .map(|packet| packet.payload.clone())
+                .collect(),
+        )
+    };
     if codec == Codec::Other || as_packets && !keyframe {
         return (payloads(), None);
     }
-    // If frames are delivered as RTP packets, only the parameter sets need to be extracted, and they precede the first
-    // slice.
-    let first_slice =
-        packets.iter().position(|packet| as_packets && codec.payload_has(&packet.payload, NalKind::is_slice));
+
+    // If frames are delivered as RTP packets, only the parameter sets need to be extracted, and
+    // they precede the first slice.
+    let first_slice = packets
+        .iter()
+        .position(|packet| as_packets && codec.payload_has(&packet.payload, NalKind::is_slice));
     let bytes = mtxfleet_codec::annex_b(codec, first_slice.map_or(packets, |at| &packets[..=at]));
     if !keyframe {
         return (Data::AnnexB(bytes), None);
     }
+
     let in_frame = note_parameter_sets(codec, &bytes, sets);
-    let of_frame = (!sets.is_empty()).then(|| ParameterSets { annex_b: sets.clone(), in_frame });
+    let of_frame = (!sets.is_empty()).then(|| ParameterSets {
+        annex_b: sets.clone(),
+        in_frame,
+    });
     if as_packets {
         return (payloads(), of_frame);
     }
     if in_frame {
         return (Data::AnnexB(bytes), of_frame);
     }
+
     let mut whole = BytesMut::with_capacity(sets.len() + bytes.len());
     // An access unit delimiter, where there is one, has to stay first.
     let (delimiter, rest) = bytes.split_at(delimiter_len(codec, &bytes));
@@ -263,8 +304,8 @@ pub(crate) fn data(
     (Data::AnnexB(whole.freeze()), of_frame)
 }
 
-/// Copies the parameter sets that precede the first slice of `annex_b` into `sets`, if they include both an SPS and a
-/// PPS. Returns whether the frame has an SPS.
+/// Copies the parameter sets that precede the first slice of `annex_b` into `sets`, if they include
+/// both an SPS and a PPS. Returns whether the frame has an SPS.
 fn note_parameter_sets(codec: Codec, annex_b: &[u8], sets: &mut Bytes) -> bool {
     match mtxfleet_codec::in_band_parameter_sets(codec, annex_b) {
         ParameterSetUpdate::None => return false,
@@ -274,10 +315,16 @@ fn note_parameter_sets(codec: Codec, annex_b: &[u8], sets: &mut Bytes) -> bool {
     true
 }
 
-/// The length of the access unit delimiter at the start of `annex_b`, or 0 if there is none or nothing follows it.
+/// The length of the access unit delimiter at the start of `annex_b`, or 0 if there is none or
+/// nothing follows it.
 fn delimiter_len(codec: Codec, annex_b: &[u8]) -> usize {
-    let delimiter = nal_units(annex_b).next().filter(|nal| codec.nal_kind(nal) == NalKind::Delimiter);
-    delimiter.map(|nal| START_CODE.len() + nal.len()).filter(|length| *length < annex_b.len()).unwrap_or(0)
+    let delimiter = nal_units(annex_b)
+        .next()
+        .filter(|nal| codec.nal_kind(nal) == NalKind::Delimiter);
+    delimiter
+        .map(|nal| START_CODE.len() + nal.len())
+        .filter(|length| *length < annex_b.len())
+        .unwrap_or(0)
 }
 
 #[cfg(test)]
@@ -285,24 +332,46 @@ mod tests {
     use super::*;
 
     fn annex_b(units: &[&[u8]]) -> Vec<u8> {
-        units.iter().flat_map(|unit| START_CODE.iter().chain(*unit)).copied().collect()
+        units
+            .iter()
+            .flat_map(|unit| START_CODE.iter().chain(*unit))
+            .copied()
+            .collect()
     }
 
     #[test]
     fn parameter_sets_are_found_only_before_the_first_slice() {
         let has_sps = |codec, bytes: &[u8]| note_parameter_sets(codec, bytes, &mut Bytes::new());
-        assert!(has_sps(Codec::H264, &annex_b(&[&[0x09, 0xf0], &[0x67, 1], &[0x68, 2], &[0x65, 3]])));
-        assert!(!has_sps(Codec::H264, &annex_b(&[&[0x65, 0x67], &[0x67, 1]])));
-        assert!(has_sps(Codec::H265, &annex_b(&[&[0x40, 1, 0], &[0x42, 1, 0], &[0x26, 1, 9]])));
+        assert!(has_sps(
+            Codec::H264,
+            &annex_b(&[&[0x09, 0xf0], &[0x67, 1], &[0x68, 2], &[0x65, 3]])
+        ));
+        assert!(!has_sps(
+            Codec::H264,
+            &annex_b(&[&[0x65, 0x67], &[0x67, 1]])
+        ));
+        assert!(has_sps(
+            Codec::H265,
+            &annex_b(&[&[0x40, 1, 0], &[0x42, 1, 0], &[0x26, 1, 9]])
+        ));
         assert!(!has_sps(Codec::H265, &annex_b(&[&[0x26, 1, 9]])));
     }
 
     #[test]
     fn parameter_sets_are_extracted_with_either_start_code_length() {
-        let frame =
-            annex_b(&[&[0x46, 1, 0x50], &[0x40, 1, 5, 0, 0, 1, 0x42, 1, 6], &[0x44, 1, 7], &[0x4e, 1, 8], &[0x26, 1]]);
-        let mut sets = ParameterSets { annex_b: Bytes::new(), in_frame: true };
+        let frame = annex_b(&[
+            &[0x46, 1, 0x50],
+            &[0x40, 1, 5, 0, 0, 1, 0x42, 1, 6],
+            &[0x44, 1, 7],
+            &[0x4e, 1, 8],
+            &[0x26, 1],
+        ]);
+        let mut sets = ParameterSets {
+            annex_b: Bytes::new(),
+            in_frame: true,
+        };
         assert!(note_parameter_sets(Codec::H265, &frame, &mut sets.annex_b));
+
         let units = [&[0x40, 1, 5][..], &[0x42, 1, 6], &[0x44, 1, 7]];
         assert_eq!(sets.annex_b, annex_b(&units));
         assert_eq!(sets.nal_units().collect::<Vec<_>>(), units);
@@ -310,10 +379,20 @@ mod tests {
 
     #[test]
     fn leading_delimiter_is_measured() {
-        assert_eq!(delimiter_len(Codec::H264, &annex_b(&[&[0x09, 0xf0], &[0x65, 3]])), 6);
+        assert_eq!(
+            delimiter_len(Codec::H264, &annex_b(&[&[0x09, 0xf0], &[0x65, 3]])),
+            6
+        );
         assert_eq!(delimiter_len(Codec::H264, &annex_b(&[&[0x65, 3]])), 0);
-        assert_eq!(delimiter_len(Codec::H265, &annex_b(&[&[0x46, 1, 0x50], &[0x26, 1]])), 7);
-        assert_eq!(delimiter_len(Codec::H265, &annex_b(&[&[0x46, 1, 0x50]])), 0, "no NAL unit follows the delimiter");
+        assert_eq!(
+            delimiter_len(Codec::H265, &annex_b(&[&[0x46, 1, 0x50], &[0x26, 1]])),
+            7
+        );
+        assert_eq!(
+            delimiter_len(Codec::H265, &annex_b(&[&[0x46, 1, 0x50]])),
+            0,
+            "no NAL unit follows the delimiter"
+        );
     }
 
     #[test]
@@ -325,10 +404,25 @@ mod tests {
             payload: Bytes::from_static(bytes),
             extras: None,
         };
-        let packets = [&[0x67, 1][..], &[24, 0, 2, 0x68, 2, 0, 2, 0x65, 0x88], &[0x65, 0x44]].map(packet);
+        let packets = [
+            &[0x67, 1][..],
+            &[24, 0, 2, 0x68, 2, 0, 2, 0x65, 0x88],
+            &[0x65, 0x44],
+        ]
+        .map(packet);
         let (data, sets) = data(&packets, true, Codec::H264, &mut Bytes::new(), true);
-        assert_eq!(data, Data::Payloads(packets.map(|packet| packet.payload).to_vec()));
-        assert_eq!(sets, Some(ParameterSets { annex_b: annex_b(&[&[0x67, 1], &[0x68, 2]]).into(), in_frame: true }));
+
+        assert_eq!(
+            data,
+            Data::Payloads(packets.map(|packet| packet.payload).to_vec())
+        );
+        assert_eq!(
+            sets,
+            Some(ParameterSets {
+                annex_b: annex_b(&[&[0x67, 1], &[0x68, 2]]).into(),
+                in_frame: true
+            })
+        );
     }
 
     #[test]
@@ -342,17 +436,35 @@ mod tests {
         };
         let unit = |nals: &[&[u8]]| nals.iter().map(|nal| packet(nal)).collect::<Vec<_>>();
         for (codec, before, changed, slice) in [
-            (Codec::H264, [&[0x67, 1][..], &[0x68, 1]], [&[0x67, 2][..], &[0x68, 2]], &[0x65, 0x88][..]),
-            (Codec::H265, [&[0x42, 1, 1], &[0x44, 1, 1]], [&[0x42, 1, 2], &[0x44, 1, 2]], &[0x26, 1, 0x88]),
+            (
+                Codec::H264,
+                [&[0x67, 1][..], &[0x68, 1]],
+                [&[0x67, 2][..], &[0x68, 2]],
+                &[0x65, 0x88][..],
+            ),
+            (
+                Codec::H265,
+                [&[0x42, 1, 1], &[0x44, 1, 1]],
+                [&[0x42, 1, 2], &[0x44, 1, 2]],
+                &[0x26, 1, 0x88],
+            ),
         ] {
             let mut sets = Bytes::from(annex_b(&before));
-            let bytes = |sets: &mut Bytes, nals: &[&[u8]]| data(&unit(nals), true, codec, sets, false).0;
+            let bytes =
+                |sets: &mut Bytes, nals: &[&[u8]]| data(&unit(nals), true, codec, sets, false).0;
             let whole = |sets: [&[u8]; 2]| Data::AnnexB(annex_b(&[sets[0], sets[1], slice]).into());
             assert_eq!(bytes(&mut sets, &[slice]), whole(before));
-            assert_eq!(bytes(&mut sets, &[changed[0], changed[1], slice]), whole(changed));
+            assert_eq!(
+                bytes(&mut sets, &[changed[0], changed[1], slice]),
+                whole(changed)
+            );
             assert_eq!(bytes(&mut sets, &[slice]), whole(changed));
+
             // An SPS without a PPS does not replace the stored pair.
-            assert_eq!(bytes(&mut sets, &[before[0], slice]), Data::AnnexB(annex_b(&[before[0], slice]).into()));
+            assert_eq!(
+                bytes(&mut sets, &[before[0], slice]),
+                Data::AnnexB(annex_b(&[before[0], slice]).into())
+            );
             assert_eq!(bytes(&mut sets, &[slice]), whole(changed));
         }
     }

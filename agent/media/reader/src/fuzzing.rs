@@ -1,5 +1,5 @@
-//! Fuzzing entry points for the worker's parsers. Each function accepts arbitrary bytes. The agent's `fuzzing` module
-//! lists them and states the invariants.
+//! Fuzzing entry points for the worker's parsers. Each function accepts arbitrary bytes. The
+//! agent's `fuzzing` module lists them and states the invariants.
 
 use std::time::Duration;
 
@@ -12,14 +12,24 @@ use mtxfleet_mp4::fmp4::Parser;
 /// The maximum number of legs in one fuzz case. More legs would only slow the fuzzer down.
 const MAX_LEGS: usize = 4;
 
-/// Feeds the stitch with packets on legs that open and close. The first byte selects the codec. Each following record
-/// has an action byte, a delay in milliseconds, a sequence number, a timestamp, a payload length and the payload.
+/// Feeds the stitch with packets on legs that open and close. The first byte selects the codec.
+/// Each following record has an action byte, a delay in milliseconds, a sequence number, a
+/// timestamp, a payload length and the payload.
 pub fn rtp(bytes: &[u8]) {
-    let Some((codec, mut rest)) = bytes.split_first() else { return };
+    let Some((codec, mut rest)) = bytes.split_first() else {
+        return;
+    };
     let codec = [Codec::H264, Codec::H265, Codec::Other][usize::from(codec % 3)];
-    let mut stitch = Stitch::new(vec![TrackConfig { codec, clock_rate: 90_000 }], StitchConfig::default());
+    let mut stitch = Stitch::new(
+        vec![TrackConfig {
+            codec,
+            clock_rate: 90_000,
+        }],
+        StitchConfig::default(),
+    );
     let mut now = Duration::ZERO;
     let mut legs = vec![stitch.open_leg(now)];
+
     while let Some(([what, millis, number @ .., length], more)) = rest.split_first_chunk::<9>() {
         let (payload, more) = more.split_at(usize::from(*length).min(more.len()));
         rest = more;
@@ -41,6 +51,7 @@ pub fn rtp(bytes: &[u8]) {
                 stitch.push(now, legs[place], TrackId(0), packet);
             }
         }
+
         while let Some(output) = stitch.poll() {
             if let Output::Unit(unit) = output {
                 let _ = (unit.annex_b(codec), unit.content_hash(codec));

@@ -1,5 +1,5 @@
-//! The queue between a stream's background task and the application. It delivers either every item or, with the
-//! `latest` option, only recent frames.
+//! The queue between a stream's background task and the application. It delivers either every item
+//! or, with the `latest` option, only recent frames.
 
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
@@ -25,8 +25,13 @@ pub(crate) enum Items {
 impl Items {
     /// Polls for the next item, or `None` at the end of the stream. Cancel-safe.
     ///
-    /// Set `decodes` if the application decodes every frame but uses only the newest. See [`Newest::set_decodes`].
-    pub(crate) fn poll_next(&mut self, context: &mut Context<'_>, decodes: bool) -> Poll<Option<ItemResult>> {
+    /// Set `decodes` if the application decodes every frame but uses only the newest. See
+    /// [`Newest::set_decodes`].
+    pub(crate) fn poll_next(
+        &mut self,
+        context: &mut Context<'_>,
+        decodes: bool,
+    ) -> Poll<Option<ItemResult>> {
         match self {
             Self::Every(items) => items.poll_recv(context),
             Self::Newest(newest) => lock(&newest.state).poll_next(context, decodes),
@@ -42,8 +47,8 @@ impl Items {
     }
 }
 
-/// Receives items from the session immediately and keeps only recent frames. A plain channel would not work, because
-/// queued frames could not be skipped.
+/// Receives items from the session immediately and keeps only recent frames. A plain channel would
+/// not work, because queued frames could not be skipped.
 #[derive(Debug)]
 pub(crate) struct NewestItems {
     state: Arc<Mutex<Buffered>>,
@@ -60,8 +65,8 @@ struct Buffered {
     video: Vec<bool>,
     /// For each track, the discontinuity to report before its next frame.
     gaps: Vec<Option<Discontinuity>>,
-    /// A frame that was held back so that the discontinuity before it could be returned first. It is the next item to
-    /// return.
+    /// A frame that was held back so that the discontinuity before it could be returned first. It
+    /// is the next item to return.
     next: Option<Frame>,
     ended: bool,
     error: Option<Error>,
@@ -90,7 +95,11 @@ impl NewestItems {
     }
 }
 
-async fn fill(state: Arc<Mutex<Buffered>>, mut items: mpsc::Receiver<ItemResult>, lag: watch::Sender<Lag>) {
+async fn fill(
+    state: Arc<Mutex<Buffered>>,
+    mut items: mpsc::Receiver<ItemResult>,
+    lag: watch::Sender<Lag>,
+) {
     while let Some(item) = items.recv().await {
         let skipped = lock(&state).put(item);
         if skipped > 0 {
@@ -103,14 +112,18 @@ async fn fill(state: Arc<Mutex<Buffered>>, mut items: mpsc::Receiver<ItemResult>
 }
 
 impl Buffered {
-    /// Adds an item and returns the number of newly skipped frames. A gap before a skipped frame is reported only
-    /// through [`Frame::skipped`].
+    /// Adds an item and returns the number of newly skipped frames. A gap before a skipped frame is
+    /// reported only through [`Frame::skipped`].
     fn put(&mut self, item: ItemResult) -> u64 {
         let left_out = match item {
             Ok(Item::Frame(frame)) => {
                 let gap = self.gaps.get_mut(frame.track).and_then(Option::take);
                 let video = self.video.get(frame.track).copied().unwrap_or_default();
-                let kind = Kind { track: frame.track, video, keyframe: frame.keyframe };
+                let kind = Kind {
+                    track: frame.track,
+                    video,
+                    keyframe: frame.keyframe,
+                };
                 self.newest.push(frame.received, kind, (gap, frame)).len()
             }
             Ok(Item::Discontinuity(gap)) => {
@@ -124,6 +137,7 @@ impl Buffered {
                 0
             }
         };
+
         self.wake();
         (left_out + std::mem::take(&mut self.left_out)) as u64
     }
@@ -139,6 +153,7 @@ impl Buffered {
             return Poll::Ready(Some(Ok(Item::Frame(frame))));
         }
         self.left_out += self.newest.set_decodes(decodes).len();
+
         if let Some(((gap, frame), skipped)) = self.newest.pop() {
             let frame = Frame { skipped, ..frame };
             return Poll::Ready(Some(Ok(match gap {
@@ -155,6 +170,7 @@ impl Buffered {
         if self.ended {
             return Poll::Ready(None);
         }
+
         self.waker = Some(context.waker().clone());
         Poll::Pending
     }

@@ -12,8 +12,8 @@ const BEHIND_AFTER: Duration = Duration::from_secs(3);
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Lag {
-    /// How long the oldest queued frame has waited, in steps of 100 ms. Zero while the application keeps up. More
-    /// frames may be buffered at the server.
+    /// How long the oldest queued frame has waited, in steps of 100 ms. Zero while the application
+    /// keeps up. More frames may be buffered at the server.
     pub behind: Duration,
     /// The total number of frames skipped because of [`crate::StreamConfig::latest`].
     pub skipped: u64,
@@ -31,7 +31,13 @@ pub(crate) struct LagTracker {
 
 impl LagTracker {
     pub(crate) fn new(stream: String, lag: watch::Sender<Lag>) -> Self {
-        Self { stream, since: VecDeque::new(), kept_up: Duration::ZERO, is_behind: false, lag }
+        Self {
+            stream,
+            since: VecDeque::new(),
+            kept_up: Duration::ZERO,
+            is_behind: false,
+            lag,
+        }
     }
 
     /// Records a new item. `waiting` is the number of items already in the queue.
@@ -47,32 +53,44 @@ impl LagTracker {
         }
     }
 
-    /// Updates [`Lag`], and logs once when the application falls behind or catches up. Call this periodically.
+    /// Updates [`Lag`], and logs once when the application falls behind or catches up. Call this
+    /// periodically.
     ///
-    /// Set `excused` while frames arrive faster than real time. While it is set, the application is not newly reported
-    /// as behind, but an existing report stays in effect.
+    /// Set `excused` while frames arrive faster than real time. While it is set, the application is
+    /// not newly reported as behind, but an existing report stays in effect.
     pub(crate) fn update(&mut self, now: Duration, waiting: usize, excused: bool) {
         self.taken(now, waiting);
         if excused && !self.is_behind {
             self.kept_up = now;
         }
-        let waited = self.since.front().map_or(Duration::ZERO, |since| now.saturating_sub(*since));
+
+        let waited = self
+            .since
+            .front()
+            .map_or(Duration::ZERO, |since| now.saturating_sub(*since));
         let behind = now.saturating_sub(self.kept_up) >= BEHIND_AFTER;
         let stream = &self.stream;
         match (self.is_behind, behind) {
             (false, true) => tracing::warn!(
                 stream,
                 ?waited,
-                "the application is slower than its camera and is falling behind; set `latest` to skip \
-                 frames instead"
+                "the application is slower than its camera and is falling behind; set `latest` \
+                 to skip frames instead"
             ),
-            (true, false) => tracing::warn!(stream, "the application has caught up with its camera"),
+            (true, false) => {
+                tracing::warn!(stream, "the application has caught up with its camera")
+            }
             _ => {}
         }
+
         self.is_behind = behind;
-        let reported =
-            if behind { Duration::from_millis(waited.as_millis() as u64 / 100 * 100) } else { Duration::ZERO };
-        self.lag.send_if_modified(|lag| std::mem::replace(&mut lag.behind, reported) != reported);
+        let reported = if behind {
+            Duration::from_millis(waited.as_millis() as u64 / 100 * 100)
+        } else {
+            Duration::ZERO
+        };
+        self.lag
+            .send_if_modified(|lag| std::mem::replace(&mut lag.behind, reported) != reported);
     }
 }
 
@@ -80,9 +98,12 @@ impl LagTracker {
 mod tests {
     use super::*;
 
-    /// Simulates a 1 fps camera and returns the reported lag for each second. `waiting` gives the queue length at each
-    /// second.
-    fn reported_lag(waiting: impl IntoIterator<Item = usize>, excused: impl Fn(u64) -> bool) -> Vec<u64> {
+    /// Simulates a 1 fps camera and returns the reported lag for each second. `waiting` gives the
+    /// queue length at each second.
+    fn reported_lag(
+        waiting: impl IntoIterator<Item = usize>,
+        excused: impl Fn(u64) -> bool,
+    ) -> Vec<u64> {
         let (lag, receiver) = watch::channel(Lag::default());
         let mut frames = LagTracker::new("cam1".to_owned(), lag);
         let seen = waiting.into_iter().zip(1..).map(|(waiting, second)| {
@@ -98,8 +119,15 @@ mod tests {
     fn lag_is_reported_until_the_queue_empties() {
         assert_eq!(reported_lag([1, 2, 1, 2, 1, 2, 1], |_| false), [0; 7]);
         let falls_behind = [1, 2, 3, 4, 5, 6, 1, 2];
-        assert_eq!(reported_lag(falls_behind, |_| false), [0, 0, 0, 3, 4, 5, 0, 0]);
-        assert_eq!(reported_lag(falls_behind, |_| true), [0; 8], "a backlog from a recording is not lag");
+        assert_eq!(
+            reported_lag(falls_behind, |_| false),
+            [0, 0, 0, 3, 4, 5, 0, 0]
+        );
+        assert_eq!(
+            reported_lag(falls_behind, |_| true),
+            [0; 8],
+            "a backlog from a recording is not lag"
+        );
         assert_eq!(
             reported_lag(falls_behind, |second| second > 4),
             [0, 0, 0, 3, 4, 5, 0, 0],

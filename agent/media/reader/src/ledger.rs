@@ -1,4 +1,5 @@
-//! Tracks which frames were delivered and which the application has processed. Checkpoints are built from this record.
+//! Tracks which frames were delivered and which the application has processed. Checkpoints are
+//! built from this record.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,20 +11,20 @@ use crate::config::MAX_BUFFER;
 use crate::lock;
 use crate::resume::DeliveredFrame;
 
-/// The number of recently delivered frames whose metadata is always kept for checkpoints. 4096 frames are 164 s at 25
-/// fps.
+/// The number of recently delivered frames whose metadata is always kept for checkpoints. 4096
+/// frames are 164 s at 25 fps.
 const KEPT: usize = 4096;
 
-/// The maximum number of delivered frames that are tracked for a slow application. It allows for a full frame queue.
-/// Older frames can no longer be used as a checkpoint.
+/// The maximum number of delivered frames that are tracked for a slow application. It allows for a
+/// full frame queue. Older frames can no longer be used as a checkpoint.
 const MAX_FRAMES: usize = MAX_BUFFER + KEPT;
 
-/// The number of frames that a checkpoint describes. This is enough to find the last processed frame in a recording by
-/// its content, unless the scene is static.
+/// The number of frames that a checkpoint describes. This is enough to find the last processed
+/// frame in a recording by its content, unless the scene is static.
 const IN_CHECKPOINT: usize = 16;
 
-/// The record of delivered frames, shared by the session, the frames and the checkpoint writer. The lock is held only
-/// for a push or a copy of about 16 entries.
+/// The record of delivered frames, shared by the session, the frames and the checkpoint writer. The
+/// lock is held only for a push or a copy of about 16 entries.
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
     frames: Mutex<Frames>,
@@ -75,7 +76,11 @@ impl Ledger {
         while frames.known.len() > KEPT && (is_over(&frames) || frames.known.len() > MAX_FRAMES) {
             frames.known.pop_front();
         }
-        LedgerEntry { ledger: Arc::clone(self), number: frames.count }
+
+        LedgerEntry {
+            ledger: Arc::clone(self),
+            number: frames.count,
+        }
     }
 
     /// Returns the number of the newest processed frame.
@@ -83,13 +88,17 @@ impl Ledger {
         self.done.load(Ordering::Relaxed)
     }
 
-    /// Returns up to `IN_CHECKPOINT` frames that end at frame `number`. The result is empty if that frame has been
-    /// discarded.
+    /// Returns up to `IN_CHECKPOINT` frames that end at frame `number`. The result is empty if that
+    /// frame has been discarded.
     pub(crate) fn up_to(&self, number: u64) -> Vec<DeliveredFrame> {
         let frames = lock(&self.frames);
         let newer = usize::try_from(frames.count.saturating_sub(number)).unwrap_or(usize::MAX);
         let end = frames.known.len().saturating_sub(newer);
-        frames.known.range(end.saturating_sub(IN_CHECKPOINT)..end).copied().collect()
+        frames
+            .known
+            .range(end.saturating_sub(IN_CHECKPOINT)..end)
+            .copied()
+            .collect()
     }
 }
 
@@ -100,7 +109,11 @@ mod tests {
     use super::*;
 
     fn known(time: i64) -> DeliveredFrame {
-        DeliveredFrame { hash: time as u64, time, wall: Duration::ZERO }
+        DeliveredFrame {
+            hash: time as u64,
+            time,
+            wall: Duration::ZERO,
+        }
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! One RTSP connection to one node. A leg is opened with its ID in the URL, read packet by packet, and closed with
-//! TEARDOWN.
+//! One RTSP connection to one node. A leg is opened with its ID in the URL, read packet by packet,
+//! and closed with TEARDOWN.
 
 use std::io;
 use std::sync::Arc;
@@ -25,12 +25,13 @@ use crate::tracks::{self, Selection};
 
 const USER_AGENT: &str = concat!("mtxfleet-ai-client/", env!("CARGO_PKG_VERSION"));
 
-/// The timeout for a TCP connection to a node. Connecting within a site takes milliseconds, and this value leaves time
-/// for one retransmission.
+/// The timeout for a TCP connection to a node. Connecting within a site takes milliseconds, and
+/// this value leaves time for one retransmission.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(2500);
 
-/// How long a node may take to answer OPTIONS. A successful TCP connection does not prove that the node works. The
-/// kernel of a frozen node still accepts connections, and so does a proxy in front of an unreachable node.
+/// How long a node may take to answer OPTIONS. A successful TCP connection does not prove that the
+/// node works. The kernel of a frozen node still accepts connections, and so does a proxy in front
+/// of an unreachable node.
 const PING_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The time that gossip needs to tell all nodes which ingestion node now receives a stream.
@@ -86,8 +87,8 @@ struct FormatRoute {
 }
 
 impl Leg {
-    /// Connects to a node and starts playing. `wanted` holds the tracks that the stream is known to have, and is `None`
-    /// for the stream's first leg. The caller must apply a timeout.
+    /// Connects to a node and starts playing. `wanted` holds the tracks that the stream is known to
+    /// have, and is `None` for the stream's first leg. The caller must apply a timeout.
     pub(crate) async fn open(
         settings: &CheckedConfig,
         target: &Target,
@@ -97,15 +98,39 @@ impl Leg {
         if *target == Target::Apart {
             tokio::time::sleep(GOSSIP_DELAY).await;
         }
-        let NodeConnection { socket, address, pass } = connect(settings, target).await?;
+        let NodeConnection {
+            socket,
+            address,
+            pass,
+        } = connect(settings, target).await?;
         let url = leg_url(settings, &address, target, id, &pass.query);
-        let credentials = pass.login.clone().map(|Credentials { user, password }| (user, password));
+        let credentials = pass
+            .login
+            .clone()
+            .map(|Credentials { user, password }| (user, password));
         let mut client = Client::new(socket, &url, credentials, USER_AGENT);
+
         if target.node().is_some() || settings.given.connector.is_some() {
-            let why = || io::Error::new(io::ErrorKind::TimedOut, "it accepts connections but does not respond");
-            timeout(PING_TIMEOUT, client.ping()).await.map_err(|_| LegError::Unreachable { address, why: why() })??;
+            let why = || {
+                io::Error::new(
+                    io::ErrorKind::TimedOut,
+                    "it accepts connections but does not respond",
+                )
+            };
+            timeout(PING_TIMEOUT, client.ping())
+                .await
+                .map_err(|_| LegError::Unreachable {
+                    address,
+                    why: why(),
+                })??;
         }
-        let mut leg = Self { client, routes: Vec::new(), transparent: settings.given.transparent, pass };
+
+        let mut leg = Self {
+            client,
+            routes: Vec::new(),
+            transparent: settings.given.transparent,
+            pass,
+        };
         let error = match leg.play(wanted).await {
             Ok(described) => return Ok((leg, described)),
             Err(LegError::Rtsp(error)) => match (error.status(), &leg.pass.login) {
@@ -116,7 +141,13 @@ impl Leg {
             },
             Err(error) => error,
         };
-        if let Some(connector) = settings.given.connector.as_ref().filter(|_| error.is_refusal()) {
+
+        if let Some(connector) = settings
+            .given
+            .connector
+            .as_ref()
+            .filter(|_| error.is_refusal())
+        {
             connector.refused(&leg.pass);
         }
         Err(error)
@@ -124,7 +155,10 @@ impl Leg {
 
     async fn play(&mut self, wanted: Option<&Described>) -> Result<Described, LegError> {
         let sdp = self.client.describe().await?;
-        let Selection { tracks, track_of_format } = match self.transparent {
+        let Selection {
+            tracks,
+            track_of_format,
+        } = match self.transparent {
             true => tracks::select_all(&sdp, wanted.map(|wanted| &*wanted.sdp))?,
             false => tracks::select_decodable(&sdp, wanted.map_or(&[], |wanted| &wanted.tracks))?,
         };
@@ -132,25 +166,42 @@ impl Leg {
         for (index, media) in sdp.medias.iter().enumerate() {
             let formats: Vec<_> = media.formats.iter().zip(&mut track_of_format).collect();
             if formats.iter().any(|(_, track)| track.is_some()) {
-                let (rtp_channel, rtcp_channel) = self.client.setup(media.control.as_deref(), 2 * index as u8).await?;
-                self.routes.extend(formats.into_iter().map(|(format, track)| FormatRoute {
-                    rtp_channel,
-                    rtcp_channel,
-                    payload_type: format.payload_type,
-                    track,
-                    ssrc: None,
-                }));
+                let (rtp_channel, rtcp_channel) = self
+                    .client
+                    .setup(media.control.as_deref(), 2 * index as u8)
+                    .await?;
+                self.routes
+                    .extend(formats.into_iter().map(|(format, track)| FormatRoute {
+                        rtp_channel,
+                        rtcp_channel,
+                        payload_type: format.payload_type,
+                        track,
+                        ssrc: None,
+                    }));
             }
         }
+
         self.client.play().await?;
-        Ok(Described { tracks, sdp: Arc::new(sdp) })
+        Ok(Described {
+            tracks,
+            sdp: Arc::new(sdp),
+        })
     }
 
     /// Returns the next packet or sender report, or `None` if the server closed the connection.
-    pub(crate) fn poll_item(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<LegItem, LegError>>> {
+    pub(crate) fn poll_item(
+        &mut self,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<LegItem, LegError>>> {
         loop {
-            let Some((channel, packet)) = ready!(self.client.poll_packet(context))? else { return Poll::Ready(None) };
-            let item = match self.routes.iter().position(|route| route.rtp_channel == channel) {
+            let Some((channel, packet)) = ready!(self.client.poll_packet(context))? else {
+                return Poll::Ready(None);
+            };
+            let item = match self
+                .routes
+                .iter()
+                .position(|route| route.rtp_channel == channel)
+            {
                 Some(first_format) => self.route_rtp(first_format, packet),
                 None => self.route_rtcp(channel, &packet).map(Ok),
             };
@@ -160,27 +211,59 @@ impl Leg {
         }
     }
 
-    fn route_rtp(&mut self, first_format: usize, packet: Bytes) -> Option<Result<LegItem, LegError>> {
+    fn route_rtp(
+        &mut self,
+        first_format: usize,
+        packet: Bytes,
+    ) -> Option<Result<LegItem, LegError>> {
         let header = RtpHeader::parse(&packet)?;
         let channel = self.routes[first_format].rtp_channel;
-        let is_match = |route: &FormatRoute| route.rtp_channel == channel && route.payload_type == header.payload_type;
-        let index = self.routes.iter().position(is_match).unwrap_or(first_format);
+        let is_match = |route: &FormatRoute| {
+            route.rtp_channel == channel && route.payload_type == header.payload_type
+        };
+        let index = self
+            .routes
+            .iter()
+            .position(is_match)
+            .unwrap_or(first_format);
         let route = &mut self.routes[index];
         let track = route.track?;
-        // A new SSRC restarts the sequence numbers and timestamps. Fail the leg, so that the worker reconnects and
-        // keeps its timestamps continuous. Streams that are forwarded to viewers (`transparent`) are exempt.
-        if route.ssrc.replace(header.ssrc).is_some_and(|previous| previous != header.ssrc) && !self.transparent {
+
+        // A new SSRC restarts the sequence numbers and timestamps. Fail the leg, so that the worker
+        // reconnects and keeps its timestamps continuous. Streams that are forwarded to viewers
+        // (`transparent`) are exempt.
+        if route
+            .ssrc
+            .replace(header.ssrc)
+            .is_some_and(|previous| previous != header.ssrc)
+            && !self.transparent
+        {
             return Some(Err(LegError::SsrcChanged(track)));
         }
-        Some(Ok(LegItem::Rtp { track, packet: RtpPacket::from_parts(&header, packet) }))
+
+        Some(Ok(LegItem::Rtp {
+            track,
+            packet: RtpPacket::from_parts(&header, packet),
+        }))
     }
 
     fn route_rtcp(&self, channel: u8, packet: &[u8]) -> Option<LegItem> {
         let report = SenderReport::parse(packet)?;
-        let mut candidates = self.routes.iter().filter(|route| route.rtcp_channel == channel);
+        let mut candidates = self
+            .routes
+            .iter()
+            .filter(|route| route.rtcp_channel == channel);
         let has_one_format = candidates.clone().count() == 1;
-        let route = candidates.find(|route| route.ssrc.map_or(has_one_format, |ssrc| ssrc == report.ssrc))?;
-        Some(LegItem::Report { track: route.track?, ntp: report.ntp, rtp: report.timestamp })
+        let route = candidates.find(|route| {
+            route
+                .ssrc
+                .map_or(has_one_format, |ssrc| ssrc == report.ssrc)
+        })?;
+        Some(LegItem::Report {
+            track: route.track?,
+            ntp: report.ntp,
+            rtp: report.timestamp,
+        })
     }
 
     /// Sends TEARDOWN and waits briefly for the response.
@@ -195,21 +278,37 @@ async fn connect(settings: &CheckedConfig, target: &Target) -> Result<NodeConnec
         Target::StableUrl | Target::Apart => None,
     };
     if let Some(connector) = &settings.given.connector {
-        let unreachable = |why| LegError::Unreachable { address: node.unwrap_or("every node").to_owned(), why };
-        return connector.connect(node, *target == Target::Apart).await.map_err(unreachable);
+        let unreachable = |why| LegError::Unreachable {
+            address: node.unwrap_or("every node").to_owned(),
+            why,
+        };
+        return connector
+            .connect(node, *target == Target::Apart)
+            .await
+            .map_err(unreachable);
     }
+
     let url = match node.map(|node| (node, Url::parse(&format!("rtsp://{node}")))) {
         None => settings.base.clone(),
         Some((_, Ok(url))) if url.host().is_some() && url.username().is_empty() => url,
         Some((node, _)) => return Err(LegError::BadAddress(node.to_owned())),
     };
     let address = address_of(&url, settings.tls.is_some());
-    let tcp = match (timeout(CONNECT_TIMEOUT, TcpStream::connect(&address)).await, &settings.tls) {
+    let tcp = match (
+        timeout(CONNECT_TIMEOUT, TcpStream::connect(&address)).await,
+        &settings.tls,
+    ) {
         (Ok(Ok(tcp)), _) => tcp,
         (Ok(Err(why)), Some(_)) => return Err(LegError::Tls { address, why }),
         (Ok(Err(why)), None) => return Err(LegError::Connect { address, why }),
-        (Err(elapsed), _) => return Err(LegError::Unreachable { address, why: elapsed.into() }),
+        (Err(elapsed), _) => {
+            return Err(LegError::Unreachable {
+                address,
+                why: elapsed.into(),
+            });
+        }
     };
+
     _ = tcp.set_nodelay(true);
     let socket = match &settings.tls {
         Some(tls) => match tls.wrap(tcp).await {
@@ -221,30 +320,42 @@ async fn connect(settings: &CheckedConfig, target: &Target) -> Result<NodeConnec
     Ok(NodeConnection {
         socket,
         address,
-        pass: LegCredentials { login: settings.current_credentials(), ..LegCredentials::default() },
+        pass: LegCredentials {
+            login: settings.current_credentials(),
+            ..LegCredentials::default()
+        },
     })
 }
 
 fn address_of(url: &Url, has_tls: bool) -> String {
-    let port = url.port().unwrap_or(if has_tls { RTSPS_PORT } else { RTSP_PORT });
+    let port = url
+        .port()
+        .unwrap_or(if has_tls { RTSPS_PORT } else { RTSP_PORT });
     format!("{}:{port}", url.host_str().unwrap_or_default())
 }
 
-/// Builds `rtsp://HOST:PORT/STREAM?worker=ID&leg=UUID`. Agents find the worker and the leg in MediaMTX's session list.
-/// Names and IDs contain no characters that need escaping.
-fn leg_url(settings: &CheckedConfig, address: &str, target: &Target, leg: &LegId, extra_query: &str) -> String {
+/// Builds `rtsp://HOST:PORT/STREAM?worker=ID&leg=UUID`. Agents find the worker and the leg in
+/// MediaMTX's session list. Names and IDs contain no characters that need escaping.
+fn leg_url(
+    settings: &CheckedConfig,
+    address: &str,
+    target: &Target,
+    leg: &LegId,
+    extra_query: &str,
+) -> String {
     let mut query = match &settings.given.follow {
         Some(follow) => follow.query(leg),
         None => format!("worker={}&leg={leg}", settings.worker),
     };
     if *target == Target::Apart {
-        // The `apart` parameter makes the load balancer hash the whole URL instead of the stream name, so the leg can
-        // land on a different node.
+        // The `apart` parameter makes the load balancer hash the whole URL instead of the stream
+        // name, so the leg can land on a different node.
         query += "&apart";
     }
     if !extra_query.is_empty() {
         query = format!("{query}&{extra_query}");
     }
+
     format!("rtsp://{address}/{}?{query}", settings.stream)
 }
 
@@ -254,31 +365,56 @@ mod tests {
     use crate::StreamConfig;
 
     fn settings() -> CheckedConfig {
-        CheckedConfig::try_from(StreamConfig::new("site/cam1", "anpr-1", "rtsp://127.0.0.1:1", "lab")).unwrap()
+        CheckedConfig::try_from(StreamConfig::new(
+            "site/cam1",
+            "anpr-1",
+            "rtsp://127.0.0.1:1",
+            "lab",
+        ))
+        .unwrap()
     }
 
     #[test]
     fn address_has_the_default_port_of_its_scheme() {
         for (url, has_tls, address) in [
-            ("rtsp://ann:secret@cameras.example", false, "cameras.example:554"),
+            (
+                "rtsp://ann:secret@cameras.example",
+                false,
+                "cameras.example:554",
+            ),
             ("rtsps://cameras.example", true, "cameras.example:8322"),
             ("rtsp://[::1]:9554", false, "[::1]:9554"),
         ] {
-            assert_eq!(address_of(&Url::parse(url).expect("a URL"), has_tls), address);
+            assert_eq!(
+                address_of(&Url::parse(url).expect("a URL"), has_tls),
+                address
+            );
         }
     }
 
     #[tokio::test]
     async fn node_that_accepts_connections_but_never_responds_is_unreachable() {
         let frozen = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let target = Target::Node { node: "d1".parse().unwrap(), rtsp: frozen.local_addr().unwrap().to_string() };
+        let target = Target::Node {
+            node: "d1".parse().unwrap(),
+            rtsp: frozen.local_addr().unwrap().to_string(),
+        };
         let opened = Leg::open(&settings(), &target, &LegId::new("7f").unwrap(), None).await;
         assert!(matches!(opened, Err(LegError::Unreachable { .. })));
     }
 
     #[test]
     fn url_names_worker_and_leg_in_its_query() {
-        let url = leg_url(&settings(), "[::1]:8554", &Target::StableUrl, &LegId::new("7f").unwrap(), "token=x");
-        assert_eq!(url, "rtsp://[::1]:8554/site/cam1?worker=anpr-1&leg=7f&token=x");
+        let url = leg_url(
+            &settings(),
+            "[::1]:8554",
+            &Target::StableUrl,
+            &LegId::new("7f").unwrap(),
+            "token=x",
+        );
+        assert_eq!(
+            url,
+            "rtsp://[::1]:8554/site/cam1?worker=anpr-1&leg=7f&token=x"
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! The state machine that decides which node a stream reads from. It reacts to drain notices, move commands and failed
-//! legs, and uses no sockets or clock.
+//! The state machine that decides which node a stream reads from. It reacts to drain notices, move
+//! commands and failed legs, and uses no sockets or clock.
 //!
 //! ```text
 //!            Opened      Packets          Covered
@@ -8,13 +8,16 @@
 //!     |                                    none left: back-off and the stable URL when nothing delivers,
 //!  Waiting (back-off) <-----------------   else the worker stays where it is and says so
 //! ```
-//! A leg that delivers frames is never closed before its successor covers it. This module does not handle frames.
-//! [`crate::session`] performs the [`Action`]s and reports the results as [`Input`]s.
+//! A leg that delivers frames is never closed before its successor covers it. This module does not
+//! handle frames. [`crate::session`] performs the [`Action`]s and reports the results as
+//! [`Input`]s.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use mtxfleet_wire::{Backoff, DrainId, EventKind, FleetEvent, LegId, LegNotice, MoveReason, NodeId, NodeState};
+use mtxfleet_wire::{
+    Backoff, DrainId, EventKind, FleetEvent, LegId, LegNotice, MoveReason, NodeId, NodeState,
+};
 
 use crate::target::{Target, Via};
 
@@ -33,22 +36,22 @@ const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
 /// The maximum number of times that the timeout for opening a leg is doubled.
 ///
-/// A server that is too busy to open a leg in time would miss the same timeout on every retry. While no leg delivers
-/// frames, the timeout therefore doubles after each miss.
+/// A server that is too busy to open a leg in time would miss the same timeout on every retry.
+/// While no leg delivers frames, the timeout therefore doubles after each miss.
 const MAX_TIMEOUT_DOUBLINGS: u32 = 2;
 
-/// If a leg has lasted this long, the reconnect back-off is reset. Such a leg is replaced without delay when it is
-/// lost.
+/// If a leg has lasted this long, the reconnect back-off is reset. Such a leg is replaced without
+/// delay when it is lost.
 const STEADY: Duration = Duration::from_secs(5);
 
-/// The maximum lifetime of a bridge, which is a temporary leg directly to a camera's new owner. The worker then
-/// reconnects through its configured URL.
+/// The maximum lifetime of a bridge, which is a temporary leg directly to a camera's new owner. The
+/// worker then reconnects through its configured URL.
 ///
 /// The worker leaves the bridge sooner if it receives a command to do so, or if the drain ends.
 const BRIDGE_FOR: Duration = Duration::from_secs(180);
 
-/// The delay before the worker tries again to leave a bridge (a temporary leg to a camera's new owner) after an attempt
-/// has failed.
+/// The delay before the worker tries again to leave a bridge (a temporary leg to a camera's new
+/// owner) after an attempt has failed.
 const RETURN_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The number of errors from failed connection attempts that are kept for the failure message.
@@ -66,7 +69,8 @@ pub(crate) enum Input<'a> {
     Unreachable(&'a LegId, String),
     /// The leg delivered its first packet.
     Packets(&'a LegId),
-    /// The stitch has aligned all tracks of this leg with the output, so the previous leg is no longer needed.
+    /// The stitch has aligned all tracks of this leg with the output, so the previous leg is no
+    /// longer needed.
     Covered(&'a LegId),
     /// An open leg has ended.
     Ended(&'a LegId, String),
@@ -97,8 +101,8 @@ pub(crate) enum Action {
         new_leg: LegId,
         to: Option<NodeId>,
     },
-    /// A new leg delivers frames again after a drain disconnected the camera. The drain had announced the
-    /// disconnection, which ended the previous leg.
+    /// A new leg delivers frames again after a drain disconnected the camera. The drain had
+    /// announced the disconnection, which ended the previous leg.
     Returned {
         drain: DrainId,
         leg: LegId,
@@ -149,7 +153,8 @@ struct Attempt {
     target: Target,
     stage: Stage,
     purpose: Purpose,
-    /// The time at which the attempt's current stage times out, or at which the reconnect back-off ends.
+    /// The time at which the attempt's current stage times out, or at which the reconnect back-off
+    /// ends.
     deadline: Duration,
     /// The command that caused the attempt. `None` at startup and after a lost leg.
     command: Option<MoveCommand>,
@@ -172,14 +177,16 @@ struct Bridge {
     drain: DrainId,
     /// The time at which the worker leaves this temporary leg, even if no move command has arrived.
     until: Duration,
-    /// The number of temporary legs to the new owner that were opened for this drain, including this one.
+    /// The number of temporary legs to the new owner that were opened for this drain, including
+    /// this one.
     moves: u32,
 }
 
 pub(crate) struct LegChange {
     limits: Limits,
     new_id: Box<dyn FnMut() -> LegId + Send>,
-    /// The targets to try, in order, when a lost leg must be replaced. Normally this is only the configured URL.
+    /// The targets to try, in order, when a lost leg must be replaced. Normally this is only the
+    /// configured URL.
     ///
     /// The list differs for a redundant leg, and for a stream that is read directly from its owner.
     homes: VecDeque<Target>,
@@ -190,19 +197,21 @@ pub(crate) struct LegChange {
     goal: Option<Goal>,
     /// The time at which the current leg took over.
     since: Duration,
-    /// The longest expected pause between the camera's frames. A new leg waits at least this long for its first packet.
+    /// The longest expected pause between the camera's frames. A new leg waits at least this long
+    /// for its first packet.
     longest_pause: Duration,
     attempt: Option<Attempt>,
     /// The number of consecutive attempts that failed or produced a short-lived leg.
     failures: u32,
-    /// How many times the timeout for opening a leg has been doubled because a server did not answer in time. The limit
-    /// is [`MAX_TIMEOUT_DOUBLINGS`].
+    /// How many times the timeout for opening a leg has been doubled because a server did not
+    /// answer in time. The limit is [`MAX_TIMEOUT_DOUBLINGS`].
     timeout_doublings: u32,
     /// Move commands for this stream's legs that cannot be carried out yet.
     commands: VecDeque<(DrainId, LegNotice)>,
     bridge: Option<Bridge>,
     detour: Detour,
-    /// Set when a drain has announced that this leg's camera will be disconnected and will publish to another node.
+    /// Set when a drain has announced that this leg's camera will be disconnected and will publish
+    /// to another node.
     camera_leaves: Option<(DrainId, LegId)>,
     memory: Memory,
     ever_live: bool,
@@ -210,13 +219,18 @@ pub(crate) struct LegChange {
 }
 
 impl LegChange {
-    /// Creates the state machine and starts an attempt through the stable URL. `new_id` must return a unique ID on each
-    /// call.
-    pub(crate) fn new(now: Duration, limits: Limits, new_id: Box<dyn FnMut() -> LegId + Send>) -> Self {
+    /// Creates the state machine and starts an attempt through the stable URL. `new_id` must return
+    /// a unique ID on each call.
+    pub(crate) fn new(
+        now: Duration,
+        limits: Limits,
+        new_id: Box<dyn FnMut() -> LegId + Send>,
+    ) -> Self {
         Self::at(now, limits, new_id, VecDeque::from([Target::StableUrl]))
     }
 
-    /// Like [`Self::new`], but tries the targets in `homes`, in order, instead of the configured URL.
+    /// Like [`Self::new`], but tries the targets in `homes`, in order, instead of the configured
+    /// URL.
     pub(crate) fn at(
         now: Duration,
         limits: Limits,
@@ -243,6 +257,7 @@ impl LegChange {
             ever_live: false,
             actions: Vec::new(),
         };
+
         new.reconnect(now, VecDeque::new());
         new
     }
@@ -269,7 +284,9 @@ impl LegChange {
     /// Why the last attempts failed, for an error message.
     pub(crate) fn last_errors(&self) -> String {
         match &self.attempt {
-            Some(attempt) if attempt.errors.is_empty() => format!("{}: no answer yet", attempt.target),
+            Some(attempt) if attempt.errors.is_empty() => {
+                format!("{}: no answer yet", attempt.target)
+            }
             Some(attempt) => joined(&attempt.errors),
             None => String::new(),
         }
@@ -295,9 +312,9 @@ impl LegChange {
             }
             Input::Packets(leg) => self.packets(now, leg),
             Input::Covered(leg) => {
-                // The stitch also reports a leg as aligned if its tracks are idle, so this event does not show that the
-                // leg delivers packets. If there is no current leg, the new leg therefore takes over only when its
-                // first packet arrives.
+                // The stitch also reports a leg as aligned if its tracks are idle, so this event
+                // does not show that the leg delivers packets. If there is no current leg, the new
+                // leg therefore takes over only when its first packet arrives.
                 if self.current.is_some() && self.attempt_of(leg).is_some() {
                     self.promote(now);
                 }
@@ -315,7 +332,9 @@ impl LegChange {
             }
             Input::Ended(leg, why) => self.ended(now, leg, why),
             Input::Elsewhere(mut left) => {
-                if let (Some(_), None, Some(target)) = (&self.current, &self.attempt, left.pop_front()) {
+                if let (Some(_), None, Some(target)) =
+                    (&self.current, &self.attempt, left.pop_front())
+                {
                     self.open(now, target, None, left, VecDeque::new());
                 }
             }
@@ -324,15 +343,22 @@ impl LegChange {
     }
 
     fn attempt_of(&mut self, leg: &LegId) -> Option<&mut Attempt> {
-        self.attempt.as_mut().filter(|attempt| attempt.leg == *leg && attempt.stage != Stage::Waiting)
+        self.attempt
+            .as_mut()
+            .filter(|attempt| attempt.leg == *leg && attempt.stage != Stage::Waiting)
     }
 
-    /// Returns the entries of a drain event that refer to the current leg or to the leg that is being opened. There are
-    /// at most two.
+    /// Returns the entries of a drain event that refer to the current leg or to the leg that is
+    /// being opened. There are at most two.
     fn ours(&self, named: &[LegNotice]) -> Vec<LegNotice> {
         let attempt = self.attempt.as_ref().map(|attempt| &attempt.leg);
         let is_ours = |leg: &LegId| self.current.as_ref() == Some(leg) || attempt == Some(leg);
-        named.iter().filter(|named| is_ours(&named.leg)).take(2).cloned().collect()
+        named
+            .iter()
+            .filter(|named| is_ours(&named.leg))
+            .take(2)
+            .cloned()
+            .collect()
     }
 
     fn event(&mut self, now: Duration, event: &FleetEvent) {
@@ -346,8 +372,14 @@ impl LegChange {
                     if named.reason == MoveReason::CameraLeaves {
                         self.camera_leaves = Some((notice.drain.clone(), named.leg.clone()));
                     }
-                    if self.memory.first_of(&notice.drain, &named.leg, Kind::Notice) {
-                        self.actions.push(Action::Acknowledge { drain: notice.drain.clone(), leg: named.leg });
+                    if self
+                        .memory
+                        .first_of(&notice.drain, &named.leg, Kind::Notice)
+                    {
+                        self.actions.push(Action::Acknowledge {
+                            drain: notice.drain.clone(),
+                            leg: named.leg,
+                        });
                     }
                 }
             }
@@ -364,21 +396,25 @@ impl LegChange {
                 self.begin_move(now);
             }
             EventKind::DrainCancelled { drain, .. } => {
-                // Discard the drain's queued move commands. A move that is already in progress continues, because it
-                // loses no frames and aborting it gains nothing.
+                // Discard the drain's queued move commands. A move that is already in progress
+                // continues, because it loses no frames and aborting it gains nothing.
                 self.commands.retain(|(of, _)| of != drain);
                 self.camera_leaves.take_if(|(of, _)| of == drain);
                 self.over(now, drain);
             }
             EventKind::DrainEnded(record) => self.over(now, &record.drain),
             EventKind::CamerasHandedOver { hand_over, .. } => self.over(now, hand_over),
-            EventKind::NodeStateChanged { to: NodeState::Active, .. } => self.memory.back(&event.node),
+            EventKind::NodeStateChanged {
+                to: NodeState::Active,
+                ..
+            } => self.memory.back(&event.node),
             _ => {}
         }
     }
 
-    /// Marks a drain as ended. If the worker opened a bridge (a temporary leg to the camera's new owner) for this
-    /// drain, the bridge expires immediately, because the command to leave it will never arrive.
+    /// Marks a drain as ended. If the worker opened a bridge (a temporary leg to the camera's new
+    /// owner) for this drain, the bridge expires immediately, because the command to leave it will
+    /// never arrive.
     fn over(&mut self, now: Duration, drain: &DrainId) {
         self.memory.over(drain);
         if let Some(bridge) = self.bridge.as_mut().filter(|bridge| bridge.drain == *drain) {
@@ -386,16 +422,29 @@ impl LegChange {
         }
     }
 
-    /// Starts the first queued move command for the current leg, unless another leg is already being opened.
+    /// Starts the first queued move command for the current leg, unless another leg is already
+    /// being opened.
     fn begin_move(&mut self, now: Duration) {
-        let (Some(current), None) = (&self.current, &self.attempt) else { return };
-        let Some(index) = self.commands.iter().position(|(_, named)| named.leg == *current) else { return };
-        let Some((drain, named)) = self.commands.remove(index) else { return };
+        let (Some(current), None) = (&self.current, &self.attempt) else {
+            return;
+        };
+        let Some(index) = self
+            .commands
+            .iter()
+            .position(|(_, named)| named.leg == *current)
+        else {
+            return;
+        };
+        let Some((drain, named)) = self.commands.remove(index) else {
+            return;
+        };
+
         let draining = self.memory.draining_nodes(now);
         let moves = self.moves_for(&drain);
         let mut left = targets::in_order(self.limits.via, &named, &draining, moves);
-        // A detour (a temporary leg directly to the stream's owner) ends automatically, but that can take minutes.
-        // Report the move as failed, so that the drain does not wait for it.
+
+        // A detour (a temporary leg directly to the stream's owner) ends automatically, but that
+        // can take minutes. Report the move as failed, so that the drain does not wait for it.
         let stays_on_detour = named.reason == MoveReason::OwnerChanged && self.is_on_detour();
         let Some(target) = left.pop_front().filter(|_| !stays_on_detour) else {
             self.memory.forget(&drain, &named.leg, Kind::Move);
@@ -403,14 +452,26 @@ impl LegChange {
                 true => "no distribution node has delivered the stream's video yet",
                 false => "the camera's new owner cannot be reached through the stable URL",
             };
-            return self.actions.push(Action::Failed { drain, leg: named.leg, why: why.to_owned() });
+            return self.actions.push(Action::Failed {
+                drain,
+                leg: named.leg,
+                why: why.to_owned(),
+            });
         };
-        let command = MoveCommand { drain, leg: named.leg, reason: named.reason };
+
+        let command = MoveCommand {
+            drain,
+            leg: named.leg,
+            reason: named.reason,
+        };
         self.open(now, target, Some(command), left, VecDeque::new());
     }
 
     fn moves_for(&self, drain: &DrainId) -> u32 {
-        self.bridge.as_ref().filter(|bridge| bridge.drain == *drain).map_or(0, |bridge| bridge.moves)
+        self.bridge
+            .as_ref()
+            .filter(|bridge| bridge.drain == *drain)
+            .map_or(0, |bridge| bridge.moves)
     }
 
     fn open(
@@ -422,7 +483,11 @@ impl LegChange {
         errors: VecDeque<String>,
     ) {
         let leg = (self.new_id)();
-        self.actions.push(Action::Open { leg: leg.clone(), target: target.clone() });
+        self.actions.push(Action::Open {
+            leg: leg.clone(),
+            target: target.clone(),
+        });
+
         let deadline = now.saturating_add(self.leg_timeout());
         self.attempt = Some(Attempt {
             leg,
@@ -437,16 +502,24 @@ impl LegChange {
     }
 
     const fn leg_timeout(&self) -> Duration {
-        self.limits.leg_timeout.saturating_mul(1 << self.timeout_doublings)
+        self.limits
+            .leg_timeout
+            .saturating_mul(1 << self.timeout_doublings)
     }
 
     fn packets(&mut self, now: Duration, leg: &LegId) {
         let nothing_delivers = self.current.is_none();
         let cover_timeout = self.limits.cover_timeout;
-        let Some(attempt) = self.attempt_of(leg) else { return };
+        let Some(attempt) = self.attempt_of(leg) else {
+            return;
+        };
+
         attempt.stage = Stage::Joining;
-        attempt.deadline =
-            now.saturating_add(if attempt.purpose == Purpose::Return { RETURN_TIMEOUT } else { cover_timeout });
+        attempt.deadline = now.saturating_add(if attempt.purpose == Purpose::Return {
+            RETURN_TIMEOUT
+        } else {
+            cover_timeout
+        });
         if nothing_delivers {
             self.promote(now);
         }
@@ -454,36 +527,64 @@ impl LegChange {
 
     /// Makes the attempt's leg the current leg.
     fn promote(&mut self, now: Duration) {
-        let Some(attempt) = self.attempt.take() else { return };
+        let Some(attempt) = self.attempt.take() else {
+            return;
+        };
         self.attempt_succeeded(now, &attempt);
+
         let old = self.current.replace(attempt.leg.clone());
         self.reads_at = Some(attempt.target.clone());
         let nothing_delivered = old.is_none();
         if let Some(old) = old {
             self.actions.push(Action::Close { leg: old });
         }
-        (self.since, self.timeout_doublings) = (now, 0);
+
+        self.since = now;
+        self.timeout_doublings = 0;
         let was_lost = std::mem::replace(&mut self.ever_live, true) && nothing_delivered;
-        let moves = attempt.command.as_ref().map_or(0, |command| self.moves_for(&command.drain)) + 1;
+        let moves = attempt
+            .command
+            .as_ref()
+            .map_or(0, |command| self.moves_for(&command.drain))
+            + 1;
         let bridge = self.bridge.take();
         if let Some(MoveCommand { drain, leg, reason }) = attempt.command {
             self.bridge = match reason {
                 MoveReason::OwnerChanges => {
-                    let until = if self.memory.is_over(&drain) { now } else { now.saturating_add(BRIDGE_FOR) };
-                    Some(Bridge { drain: drain.clone(), until, moves })
+                    let until = if self.memory.is_over(&drain) {
+                        now
+                    } else {
+                        now.saturating_add(BRIDGE_FOR)
+                    };
+                    Some(Bridge {
+                        drain: drain.clone(),
+                        until,
+                        moves,
+                    })
                 }
-                // If the old leg was a temporary leg to the camera's new owner (a bridge), that owner is now handing
-                // the camera over again. The new leg is then also a bridge.
+                // If the old leg was a temporary leg to the camera's new owner (a bridge), that
+                // owner is now handing the camera over again. The new leg is then also a bridge.
                 MoveReason::NodeLeaves => bridge,
                 MoveReason::OwnerChanged | MoveReason::CameraLeaves => None,
             };
+
             let to = attempt.target.node().cloned();
-            self.actions.push(Action::Moved { drain, leg, new_leg: attempt.leg.clone(), to });
+            self.actions.push(Action::Moved {
+                drain,
+                leg,
+                new_leg: attempt.leg.clone(),
+                to,
+            });
         } else if let Some((drain, leg)) = self.camera_leaves.take_if(|_| nothing_delivered) {
-            self.actions.push(Action::Returned { drain, leg, new_leg: attempt.leg.clone() });
+            self.actions.push(Action::Returned {
+                drain,
+                leg,
+                new_leg: attempt.leg.clone(),
+            });
         } else if was_lost {
             self.actions.push(Action::Replaced);
         }
+
         self.commands.retain(|(_, named)| named.leg == attempt.leg);
         self.begin_move(now);
     }
@@ -495,7 +596,12 @@ impl LegChange {
             self.current = None;
             self.bridge = None;
             self.current_leg_ended(now);
-            self.failures = if now.saturating_sub(self.since) >= STEADY { 0 } else { self.failures + 1 };
+            self.failures = if now.saturating_sub(self.since) >= STEADY {
+                0
+            } else {
+                self.failures + 1
+            };
+
             match self.attempt.as_ref().map(|attempt| attempt.stage) {
                 None => self.reconnect(now, VecDeque::from([why])),
                 Some(Stage::Joining) => self.promote(now),
@@ -505,30 +611,41 @@ impl LegChange {
         }
     }
 
-    /// Handles a failed attempt by trying the next target, or by reporting the failure if none is left.
+    /// Handles a failed attempt by trying the next target, or by reporting the failure if none is
+    /// left.
     fn next_target(&mut self, now: Duration, why: String) {
-        let Some(mut attempt) = self.attempt.take() else { return };
+        let Some(mut attempt) = self.attempt.take() else {
+            return;
+        };
         self.attempt_failed(now, &attempt);
         self.actions.push(Action::Close { leg: attempt.leg });
+
         let message = format!("{}: {why}", attempt.target);
         if attempt.errors.back() != Some(&message) {
             attempt.errors.push_back(message);
         }
+
         while attempt.errors.len() > ERRORS_KEPT {
             attempt.errors.pop_front();
         }
         if let Some(target) = attempt.left.pop_front() {
             return self.open(now, target, attempt.command, attempt.left, attempt.errors);
         }
+
         if let Some(bridge) = &mut self.bridge {
             bridge.until = bridge.until.max(now.saturating_add(RETURN_RETRY_INTERVAL));
         }
         if let Some(MoveCommand { drain, leg, .. }) = attempt.command {
-            // Forget this move command, so that a later one for the same leg is not ignored as a duplicate. The later
-            // command may suggest other nodes.
+            // Forget this move command, so that a later one for the same leg is not ignored as a
+            // duplicate. The later command may suggest other nodes.
             self.memory.forget(&drain, &leg, Kind::Move);
-            self.actions.push(Action::Failed { drain, leg, why: joined(&attempt.errors) });
+            self.actions.push(Action::Failed {
+                drain,
+                leg,
+                why: joined(&attempt.errors),
+            });
         }
+
         if self.current.is_none() {
             self.failures += 1;
             self.reconnect(now, attempt.errors);
@@ -559,7 +676,8 @@ impl LegChange {
         }
         let wait = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF).after(self.failures - 1);
         let leg = (self.new_id)();
-        let (target, left) = (Target::StableUrl, VecDeque::new());
+        let target = Target::StableUrl;
+        let left = VecDeque::new();
         let stage = Stage::Waiting;
         self.attempt = Some(Attempt {
             leg,
@@ -576,19 +694,35 @@ impl LegChange {
     fn tick(&mut self, now: Duration) {
         self.move_to_owner(now);
         self.return_if_due(now);
-        if self.attempt.is_none() && self.bridge.as_ref().is_some_and(|bridge| bridge.until <= now) {
+        if self.attempt.is_none()
+            && self
+                .bridge
+                .as_ref()
+                .is_some_and(|bridge| bridge.until <= now)
+        {
             return self.open_home(now, VecDeque::new());
         }
-        let Some(attempt) = self.attempt.as_ref().filter(|attempt| attempt.deadline <= now) else { return };
+        let Some(attempt) = self
+            .attempt
+            .as_ref()
+            .filter(|attempt| attempt.deadline <= now)
+        else {
+            return;
+        };
+
         match attempt.stage {
             Stage::Waiting => {
-                let errors = self.attempt.take().map_or_else(VecDeque::new, |attempt| attempt.errors);
+                let errors = self
+                    .attempt
+                    .take()
+                    .map_or_else(VecDeque::new, |attempt| attempt.errors);
                 self.open_home(now, errors);
             }
             Stage::Opening => {
                 let why = format!("no answer in {:?}", self.leg_timeout());
                 if self.current.is_none() {
-                    self.timeout_doublings = (self.timeout_doublings + 1).min(MAX_TIMEOUT_DOUBLINGS);
+                    self.timeout_doublings =
+                        (self.timeout_doublings + 1).min(MAX_TIMEOUT_DOUBLINGS);
                 }
                 self.next_target(now, why);
             }
@@ -599,7 +733,10 @@ impl LegChange {
             Stage::Joining => {
                 self.next_target(
                     now,
-                    format!("the new leg did not align with the old leg in {:?}", self.limits.cover_timeout),
+                    format!(
+                        "the new leg did not align with the old leg in {:?}",
+                        self.limits.cover_timeout
+                    ),
                 );
             }
         }
@@ -607,7 +744,11 @@ impl LegChange {
 }
 
 fn joined(errors: &VecDeque<String>) -> String {
-    errors.iter().map(String::as_str).collect::<Vec<_>>().join("; ")
+    errors
+        .iter()
+        .map(String::as_str)
+        .collect::<Vec<_>>()
+        .join("; ")
 }
 
 #[cfg(test)]

@@ -42,8 +42,8 @@ impl LegError {
         matches!(self, Self::WantsCredentials | Self::WrongCredentials)
     }
 
-    /// Returns whether the error suggests that the camera is off. MediaMTX answers 400 when it times out waiting for an
-    /// on-demand source.
+    /// Returns whether the error suggests that the camera is off. MediaMTX answers 400 when it
+    /// times out waiting for an on-demand source.
     pub(crate) fn may_be_off(&self) -> bool {
         match self {
             Self::NotPublished => true,

@@ -1,8 +1,10 @@
-//! Reads one stream from the fleet and keeps it whole while nodes are drained or fail. The balancer and the relays read
-//! their streams with this crate, and `mtxfleet-ai-client` exports it to AI workers as the public API.
+//! Reads one stream from the fleet and keeps it whole while nodes are drained or fail. The balancer
+//! and the relays read their streams with this crate, and `mtxfleet-ai-client` exports it to AI
+//! workers as the public API.
 //!
-//! To leave a draining node, a [`Stream`] opens a second leg (RTSP connection) to another node, merges both legs with
-//! [`mtxfleet_stitch`], and then closes the old leg. These are the main modules:
+//! To leave a draining node, a [`Stream`] opens a second leg (RTSP connection) to another node,
+//! merges both legs with [`mtxfleet_stitch`], and then closes the old leg. These are the main
+//! modules:
 //!
 //! - `session` is the task that owns a stream.
 //! - `leg_change` decides which node to read from, and `leg` runs each RTSP connection.
@@ -70,7 +72,9 @@ pub use config::{Credentials, StreamConfig, Trust, Via};
 pub use connector::{Connector, LegCredentials, NodeConnection};
 pub use error::Error;
 pub use following::{Follow, Owner};
-pub use frame::{Codec, Data, Discontinuity, DiscontinuityKind, Frame, Item, Packet, ParameterSets, Track};
+pub use frame::{
+    Codec, Data, Discontinuity, DiscontinuityKind, Frame, Item, Packet, ParameterSets, Track,
+};
 pub use lag::Lag;
 pub use leg_change::State;
 pub use metrics::{Metrics, MetricsListener};
@@ -83,11 +87,15 @@ pub use status::{ReplayStatus, Status};
 pub use stream::Stream;
 
 /// Spawns a task in the current tracing span, so that its log lines name the stream.
-fn spawn<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) -> tokio::task::JoinHandle<T> {
+fn spawn<T: Send + 'static>(
+    task: impl Future<Output = T> + Send + 'static,
+) -> tokio::task::JoinHandle<T> {
     tokio::spawn(tracing::Instrument::in_current_span(task))
 }
 
 /// Locks a mutex and ignores poisoning, so that a panic in one stream does not affect the others.
 fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+    mutex
+        .lock()
+        .unwrap_or_else(std::sync::PoisonError::into_inner)
 }

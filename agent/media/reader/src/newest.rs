@@ -1,16 +1,17 @@
 //! A frame queue that skips old frames when its reader is slower than the camera. It does no I/O.
 //!
-//! When the lag exceeds the limit, video resumes at the newest queued keyframe, or at the next one to arrive, because
-//! the frames in between cannot be decoded. Independent frames, such as audio, are skipped one by one.
+//! When the lag exceeds the limit, video resumes at the newest queued keyframe, or at the next one
+//! to arrive, because the frames in between cannot be decoded. Independent frames, such as audio,
+//! are skipped one by one.
 //!
-//! A reader that decodes every frame but uses only the newest does not have to wait for a keyframe. It receives
-//! everything since the last keyframe.
+//! A reader that decodes every frame but uses only the newest does not have to wait for a keyframe.
+//! It receives everything since the last keyframe.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-/// The maximum backlog for a reader that decodes every frame but uses only the newest. Decoding a longer backlog would
-/// take as long as waiting for the next keyframe.
+/// The maximum backlog for a reader that decodes every frame but uses only the newest. Decoding a
+/// longer backlog would take as long as waiting for the next keyframe.
 const MAX_DECODE_BACKLOG: Duration = Duration::from_secs(20);
 
 /// The queued frames of one stream. `T` is a frame with any data that belongs to it.
@@ -53,19 +54,30 @@ impl<T> Newest<T> {
     /// Creates a queue that returns frames at most `latest` older than the newest frame.
     #[must_use]
     pub const fn new(latest: Duration) -> Self {
-        Self { latest, decodes: false, waiting: VecDeque::new(), tracks: Vec::new() }
+        Self {
+            latest,
+            decodes: false,
+            waiting: VecDeque::new(),
+            tracks: Vec::new(),
+        }
     }
 
-    /// Sets whether the reader decodes every frame but uses only the newest one. Returns the frames that are skipped as
-    /// a result of the change.
+    /// Sets whether the reader decodes every frame but uses only the newest one. Returns the frames
+    /// that are skipped as a result of the change.
     pub fn set_decodes(&mut self, decodes: bool) -> Vec<T> {
         let mut left_out = Vec::new();
         let did = std::mem::replace(&mut self.decodes, decodes);
-        if let Some(now) = self.waiting.back().filter(|_| did && !decodes).map(|newest| newest.arrived) {
+        if let Some(now) = self
+            .waiting
+            .back()
+            .filter(|_| did && !decodes)
+            .map(|newest| newest.arrived)
+        {
             for track in 0..self.tracks.len() {
                 self.trim(now, track, &mut left_out);
             }
         }
+
         left_out
     }
 
@@ -76,11 +88,18 @@ impl<T> Newest<T> {
         }
         let of = &mut self.tracks[kind.track];
         of.waits_for_keyframe &= !kind.keyframe;
+
         if of.waits_for_keyframe {
             of.skipped += 1;
             return vec![item];
         }
-        self.waiting.push_back(Waiting { arrived, kind, item });
+
+        self.waiting.push_back(Waiting {
+            arrived,
+            kind,
+            item,
+        });
+
         let mut left_out = Vec::new();
         for track in 0..self.tracks.len() {
             self.trim(arrived, track, &mut left_out);
@@ -88,25 +107,48 @@ impl<T> Newest<T> {
         left_out
     }
 
-    /// Returns the next frame and the number of frames on its track that were skipped directly before it.
+    /// Returns the next frame and the number of frames on its track that were skipped directly
+    /// before it.
     pub fn pop(&mut self) -> Option<(T, u64)> {
         let Waiting { kind, item, .. } = self.waiting.pop_front()?;
-        let skipped = self.tracks.get_mut(kind.track).map_or(0, |track| std::mem::take(&mut track.skipped));
+        let skipped = self
+            .tracks
+            .get_mut(kind.track)
+            .map_or(0, |track| std::mem::take(&mut track.skipped));
         Some((item, skipped))
     }
 
     fn trim(&mut self, now: Instant, track: usize, left_out: &mut Vec<T>) {
         let age = |waiting: &Waiting<T>| now.saturating_duration_since(waiting.arrived);
-        let mut own = self.waiting.iter().enumerate().filter(|(_, waiting)| waiting.kind.track == track);
-        let Some((_, oldest)) = own.next().filter(|(_, oldest)| age(oldest) > self.latest) else { return };
+        let mut own = self
+            .waiting
+            .iter()
+            .enumerate()
+            .filter(|(_, waiting)| waiting.kind.track == track);
+        let Some((_, oldest)) = own.next().filter(|(_, oldest)| age(oldest) > self.latest) else {
+            return;
+        };
+
         let video = oldest.kind.video;
-        let latest = if video && self.decodes { self.latest.max(MAX_DECODE_BACKLOG) } else { self.latest };
-        let good = |(_, waiting): &(usize, &Waiting<T>)| waiting.kind.keyframe && age(waiting) <= latest;
-        let resume_at = if video { own.rfind(good) } else { own.find(good) }.map(|(index, _)| index);
+        let latest = if video && self.decodes {
+            self.latest.max(MAX_DECODE_BACKLOG)
+        } else {
+            self.latest
+        };
+        let good =
+            |(_, waiting): &(usize, &Waiting<T>)| waiting.kind.keyframe && age(waiting) <= latest;
+        let resume_at = if video {
+            own.rfind(good)
+        } else {
+            own.find(good)
+        }
+        .map(|(index, _)| index);
+
         if resume_at.is_none() && age(oldest) <= latest {
             return;
         }
-        let (before, kept) = (left_out.len(), resume_at.unwrap_or(usize::MAX));
+        let before = left_out.len();
+        let kept = resume_at.unwrap_or(usize::MAX);
         for (index, waiting) in std::mem::take(&mut self.waiting).into_iter().enumerate() {
             if waiting.kind.track == track && index < kept {
                 left_out.push(waiting.item);
@@ -114,6 +156,7 @@ impl<T> Newest<T> {
                 self.waiting.push_back(waiting);
             }
         }
+
         let of = &mut self.tracks[track];
         of.waits_for_keyframe = video && resume_at.is_none();
         of.skipped += (left_out.len() - before) as u64;
@@ -128,26 +171,34 @@ mod tests {
     const AUDIO: usize = 1;
     const GOP: u64 = 10;
 
-    /// A 10 fps camera with a keyframe every [`GOP`] frames. Each frame number produces one video and one audio frame.
+    /// A 10 fps camera with a keyframe every [`GOP`] frames. Each frame number produces one video
+    /// and one audio frame.
     struct Camera(Instant, Newest<(usize, u64)>);
 
     impl Camera {
         fn new(latest_ms: u64) -> Self {
-            Self(Instant::now(), Newest::new(Duration::from_millis(latest_ms)))
+            Self(
+                Instant::now(),
+                Newest::new(Duration::from_millis(latest_ms)),
+            )
         }
 
         fn sends(&mut self, numbers: impl Iterator<Item = u64>) {
             for number in numbers {
                 let arrived = self.0 + Duration::from_millis(100 * number);
                 for track in [VIDEO, AUDIO] {
-                    let kind =
-                        Kind { track, video: track == VIDEO, keyframe: track == AUDIO || number.is_multiple_of(GOP) };
+                    let kind = Kind {
+                        track,
+                        video: track == VIDEO,
+                        keyframe: track == AUDIO || number.is_multiple_of(GOP),
+                    };
                     self.1.push(arrived, kind, (track, number));
                 }
             }
         }
 
-        /// Returns the number of the next frame on `track`, and how many frames were skipped before it.
+        /// Returns the number of the next frame on `track`, and how many frames were skipped before
+        /// it.
         fn gives(&mut self, track: usize) -> Option<(u64, u64)> {
             loop {
                 let ((of, number), skipped) = self.1.pop()?;
@@ -191,11 +242,16 @@ mod tests {
         assert!(camera.1.set_decodes(true).is_empty());
         camera.sends(0..9);
         assert_eq!(camera.gives(VIDEO), Some((0, 0)));
-        assert_eq!(camera.gives(VIDEO), Some((1, 0)), "and so on, up to the newest");
+        assert_eq!(
+            camera.gives(VIDEO),
+            Some((1, 0)),
+            "and so on, up to the newest"
+        );
+
         camera.sends(9..28);
         assert_eq!(camera.gives(VIDEO), Some((20, 18)));
-        // Once the reader stops decoding every frame, the normal age limit applies again and the old frames are
-        // skipped.
+        // Once the reader stops decoding every frame, the normal age limit applies again and the
+        // old frames are skipped.
         assert_eq!(camera.1.set_decodes(false).len(), 7);
         assert_eq!(camera.gives(VIDEO), None);
         camera.sends(28..31);
@@ -204,13 +260,19 @@ mod tests {
 
     #[test]
     fn decode_backlog_is_bounded() {
-        let (mut newest, began) = (Newest::new(Duration::from_secs(1)), Instant::now());
+        let mut newest = Newest::new(Duration::from_secs(1));
+        let began = Instant::now();
         newest.set_decodes(true);
         for second in 0..100 {
-            let kind = Kind { track: VIDEO, video: true, keyframe: second == 0 };
+            let kind = Kind {
+                track: VIDEO,
+                video: true,
+                keyframe: second == 0,
+            };
             newest.push(began + Duration::from_secs(second), kind, second);
             assert!(newest.waiting.len() as u64 <= MAX_DECODE_BACKLOG.as_secs() + 1);
         }
+
         assert_eq!(newest.pop(), None);
     }
 
@@ -235,6 +297,10 @@ mod tests {
                 behind.push(number - given);
             }
         }
-        assert!(behind.len() > 30 && behind.iter().all(|behind| *behind <= 10), "{behind:?}");
+
+        assert!(
+            behind.len() > 30 && behind.iter().all(|behind| *behind <= 10),
+            "{behind:?}"
+        );
     }
 }

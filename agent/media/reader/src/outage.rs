@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
-/// Shorter interruptions are not logged as outages. A recording fills them, or they are reported as gaps.
+/// Shorter interruptions are not logged as outages. A recording fills them, or they are reported as
+/// gaps.
 const OUTAGE: Duration = Duration::from_secs(2);
 
-/// The longest silence that is accepted as normal for a bursty camera. By default, MediaMTX disconnects a camera after
-/// 10 s.
+/// The longest silence that is accepted as normal for a bursty camera. By default, MediaMTX
+/// disconnects a camera after 10 s.
 const MAX_USUAL_SILENCE: Duration = Duration::from_secs(10);
 
 /// The start or end of an outage, to be logged. Each is reported once per outage.
@@ -24,8 +25,8 @@ pub(crate) struct Outage {
     reported_since: Option<Duration>,
     /// True if the connection was lost at some point during the last reported outage.
     was_lost: bool,
-    /// The length of the last pause in packets on a connection that stayed open. Similar pauses are treated as normal
-    /// for this camera and are not reported again.
+    /// The length of the last pause in packets on a connection that stayed open. Similar pauses are
+    /// treated as normal for this camera and are not reported again.
     usual_silence: Duration,
 }
 
@@ -35,9 +36,14 @@ impl Outage {
         self.last_packet = now;
     }
 
-    /// Returns the event to log, if any. `lost` is the time since which no leg has been delivering. A working leg may
-    /// be silent for up to `pause` between frames.
-    pub(crate) fn poll(&mut self, now: Duration, lost: Option<Duration>, pause: Duration) -> Option<OutageEvent> {
+    /// Returns the event to log, if any. `lost` is the time since which no leg has been delivering.
+    /// A working leg may be silent for up to `pause` between frames.
+    pub(crate) fn poll(
+        &mut self,
+        now: Duration,
+        lost: Option<Duration>,
+        pause: Duration,
+    ) -> Option<OutageEvent> {
         let silence = pause.max(OUTAGE).max(self.usual_silence * 2);
         let (since, timeout) = lost.map_or((self.last_packet, silence), |lost| (lost, OUTAGE));
         self.was_lost |= lost.is_some();
@@ -64,32 +70,41 @@ impl Outage {
 mod tests {
     use super::*;
 
-    /// Polls every tenth of a second and returns the events with their times in tenths. The closures give the inputs at
-    /// each time.
+    /// Polls every tenth of a second and returns the events with their times in tenths. The
+    /// closures give the inputs at each time.
     fn events(
         pause: u64,
         has_packet: impl Fn(u64) -> bool,
         lost: impl Fn(u64) -> Option<u64>,
     ) -> Vec<(u64, OutageEvent)> {
-        let (time, mut outage) = (|tenths| Duration::from_millis(100 * tenths), Outage::default());
+        let time = |tenths| Duration::from_millis(100 * tenths);
+        let mut outage = Outage::default();
         let poll = |tenths| {
             if has_packet(tenths) {
                 outage.record_packet(time(tenths));
             }
-            Some((tenths, outage.poll(time(tenths), lost(tenths).map(time), time(pause))?))
+            Some((
+                tenths,
+                outage.poll(time(tenths), lost(tenths).map(time), time(pause))?,
+            ))
         };
         (0..200).filter_map(poll).collect()
     }
 
     fn ends(tenths: u64) -> OutageEvent {
-        OutageEvent::Ends { away: Duration::from_millis(100 * tenths) }
+        OutageEvent::Ends {
+            away: Duration::from_millis(100 * tenths),
+        }
     }
 
     #[test]
     fn silent_connection_is_reported_once_after_two_seconds() {
         let silent = |tenths: u64| !(51..130).contains(&tenths);
         let replaced = |tenths: u64| (110..130).contains(&tenths).then_some(110);
-        assert_eq!(events(1, silent, replaced), [(70, OutageEvent::Begins), (130, ends(80))]);
+        assert_eq!(
+            events(1, silent, replaced),
+            [(70, OutageEvent::Begins), (130, ends(80))]
+        );
     }
 
     #[test]
@@ -104,7 +119,10 @@ mod tests {
 
     #[test]
     fn bursty_camera_is_reported_once() {
-        assert_eq!(events(1, |tenths| tenths % 50 < 10, |_| None), [(29, OutageEvent::Begins), (50, ends(41))]);
+        assert_eq!(
+            events(1, |tenths| tenths % 50 < 10, |_| None),
+            [(29, OutageEvent::Begins), (50, ends(41))]
+        );
     }
 
     #[test]

@@ -20,8 +20,9 @@ struct Measure {
     interval: Duration,
     last: Option<Duration>,
     longest: Duration,
-    /// `media_interval` is the frame interval in media time before the measurement began. The next three fields are the
-    /// latest media time before it began, the latest media time since then, and the number of frames since then.
+    /// `media_interval` is the frame interval in media time before the measurement began. The next
+    /// three fields are the latest media time before it began, the latest media time since then,
+    /// and the number of frames since then.
     media_interval: i64,
     shown_until: Option<i64>,
     shown_since: Option<i64>,
@@ -29,7 +30,8 @@ struct Measure {
 }
 
 impl Pace {
-    /// Records the media time, in microseconds, of the next delivered frame. It can decrease with B-frames.
+    /// Records the media time, in microseconds, of the next delivered frame. It can decrease with
+    /// B-frames.
     pub(crate) fn record_media_time(&mut self, time: i64) {
         if let Some(measure) = &mut self.measuring {
             measure.shown_since = measure.shown_since.max(Some(time));
@@ -44,20 +46,25 @@ impl Pace {
     /// Records that a frame was delivered at `now`.
     pub(crate) fn frame(&mut self, now: Duration) {
         if let Some(measure) = &mut self.measuring {
-            let pause = measure.last.map_or(Duration::ZERO, |last| now.saturating_sub(last));
+            let pause = measure
+                .last
+                .map_or(Duration::ZERO, |last| now.saturating_sub(last));
             measure.longest = measure.longest.max(pause);
             measure.last = Some(now);
         }
+
         self.arrivals.push_back(now);
         if self.arrivals.len() > WINDOW {
             self.arrivals.pop_front();
         }
     }
 
-    /// Starts measuring a handover. The pause is based on arrival times, because RTP times run backwards with B-frames.
+    /// Starts measuring a handover. The pause is based on arrival times, because RTP times run
+    /// backwards with B-frames.
     pub(crate) fn begin(&mut self) {
         let last = self.arrivals.back().copied();
-        let (media_interval, shown_until) = (self.media_interval(), self.shown.iter().max().copied());
+        let media_interval = self.media_interval();
+        let shown_until = self.shown.iter().max().copied();
         self.measuring = Some(Measure {
             interval: self.interval(),
             last,
@@ -71,17 +78,23 @@ impl Pace {
 
     /// Ends the measurement and returns the longest pause minus the normal frame interval.
     pub(crate) fn end(&mut self) -> Duration {
-        self.measuring.take().map_or(Duration::ZERO, |measure| measure.longest.saturating_sub(measure.interval))
+        self.measuring.take().map_or(Duration::ZERO, |measure| {
+            measure.longest.saturating_sub(measure.interval)
+        })
     }
 
-    /// Returns how much media time is missing from the output since measuring began, and the frame interval from before
-    /// that.
+    /// Returns how much media time is missing from the output since measuring began, and the frame
+    /// interval from before that.
     ///
     /// Frames that arrive late or come from a recording do not count as missing.
     pub(crate) fn missing(&self) -> (Duration, Duration) {
-        let Some(measure) = &self.measuring else { return Default::default() };
-        let passed =
-            measure.shown_since.zip(measure.shown_until).map_or(0, |(since, until)| since.saturating_sub(until));
+        let Some(measure) = &self.measuring else {
+            return Default::default();
+        };
+        let passed = measure
+            .shown_since
+            .zip(measure.shown_until)
+            .map_or(0, |(since, until)| since.saturating_sub(until));
         let missing = passed.saturating_sub(measure.frames.saturating_mul(measure.media_interval));
         let micros = |time: i64| Duration::from_micros(u64::try_from(time).unwrap_or(0));
         (micros(missing), micros(measure.media_interval))
@@ -102,8 +115,14 @@ impl Pace {
     }
 
     fn interval(&self) -> Duration {
-        match (self.arrivals.front(), self.arrivals.back(), self.arrivals.len()) {
-            (Some(first), Some(last), count @ 2..) => last.saturating_sub(*first) / (count as u32 - 1),
+        match (
+            self.arrivals.front(),
+            self.arrivals.back(),
+            self.arrivals.len(),
+        ) {
+            (Some(first), Some(last), count @ 2..) => {
+                last.saturating_sub(*first) / (count as u32 - 1)
+            }
             _ => Duration::ZERO,
         }
     }
@@ -133,14 +152,17 @@ mod tests {
 
     #[test]
     fn only_undelivered_frames_count_as_missing() {
-        // The stream has two B-frames between reference frames. Frames are 40 ms apart, and 30 consecutive frames are
-        // missing.
+        // The stream has two B-frames between reference frames. Frames are 40 ms apart, and 30
+        // consecutive frames are missing.
         let media = |n: i64| 40_000 * (3 * (n / 3) + [2, 0, 1][n as usize % 3]);
         let mut pace = Pace::default();
         (0..30).for_each(|n| pace.record_media_time(media(n)));
         pace.begin();
         assert_eq!(pace.missing(), (ms(0), ms(40)));
-        (30..36).chain(66..90).for_each(|n| pace.record_media_time(media(n)));
+
+        (30..36)
+            .chain(66..90)
+            .for_each(|n| pace.record_media_time(media(n)));
         assert_eq!(pace.missing(), (ms(1_200), ms(40)));
     }
 }

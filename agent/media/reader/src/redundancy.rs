@@ -1,14 +1,16 @@
-//! Keeps two legs open on different nodes for `redundancy = 2`. Both feed one stitch, which emits each frame from the
-//! leg that delivers it first.
+//! Keeps two legs open on different nodes for `redundancy = 2`. Both feed one stitch, which emits
+//! each frame from the leg that delivers it first.
 //!
-//! Each leg has its own [`LegChange`]. The second leg connects directly to a node that the agents list and that the
-//! first leg does not use.
+//! Each leg has its own [`LegChange`]. The second leg connects directly to a node that the agents
+//! list and that the first leg does not use.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mtxfleet_wire::{FleetView, LegId, Liveness, NodeId, NodeState, Role, ServerHealth, StreamView, rendezvous_score};
+use mtxfleet_wire::{
+    FleetView, LegId, Liveness, NodeId, NodeState, Role, ServerHealth, StreamView, rendezvous_score,
+};
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 use url::Url;
@@ -22,8 +24,8 @@ use crate::target::Target;
 /// How often the agents are polled for the locations of nodes and legs.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The slower polling interval used while the legs are on different nodes. Each response lists every stream in the
-/// fleet.
+/// The slower polling interval used while the legs are on different nodes. Each response lists
+/// every stream in the fleet.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The maximum number of nodes tried in turn for the second leg.
@@ -63,16 +65,28 @@ impl TopologyPoller {
                         agents.rotate_left(1);
                     }
                 }
+
                 tokio::time::sleep(POLL_INTERVAL).await;
-                let _ = tokio::time::timeout(IDLE_POLL_INTERVAL - POLL_INTERVAL, resting.wait_for(|rest| !*rest)).await;
+                let _ = tokio::time::timeout(
+                    IDLE_POLL_INTERVAL - POLL_INTERVAL,
+                    resting.wait_for(|rest| !*rest),
+                )
+                .await;
             }
         });
-        Self { places, rest, _task: AbortOnDropHandle::new(task) }
+
+        Self {
+            places,
+            rest,
+            _task: AbortOnDropHandle::new(task),
+        }
     }
 
-    /// Switches the topology poller to its slow interval if `rest` is true, and back to the normal interval otherwise.
+    /// Switches the topology poller to its slow interval if `rest` is true, and back to the normal
+    /// interval otherwise.
     pub(crate) fn rest(&self, rest: bool) {
-        self.rest.send_if_modified(|last| std::mem::replace(last, rest) != rest);
+        self.rest
+            .send_if_modified(|last| std::mem::replace(last, rest) != rest);
     }
 
     /// Waits for the next poll result. Returns `None` if there is no poller. Cancel-safe.
@@ -83,16 +97,25 @@ impl TopologyPoller {
     }
 }
 
-async fn fetch_topology(http: &reqwest::Client, agent: &Url, settings: &CheckedConfig) -> Result<Topology, String> {
+async fn fetch_topology(
+    http: &reqwest::Client,
+    agent: &Url,
+    settings: &CheckedConfig,
+) -> Result<Topology, String> {
     let fleet: FleetView = get(http, agent, "fleet").await?;
     let streams: Vec<StreamView> = get(http, agent, "streams").await?;
     Ok(places(&fleet, &streams, settings.stream.as_str()))
 }
 
 fn places(fleet: &FleetView, streams: &[StreamView], stream: &str) -> Topology {
-    let of_stream = || streams.iter().filter(|view| view.stream.name.as_str() == stream);
+    let of_stream = || {
+        streams
+            .iter()
+            .filter(|view| view.stream.name.as_str() == stream)
+    };
     let nodes = fleet.members.iter().filter_map(|member| {
-        let (facts, load) = (member.facts.as_ref()?, member.load.as_ref()?);
+        let facts = member.facts.as_ref()?;
+        let load = member.load.as_ref()?;
         let serves = facts.role == Role::Distribution
             && member.liveness == Liveness::Alive
             && load.state == NodeState::Active
@@ -100,8 +123,17 @@ fn places(fleet: &FleetView, streams: &[StreamView], stream: &str) -> Topology {
         let warm = of_stream().any(|view| view.node == member.node && view.stream.ready);
         serves.then(|| (member.node.clone(), facts.rtsp.clone(), warm))
     });
-    let legs = of_stream().flat_map(|view| view.stream.legs.iter().map(|leg| (leg.leg.clone(), view.node.clone())));
-    Topology { nodes: nodes.collect(), legs: legs.collect() }
+
+    let legs = of_stream().flat_map(|view| {
+        view.stream
+            .legs
+            .iter()
+            .map(|leg| (leg.leg.clone(), view.node.clone()))
+    });
+    Topology {
+        nodes: nodes.collect(),
+        legs: legs.collect(),
+    }
 }
 
 /// Presents one or two [`LegChange`] state machines to the session as a single one.
@@ -118,7 +150,14 @@ pub(crate) struct LegChanges {
 impl LegChanges {
     pub(crate) fn new(limits: Limits, fresh_id: fn() -> LegId) -> Self {
         let first = LegChange::new(Duration::ZERO, limits, Box::new(fresh_id));
-        Self { first, second: None, limits, fresh_id, apart: Vec::new(), warned: false }
+        Self {
+            first,
+            second: None,
+            limits,
+            fresh_id,
+            apart: Vec::new(),
+            warned: false,
+        }
     }
 
     /// Creates a single leg that follows the stream's owner, starting at `target`.
@@ -126,7 +165,14 @@ impl LegChanges {
         let homes = VecDeque::from([target.clone()]);
         let mut first = LegChange::at(Duration::ZERO, limits, Box::new(fresh_id), homes);
         first.follow(Duration::ZERO, target);
-        Self { first, second: None, limits, fresh_id, apart: Vec::new(), warned: false }
+        Self {
+            first,
+            second: None,
+            limits,
+            fresh_id,
+            apart: Vec::new(),
+            warned: false,
+        }
     }
 
     /// Sets the owner to read from.
@@ -136,10 +182,13 @@ impl LegChanges {
 
     /// Sets the longest expected pause between the camera's frames.
     pub(crate) fn set_longest_pause(&mut self, pause: Duration) {
-        std::iter::once(&mut self.first).chain(&mut self.second).for_each(|one| one.set_longest_pause(pause));
+        std::iter::once(&mut self.first)
+            .chain(&mut self.second)
+            .for_each(|one| one.set_longest_pause(pause));
     }
 
-    /// Returns the state machine of the primary leg. A second state machine exists only with `redundancy = 2`.
+    /// Returns the state machine of the primary leg. A second state machine exists only with
+    /// `redundancy = 2`.
     pub(crate) const fn first(&self) -> &LegChange {
         &self.first
     }
@@ -188,7 +237,12 @@ impl LegChanges {
 
     pub(crate) fn actions(&mut self) -> Vec<Action> {
         let mut actions = self.first.actions();
-        actions.extend(self.second.as_mut().map(LegChange::actions).unwrap_or_default());
+        actions.extend(
+            self.second
+                .as_mut()
+                .map(LegChange::actions)
+                .unwrap_or_default(),
+        );
         actions
     }
 
@@ -202,11 +256,22 @@ impl LegChanges {
 
     /// Opens or moves the second leg so that it uses a different node than the first leg.
     pub(crate) fn spread(&mut self, now: Duration, places: &Topology, settings: &CheckedConfig) {
-        let Some(first) = self.first.current().and_then(|leg| places.legs.get(leg)) else { return };
-        let second = self.second.as_ref().and_then(LegChange::current).and_then(|leg| places.legs.get(leg));
+        let Some(first) = self.first.current().and_then(|leg| places.legs.get(leg)) else {
+            return;
+        };
+        let second = self
+            .second
+            .as_ref()
+            .and_then(LegChange::current)
+            .and_then(|leg| places.legs.get(leg));
         if second.is_some_and(|second| second != first) {
-            self.apart = self.both().filter_map(LegChange::current).cloned().collect();
+            self.apart = self
+                .both()
+                .filter_map(LegChange::current)
+                .cloned()
+                .collect();
         }
+
         let homes = homes(places, first, settings);
         if homes.is_empty() {
             if !std::mem::replace(&mut self.warned, true) {
@@ -214,6 +279,7 @@ impl LegChanges {
             }
             return;
         }
+
         self.warned = false;
         match &mut self.second {
             None => {
@@ -230,14 +296,22 @@ impl LegChanges {
     }
 }
 
-/// Returns the candidate nodes for the second leg, excluding the node `but`. Nodes that already have the stream come
-/// first, and a per-worker rendezvous hash breaks ties.
+/// Returns the candidate nodes for the second leg, excluding the node `but`. Nodes that already
+/// have the stream come first, and a per-worker rendezvous hash breaks ties.
 fn homes(places: &Topology, but: &NodeId, settings: &CheckedConfig) -> VecDeque<Target> {
-    let mut nodes: Vec<_> = places.nodes.iter().filter(|(node, ..)| node != but).collect();
+    let mut nodes: Vec<_> = places
+        .nodes
+        .iter()
+        .filter(|(node, ..)| node != but)
+        .collect();
     let key = format!("{}/{}", settings.worker, settings.stream);
     let score = |node: &NodeId| rendezvous_score(&key, node.as_str(), 1.0);
     nodes.sort_by(|a, b| b.2.cmp(&a.2).then(score(&b.0).total_cmp(&score(&a.0))));
-    let target = |(node, rtsp, _): &(NodeId, String, bool)| Target::Node { node: node.clone(), rtsp: rtsp.clone() };
+
+    let target = |(node, rtsp, _): &(NodeId, String, bool)| Target::Node {
+        node: node.clone(),
+        rtsp: rtsp.clone(),
+    };
     nodes.into_iter().take(MAX_HOMES).map(target).collect()
 }
 
@@ -268,13 +342,17 @@ mod tests {
 
     const NOW: Duration = Duration::from_secs(1);
 
-    /// Performs the pending actions as if every leg succeeded, and returns the targets that were opened.
+    /// Performs the pending actions as if every leg succeeded, and returns the targets that were
+    /// opened.
     fn carry_out(changes: &mut LegChanges, places: &mut Topology) -> Vec<Target> {
         let mut opened = Vec::new();
         for action in changes.actions() {
             match action {
                 Action::Open { leg, target } => {
-                    places.legs.insert(leg.clone(), target.node().cloned().unwrap_or_else(|| node("d1")));
+                    places.legs.insert(
+                        leg.clone(),
+                        target.node().cloned().unwrap_or_else(|| node("d1")),
+                    );
                     changes.apply(NOW, Input::Opened(&leg));
                     changes.apply(NOW, Input::Packets(&leg));
                     changes.apply(NOW, Input::Covered(&leg));
@@ -284,30 +362,47 @@ mod tests {
                 _ => {}
             }
         }
+
         opened
     }
 
     #[test]
     fn second_leg_avoids_the_first_legs_node() {
-        let limits = Limits { via: crate::config::Via::Direct, leg_timeout: NOW, cover_timeout: NOW };
+        let limits = Limits {
+            via: crate::config::Via::Direct,
+            leg_timeout: NOW,
+            cover_timeout: NOW,
+        };
         let mut places = Topology {
-            nodes: ["d1", "d2", "d3"].map(|name| (node(name), format!("{name}:8554"), name == "d3")).to_vec(),
+            nodes: ["d1", "d2", "d3"]
+                .map(|name| (node(name), format!("{name}:8554"), name == "d3"))
+                .to_vec(),
             legs: HashMap::new(),
         };
         let mut changes = LegChanges::new(limits, fresh);
+
         changes.spread(NOW, &places, &settings());
         assert_eq!(carry_out(&mut changes, &mut places), [Target::StableUrl]);
         changes.spread(NOW, &places, &settings());
-        let warm = Target::Node { node: node("d3"), rtsp: "d3:8554".into() };
+        let warm = Target::Node {
+            node: node("d3"),
+            rtsp: "d3:8554".into(),
+        };
         assert_eq!(carry_out(&mut changes, &mut places), [warm]);
-        assert_eq!((changes.legs(), changes.state(), changes.are_apart()), (2, State::Live, false));
+        assert_eq!(
+            (changes.legs(), changes.state(), changes.are_apart()),
+            (2, State::Live, false)
+        );
+
         changes.spread(NOW, &places, &settings());
         assert!(changes.are_apart(), "the poll has confirmed both nodes");
 
-        // The first leg's node dies, and the balancer sends its replacement to the second leg's node.
+        // The first leg's node dies, and the balancer sends its replacement to the second leg's
+        // node.
         let lost = changes.first.current().cloned().expect("it reads");
         changes.apply(NOW, Input::Ended(&lost, "killed".into()));
         assert_eq!((changes.legs(), changes.state()), (1, State::Moving));
+
         places.nodes.remove(0);
         places.legs.remove(&lost);
         changes.apply(NOW + NOW, Input::Tick);
@@ -318,11 +413,16 @@ mod tests {
                 changes.apply(NOW, Input::Packets(&leg));
             }
         }
+
         changes.spread(NOW, &places, &settings());
         assert!(!changes.are_apart());
-        let other = Target::Node { node: node("d2"), rtsp: "d2:8554".into() };
+        let other = Target::Node {
+            node: node("d2"),
+            rtsp: "d2:8554".into(),
+        };
         assert_eq!(carry_out(&mut changes, &mut places), [other]);
         assert_eq!(changes.legs(), 2);
+
         changes.spread(NOW, &places, &settings());
         assert_eq!(carry_out(&mut changes, &mut places), [], "they are apart");
         assert!(changes.are_apart());
@@ -332,13 +432,24 @@ mod tests {
     async fn polling_slows_down_only_while_legs_are_apart() {
         // Another test may already have installed the provider.
         let _ = rustls::crypto::ring::default_provider().install_default();
-        let agent = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        let url = Url::parse(&format!("http://{}", agent.local_addr().expect("bound"))).expect("valid");
-        let spread = TopologyPoller::start(&CheckedConfig { agents: vec![url], ..settings() }, reqwest::Client::new());
+        let agent = tokio::net::TcpListener::bind("127.0.0.1:0")
+            .await
+            .expect("a port");
+        let url =
+            Url::parse(&format!("http://{}", agent.local_addr().expect("bound"))).expect("valid");
+        let spread = TopologyPoller::start(
+            &CheckedConfig {
+                agents: vec![url],
+                ..settings()
+            },
+            reqwest::Client::new(),
+        );
+
         spread.rest(true);
         drop(agent.accept().await.expect("asked"));
         let again = tokio::time::timeout(3 * POLL_INTERVAL, agent.accept()).await;
         assert!(again.is_err(), "asked again");
+
         spread.rest(false);
         let asked = tokio::time::timeout(IDLE_POLL_INTERVAL / 2, agent.accept()).await;
         assert!(asked.is_ok(), "not asked");

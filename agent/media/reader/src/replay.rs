@@ -1,5 +1,6 @@
-//! Controls replays. A replay fills a gap in the live stream with frames from a recording. This module starts reading
-//! the recording, tracks progress, and gives up if the recording does not deliver in time.
+//! Controls replays. A replay fills a gap in the live stream with frames from a recording. This
+//! module starts reading the recording, tracks progress, and gives up if the recording does not
+//! deliver in time.
 
 use std::time::Duration;
 
@@ -12,12 +13,12 @@ use crate::playback::{Event, Reading, Wanted};
 /// The speed of a replay from a recording is reported only after the replay has run this long.
 const RATE_AFTER: Duration = Duration::from_millis(200);
 
-/// A replay from a recording is abandoned this long before its timeout, so that the live frames that were held back
-/// reach the application within the timeout.
+/// A replay from a recording is abandoned this long before its timeout, so that the live frames
+/// that were held back reach the application within the timeout.
 const DELIVERY_MARGIN: Duration = Duration::from_millis(100);
 
-/// If the camera has sent nothing for this long, the timeout for reading a recording is suspended, because nothing is
-/// being recorded either.
+/// If the camera has sent nothing for this long, the timeout for reading a recording is suspended,
+/// because nothing is being recorded either.
 const SILENT_AFTER: Duration = Duration::from_secs(1);
 
 /// The maximum time for which the timeout for reading a recording is suspended for a slow camera.
@@ -25,25 +26,29 @@ const SILENT_AFTER: Duration = Duration::from_secs(1);
 /// The time is derived from frame timestamps, which can have any value, so it needs a limit.
 const MAX_SILENCE: Duration = Duration::from_secs(120);
 
-/// The shortened timeout for reading a recording. It applies if the previous attempt to fill a gap found no recording.
+/// The shortened timeout for reading a recording. It applies if the previous attempt to fill a gap
+/// found no recording.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long `SHORT_TIMEOUT` stays in effect after an attempt to fill a gap found no recording.
 const SHORT_TIMEOUT_PERIOD: Duration = Duration::from_secs(600);
 
-/// How long to keep retrying busy agents before giving up on the frames. Recordings are kept for several minutes.
+/// How long to keep retrying busy agents before giving up on the frames. Recordings are kept for
+/// several minutes.
 const MAX_BUSY_WAIT: Duration = Duration::from_secs(120);
 
 pub(crate) struct Replay {
     settings: CheckedConfig,
     http: reqwest::Client,
     reading: Option<Reading>,
-    /// The time at which reading of the recording began, and how far the worker was behind the camera at that time.
+    /// The time at which reading of the recording began, and how far the worker was behind the
+    /// camera at that time.
     began: Option<(Duration, Duration)>,
-    /// The start of the current timeout: the last time the replay made progress, or the time live frames began to wait.
+    /// The start of the current timeout: the last time the replay made progress, or the time live
+    /// frames began to wait.
     progress: Duration,
-    /// True once the recording has been read to its end. From then on, the held-back live frames either match the
-    /// recorded frames soon or never will.
+    /// True once the recording has been read to its end. From then on, the held-back live frames
+    /// either match the recorded frames soon or never will.
     at_end: bool,
     /// The time since which the agents have been busy.
     busy_since: Option<Duration>,
@@ -53,8 +58,8 @@ pub(crate) struct Replay {
     /// The last time a replay was abandoned because there was no recording.
     found_none: Option<Duration>,
     waited: bool,
-    /// The number of live frames that are held back until the gap is filled, and the time at which that number last
-    /// changed.
+    /// The number of live frames that are held back until the gap is filled, and the time at which
+    /// that number last changed.
     held: (usize, Duration),
     /// How long the timeout has been suspended because the camera was silent.
     silence: Duration,
@@ -96,10 +101,12 @@ impl Replay {
         if !self.unknown {
             self.found_none = None;
         }
+
         match event {
             Event::Begin(entry) => {
                 assembly.splice.begin(entry);
-                (self.at_end, self.progress) = (false, now);
+                self.at_end = false;
+                self.progress = now;
                 return;
             }
             Event::Unit(unit) => {
@@ -129,6 +136,7 @@ impl Replay {
                 }
             }
         }
+
         if let Some(reading) = &self.reading {
             reading.request(assembly.splice.need());
         }
@@ -139,34 +147,56 @@ impl Replay {
         let passed = now.saturating_sub(std::mem::replace(&mut self.now, now));
         if !assembly.splice.wants_recording() {
             if self.reading.take().is_some() {
-                tracing::debug!(frames = assembly.splice.replayed - self.frames, "stopped reading the recording");
+                tracing::debug!(
+                    frames = assembly.splice.replayed - self.frames,
+                    "stopped reading the recording"
+                );
             }
-            (self.began, self.busy_since, self.waited, self.last_error) = (None, None, false, None);
+
+            self.began = None;
+            self.busy_since = None;
+            self.waited = false;
+            self.last_error = None;
             return;
         }
+
         let Some(wanted) = assembly.wanted() else {
             return assembly.abandon();
         };
         let waits = assembly.splice.waits_for_recording();
-        // If the application has unread items, the application is causing the delay and not the recording. Restart the
-        // timeout.
+
+        // If the application has unread items, the application is causing the delay and not the
+        // recording. Restart the timeout.
         if assembly.waiting() > 0 {
             self.progress = now;
         }
-        if waits != self.waited || self.began.is_none() || self.at_end || self.busy_since.is_some() {
-            self.catch_up.begin(now, assembly.backlog(), assembly.splice.replayed);
+        if waits != self.waited || self.began.is_none() || self.at_end || self.busy_since.is_some()
+        {
+            self.catch_up
+                .begin(now, assembly.backlog(), assembly.splice.replayed);
         }
         if waits != self.waited || self.began.is_none() {
-            (self.waited, self.progress, self.silence) = (waits, now, Duration::ZERO);
+            self.waited = waits;
+            self.progress = now;
+            self.silence = Duration::ZERO;
         }
         if assembly.splice.held() != self.held.0 {
             self.held = (assembly.splice.held(), now);
         }
-        let found_none = self.found_none.is_some_and(|at| now.saturating_sub(at) < SHORT_TIMEOUT_PERIOD);
+
+        let found_none = self
+            .found_none
+            .is_some_and(|at| now.saturating_sub(at) < SHORT_TIMEOUT_PERIOD);
         let silent = self.held.0 > 0 && now.saturating_sub(self.held.1) >= SILENT_AFTER;
-        // MediaMTX writes a frame to the recording only after two more frames have arrived, and some cameras send only
-        // three frames per minute.
-        let longest_silence = || self.settings.given.recording_timeout.max((assembly.interval() * 5).min(MAX_SILENCE));
+
+        // MediaMTX writes a frame to the recording only after two more frames have arrived, and
+        // some cameras send only three frames per minute.
+        let longest_silence = || {
+            self.settings
+                .given
+                .recording_timeout
+                .max((assembly.interval() * 5).min(MAX_SILENCE))
+        };
         if silent && !found_none && self.silence < longest_silence() {
             self.silence += passed;
             self.progress += passed;
@@ -177,19 +207,42 @@ impl Replay {
             tracing::info!("frames are missing; reading the recording");
             self.frames = assembly.splice.replayed;
             self.began = Some((now, assembly.backlog()));
-            (self.at_end, self.unknown) = (false, false);
-            let wanted = Wanted { found_none_before: found_none, ..wanted };
-            self.reading = Some(Reading::start(&self.settings, self.http.clone(), wanted, need));
+            self.at_end = false;
+            self.unknown = false;
+
+            let wanted = Wanted {
+                found_none_before: found_none,
+                ..wanted
+            };
+            self.reading = Some(Reading::start(
+                &self.settings,
+                self.http.clone(),
+                wanted,
+                need,
+            ));
         }
+
         if let Some(reading) = &self.reading {
             reading.set_live_waiting(waits);
         }
-        self.catch_up.update(now, passed, assembly.backlog(), self.frames, assembly.waiting() > 0);
+        self.catch_up.update(
+            now,
+            passed,
+            assembly.backlog(),
+            self.frames,
+            assembly.waiting() > 0,
+        );
+
         if waits && self.catch_up.is_too_slow() {
             self.note_error("the recording arrives more slowly than the live stream".to_owned());
             return self.give_up(assembly);
         }
-        let timeout = self.settings.given.recording_timeout.min(if found_none { SHORT_TIMEOUT } else { Duration::MAX });
+
+        let timeout = self.settings.given.recording_timeout.min(if found_none {
+            SHORT_TIMEOUT
+        } else {
+            Duration::MAX
+        });
         if waits && now.saturating_sub(self.progress) >= timeout.saturating_sub(DELIVERY_MARGIN) {
             self.give_up(assembly);
         }
@@ -201,21 +254,27 @@ impl Replay {
     }
 
     pub(crate) fn status(&self, assembly: Option<&Assembly>) -> Option<ReplayStatus> {
-        let ((began, at_first), assembly) = (self.began?, assembly?);
+        let (began, at_first) = self.began?;
+        let assembly = assembly?;
         let backlog = assembly.backlog();
         let passed = self.now.saturating_sub(began);
-        // The amount of video replayed is the elapsed time plus the amount by which the worker's lag behind the camera
-        // has shrunk.
+
+        // The amount of video replayed is the elapsed time plus the amount by which the worker's
+        // lag behind the camera has shrunk.
         let covered = passed.as_secs_f64() + at_first.as_secs_f64() - backlog.as_secs_f64();
         let rate = (passed >= RATE_AFTER).then(|| (covered / passed.as_secs_f64()).max(0.0));
         let round = |seconds: f64| (seconds * 10.0).round() / 10.0;
-        Some(ReplayStatus { backlog: Duration::from_secs_f64(round(backlog.as_secs_f64())), rate: rate.map(round) })
+        Some(ReplayStatus {
+            backlog: Duration::from_secs_f64(round(backlog.as_secs_f64())),
+            rate: rate.map(round),
+        })
     }
 
     fn note_progress(&mut self, now: Duration, assembly: &mut Assembly) {
         let frames = assembly.splice.replayed;
         if frames > self.frames {
-            (self.frames, self.busy_since) = (frames, None);
+            self.frames = frames;
+            self.busy_since = None;
             // The replay may have fallen far behind since it last reached the end of the recording.
             let is_behind = assembly.backlog() > self.settings.given.recording_timeout;
             if is_behind {
@@ -235,11 +294,20 @@ impl Replay {
     }
 
     fn give_up(&mut self, assembly: &mut Assembly) {
-        let why = self.last_error.as_deref().unwrap_or("no recording contains the frames");
-        tracing::warn!(why, "frames are lost: they could not be read from the recording");
+        let why = self
+            .last_error
+            .as_deref()
+            .unwrap_or("no recording contains the frames");
+        tracing::warn!(
+            why,
+            "frames are lost: they could not be read from the recording"
+        );
         assembly.abandon();
         self.reading = None;
-        (self.began, self.busy_since, self.waited) = (None, None, false);
+        self.began = None;
+        self.busy_since = None;
+        self.waited = false;
+
         if std::mem::take(&mut self.unknown) {
             self.found_none = Some(self.now);
         }

@@ -1,5 +1,5 @@
-//! The splice: fills gaps in one track with frames from a recording, and then returns to the live frames. It does no
-//! I/O.
+//! The splice: fills gaps in one track with frames from a recording, and then returns to the live
+//! frames. It does no I/O.
 //!
 //! ```text
 //!            a gap, no working leg, or a restarted worker
@@ -11,9 +11,9 @@
 //!          or no recording has the missing frames: report the gap
 //! ```
 //!
-//! Frames are matched by content and order (see `alignment`). Clocks are used only to estimate the length of a gap when
-//! nothing else can. Recorded timestamps can be a few ticks off, because MediaMTX converts them to nanoseconds and
-//! back. `replay` and `playback` do the actual reading.
+//! Frames are matched by content and order (see `alignment`). Clocks are used only to estimate the
+//! length of a gap when nothing else can. Recorded timestamps can be a few ticks off, because
+//! MediaMTX converts them to nanoseconds and back. `replay` and `playback` do the actual reading.
 
 pub(crate) mod alignment;
 mod cursor;
@@ -35,8 +35,8 @@ pub(crate) const TAIL: usize = 64;
 /// The maximum number of live frames used for matching and for measuring jitter.
 const COMPARED: usize = 256;
 
-/// The number of content hashes that are remembered to detect repeated frames. This usually covers 40 seconds, which is
-/// needed because keyframes can be ten seconds apart.
+/// The number of content hashes that are remembered to detect repeated frames. This usually covers
+/// 40 seconds, which is needed because keyframes can be ten seconds apart.
 const HASH_HISTORY: usize = 1024;
 
 /// Rounding can make two timestamps of the same frame differ by up to 1/`ROUNDING` of a second.
@@ -70,37 +70,41 @@ struct Filling<T> {
     number: u64,
     /// The discontinuity that the stitch reported when live frames resumed.
     gap: Option<Discontinuity>,
-    /// True if the application's decoder has just been created. The frames since the last keyframe must then be
-    /// delivered first, marked as decode-only.
+    /// True if the application's decoder has just been created. The frames since the last keyframe
+    /// must then be delivered first, marked as decode-only.
     fresh_decoder: bool,
     /// True if the live frames cannot directly follow the last delivered frame.
     ///
-    /// This is the case after a worker restart, and after live frames were dropped. It is also the case if the legs
-    /// were lost before their frames had caught up with the recorded frames.
+    /// This is the case after a worker restart, and after live frames were dropped. It is also the
+    /// case if the legs were lost before their frames had caught up with the recorded frames.
     restarted: bool,
-    /// True if no frame content matched, so that the recorded frames were placed on the output timeline by their
-    /// capture times only.
+    /// True if no frame content matched, so that the recorded frames were placed on the output
+    /// timeline by their capture times only.
     by_clock: bool,
     /// The number of recorded frames delivered for this gap.
     frames: u64,
-    /// True if the live frames have been aligned with the recording, but are still older than the last recorded frame
-    /// that was delivered.
+    /// True if the live frames have been aligned with the recording, but are still older than the
+    /// last recorded frame that was delivered.
     met: bool,
     abandoned: bool,
-    /// True if a recording is expected to contain both the missing frames and the live frames that are being held back.
+    /// True if a recording is expected to contain both the missing frames and the live frames that
+    /// are being held back.
     promised: bool,
     /// The number of recorded frames received when the end of the recording was last reached.
     at_end: Option<u64>,
-    /// True if reading has just reached the end of the recording, and the recording had grown since reading last
-    /// reached its end. Its last frames are then recent, regardless of their capture times.
+    /// True if reading has just reached the end of the recording, and the recording had grown since
+    /// reading last reached its end. Its last frames are then recent, regardless of their capture
+    /// times.
     is_current: bool,
-    /// If true, live frames are dropped as they arrive instead of being held back, because the recording also contains
-    /// them.
+    /// If true, live frames are dropped as they arrive instead of being held back, because the
+    /// recording also contains them.
     skips_live: bool,
-    /// The losses that the stitch reported among the live frames that were dropped because the recording also has them.
+    /// The losses that the stitch reported among the live frames that were dropped because the
+    /// recording also has them.
     skipped: Undecided,
     cursor: Option<RecordingCursor>,
-    /// Recorded frames that are not delivered yet, because they may turn out to be the same as held-back live frames.
+    /// Recorded frames that are not delivered yet, because they may turn out to be the same as
+    /// held-back live frames.
     ahead: VecDeque<Located<T>>,
 }
 
@@ -109,15 +113,16 @@ struct Filling<T> {
 pub(crate) struct Splice<T> {
     track: usize,
     clock_rate: f64,
-    /// The largest difference, in ticks, that rounding can cause between two timestamps of the same frame. It is
-    /// derived from [`ROUNDING`].
+    /// The largest difference, in ticks, that rounding can cause between two timestamps of the same
+    /// frame. It is derived from [`ROUNDING`].
     rounding: i64,
     tail: VecDeque<DeliveredFrame>,
     /// The content hashes of recently delivered frames, oldest first.
     hashes: VecDeque<u64>,
     /// The offset added to the timestamps of live frames.
     shift: i64,
-    /// The recent live frames, each as its original timestamp (before `shift` is added) and its arrival time.
+    /// The recent live frames, each as its original timestamp (before `shift` is added) and its
+    /// arrival time.
     arrivals: VecDeque<(i64, Duration)>,
     /// True if no live frame has arrived since the last leg was lost.
     is_without_legs: bool,
@@ -130,15 +135,15 @@ pub(crate) struct Splice<T> {
     pub replayed: u64,
     /// The number of packets that the stitch reported as lost but a recording supplied.
     pub repaired_packets: u64,
-    /// The number of switches between legs that the stitch could not confirm as lossless, but that a recording later
-    /// showed to be lossless or repaired.
+    /// The number of switches between legs that the stitch could not confirm as lossless, but that
+    /// a recording later showed to be lossless or repaired.
     pub repaired_switches: u64,
     /// The number of live frames dropped because a recording supplied them.
     pub given_before: u64,
 }
 
-/// Frames and losses that the stitch has counted during a gap that is still being filled. The counts are not final,
-/// because a recording may still supply the lost frames.
+/// Frames and losses that the stitch has counted during a gap that is still being filled. The
+/// counts are not final, because a recording may still supply the lost frames.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Undecided {
     pub frames: u64,
@@ -175,14 +180,21 @@ impl<T> Splice<T> {
         }
     }
 
-    /// Resumes after `tail`, the frames that the worker delivered before it restarted, oldest first.
+    /// Resumes after `tail`, the frames that the worker delivered before it restarted, oldest
+    /// first.
     pub(crate) fn resume(&mut self, tail: impl IntoIterator<Item = DeliveredFrame>) {
         tail.into_iter().for_each(|known| self.remember(known));
         self.begin_filling(|number| {
-            // Assume that a recording exists until an agent reports otherwise. The frames that were missed during the
-            // restart matter more than the live frames that arrive in the meantime.
+            // Assume that a recording exists until an agent reports otherwise. The frames that were
+            // missed during the restart matter more than the live frames that arrive in the
+            // meantime.
             let promised = true;
-            Filling { fresh_decoder: true, restarted: true, promised, ..Filling::new(number, None) }
+            Filling {
+                fresh_decoder: true,
+                restarted: true,
+                promised,
+                ..Filling::new(number, None)
+            }
         });
     }
 
@@ -196,15 +208,36 @@ impl<T> Splice<T> {
     }
 
     pub(crate) fn held_frames(&self) -> impl Iterator<Item = &T> {
-        self.held.iter().filter_map(|held| if let Waiting::Unit(live) = held { Some(&live.frame) } else { None })
+        self.held.iter().filter_map(|held| {
+            if let Waiting::Unit(live) = held {
+                Some(&live.frame)
+            } else {
+                None
+            }
+        })
     }
 
     pub(crate) fn undecided(&self) -> Undecided {
-        let mut all = self.filling.as_ref().map(|filling| filling.skipped).unwrap_or_default();
+        let mut all = self
+            .filling
+            .as_ref()
+            .map(|filling| filling.skipped)
+            .unwrap_or_default();
         let first = self.filling.as_ref().and_then(|filling| filling.gap);
-        let gaps = self.held.iter().filter_map(|held| if let Waiting::Gap(gap) = held { Some(*gap) } else { None });
+        let gaps = self.held.iter().filter_map(|held| {
+            if let Waiting::Gap(gap) = held {
+                Some(*gap)
+            } else {
+                None
+            }
+        });
+
         first.into_iter().chain(gaps).for_each(|gap| all.add(gap));
-        all.frames = self.held.iter().filter(|held| matches!(held, Waiting::Unit(_))).count() as u64;
+        all.frames = self
+            .held
+            .iter()
+            .filter(|held| matches!(held, Waiting::Unit(_)))
+            .count() as u64;
         all
     }
 
@@ -214,28 +247,52 @@ impl<T> Splice<T> {
 
     /// Returns whether a recording should be read.
     pub(crate) fn wants_recording(&self) -> bool {
-        self.filling.as_ref().is_some_and(|filling| !filling.abandoned && !filling.met) && !self.tail.is_empty()
+        self.filling
+            .as_ref()
+            .is_some_and(|filling| !filling.abandoned && !filling.met)
+            && !self.tail.is_empty()
     }
 
     /// Describes what to read from a recording, or returns `None` if nothing is needed.
     pub(crate) fn need(&self) -> Option<Need> {
         let filling = self.filling.as_ref().filter(|_| self.wants_recording())?;
-        let tail = self.tail.iter().chain(filling.ahead.iter().map(|ahead| &ahead.known)).copied().collect();
+        let tail = self
+            .tail
+            .iter()
+            .chain(filling.ahead.iter().map(|ahead| &ahead.known))
+            .copied()
+            .collect();
         let repeating = repeating(self.hashes.iter().copied());
         let waits = !self.held.is_empty();
-        Some(Need { filling: filling.number, tail, repeating, fresh_decoder: filling.fresh_decoder, waits })
+        Some(Need {
+            filling: filling.number,
+            tail,
+            repeating,
+            fresh_decoder: filling.fresh_decoder,
+            waits,
+        })
     }
 
     /// Records that no leg is delivering frames.
     pub(crate) fn lost_legs(&mut self) {
         self.is_without_legs = true;
         match self.filling.take_if(|filling| filling.met) {
-            // The live frames were still catching up with the recording, so go back to reading the recording.
-            Some(Filling { gap, frames, skipped, .. }) => {
+            // The live frames were still catching up with the recording, so go back to reading the
+            // recording.
+            Some(Filling {
+                gap,
+                frames,
+                skipped,
+                ..
+            }) => {
                 self.count_repaired(gap, skipped);
                 self.given_before += self.held.len() as u64;
                 self.held.clear();
-                self.begin_filling(|number| Filling { restarted: true, frames, ..Filling::new(number, None) });
+                self.begin_filling(|number| Filling {
+                    restarted: true,
+                    frames,
+                    ..Filling::new(number, None)
+                });
             }
             None if self.filling.is_none() && !self.tail.is_empty() => {
                 self.begin_filling(|number| Filling::new(number, None));
@@ -244,8 +301,9 @@ impl<T> Splice<T> {
         }
     }
 
-    /// Called after more recorded frames have arrived. If the recording has reached the held-back frames of a leg that
-    /// has since been lost, reading of the recording continues after those frames.
+    /// Called after more recorded frames have arrived. If the recording has reached the held-back
+    /// frames of a leg that has since been lost, reading of the recording continues after those
+    /// frames.
     fn advance(&mut self) {
         self.join();
         if self.is_without_legs {
@@ -264,7 +322,9 @@ impl<T> Splice<T> {
             None if self.tail.is_empty() => self.out.push_back(Out::Gap(gap)),
             None => self.begin_filling(|number| Filling::new(number, Some(gap))),
             Some(filling) if filling.skips_live => filling.skipped.add(gap),
-            Some(filling) if self.held.is_empty() && filling.gap.is_none() => filling.gap = Some(gap),
+            Some(filling) if self.held.is_empty() && filling.gap.is_none() => {
+                filling.gap = Some(gap)
+            }
             Some(_) => self.held.push_back(Waiting::Gap(gap)),
         }
     }
@@ -276,6 +336,7 @@ impl<T> Splice<T> {
         if self.arrivals.len() > COMPARED {
             self.arrivals.pop_front();
         }
+
         if self.filling.is_none() {
             return self.give_live(live);
         }
@@ -294,15 +355,25 @@ impl<T> Splice<T> {
         }
     }
 
-    /// Drops the held-back live frames, because the recording also contains them. Further live frames are dropped until
-    /// [`Splice::caught_up`] is called.
+    /// Drops the held-back live frames, because the recording also contains them. Further live
+    /// frames are dropped until [`Splice::caught_up`] is called.
     ///
     /// Returns false and drops nothing if no recording is known to contain them.
     pub(crate) fn skip_live(&mut self) -> bool {
-        let has_them = |filling: &&mut Filling<T>| filling.promised && !filling.met && !filling.abandoned;
-        let Some(filling) = self.filling.as_mut().filter(has_them) else { return false };
-        (filling.skips_live, filling.restarted) = (true, true);
-        filling.gap.take().into_iter().for_each(|gap| filling.skipped.add(gap));
+        let has_them =
+            |filling: &&mut Filling<T>| filling.promised && !filling.met && !filling.abandoned;
+        let Some(filling) = self.filling.as_mut().filter(has_them) else {
+            return false;
+        };
+
+        filling.skips_live = true;
+        filling.restarted = true;
+        filling
+            .gap
+            .take()
+            .into_iter()
+            .for_each(|gap| filling.skipped.add(gap));
+
         for held in self.held.drain(..) {
             match held {
                 Waiting::Unit(_) => self.given_before += 1,
@@ -312,29 +383,40 @@ impl<T> Splice<T> {
         true
     }
 
-    /// Returns true while the recording is read instead of live frames, which are either buffered or dropped.
+    /// Returns true while the recording is read instead of live frames, which are either buffered
+    /// or dropped.
     pub(crate) fn waits_for_recording(&self) -> bool {
         !self.held.is_empty() || self.skips_live()
     }
 
     fn skips_live(&self) -> bool {
-        self.filling.as_ref().is_some_and(|filling| filling.skips_live)
+        self.filling
+            .as_ref()
+            .is_some_and(|filling| filling.skips_live)
     }
 
     /// Stops dropping live frames. They are buffered again until the recording has filled the gap.
     pub(crate) fn hold_live(&mut self) {
         if let Some(filling) = &mut self.filling {
-            (filling.skips_live, filling.promised, filling.is_current) = (false, false, false);
+            filling.skips_live = false;
+            filling.promised = false;
+            filling.is_current = false;
         }
     }
 
-    /// Notes that the end of the recording was reached. From now on, the held-back live frames either match the
-    /// recorded frames soon or never will.
+    /// Notes that the end of the recording was reached. From now on, the held-back live frames
+    /// either match the recorded frames soon or never will.
     pub(crate) fn caught_up(&mut self) {
         self.hold_live();
-        let Some(filling) = &mut self.filling else { return };
+        let Some(filling) = &mut self.filling else {
+            return;
+        };
+
         let given = filling.frames + filling.ahead.len() as u64;
-        filling.is_current = filling.at_end.replace(given).is_some_and(|before| before < given);
+        filling.is_current = filling
+            .at_end
+            .replace(given)
+            .is_some_and(|before| before < given);
         if filling.is_current {
             self.advance();
         }
@@ -343,9 +425,10 @@ impl<T> Splice<T> {
     /// Stops waiting for a recording. The gap is reported and live frames continue.
     pub(crate) fn abandon(&mut self) {
         if let Some(filling) = &mut self.filling {
-            (filling.abandoned, filling.skips_live) = (true, false);
-            // Discard the recorded frames that have not been delivered. They have the same content as some live frames,
-            // but could not be confirmed to be the same frames.
+            filling.abandoned = true;
+            filling.skips_live = false;
+            // Discard the recorded frames that have not been delivered. They have the same content
+            // as some live frames, but could not be confirmed to be the same frames.
             filling.ahead.clear();
             self.join();
         }
@@ -372,9 +455,16 @@ impl<T> Splice<T> {
 
     fn give_live(&mut self, live: Live<T>) {
         let time = live.time + self.shift;
-        let known = DeliveredFrame { hash: live.hash, time, wall: live.wall };
+        let known = DeliveredFrame {
+            hash: live.hash,
+            time,
+            wall: live.wall,
+        };
         self.remember(known);
-        self.out.push_back(Out::Live { known, frame: live.frame });
+        self.out.push_back(Out::Live {
+            known,
+            frame: live.frame,
+        });
     }
 }
 
@@ -406,10 +496,15 @@ pub(crate) fn repeating(hashes: impl Iterator<Item = u64>) -> Vec<u64> {
     hashes.filter(|hash| !seen.insert(*hash)).collect()
 }
 
-/// Returns the offset in ticks from Unix time to the frames' timestamps. It uses the median, because some timestamps
-/// are hours off.
-pub(crate) fn timestamp_offset(frames: impl Iterator<Item = (i64, Duration)>, clock_rate: f64) -> i64 {
-    let mut zeros: Vec<i64> = frames.map(|(time, wall)| time - (wall.as_secs_f64() * clock_rate) as i64).collect();
+/// Returns the offset in ticks from Unix time to the frames' timestamps. It uses the median,
+/// because some timestamps are hours off.
+pub(crate) fn timestamp_offset(
+    frames: impl Iterator<Item = (i64, Duration)>,
+    clock_rate: f64,
+) -> i64 {
+    let mut zeros: Vec<i64> = frames
+        .map(|(time, wall)| time - (wall.as_secs_f64() * clock_rate) as i64)
+        .collect();
     zeros.sort_unstable();
     zeros.get(zeros.len() / 2).copied().unwrap_or(0)
 }
@@ -417,7 +512,11 @@ pub(crate) fn timestamp_offset(frames: impl Iterator<Item = (i64, Duration)>, cl
 /// Adds `ahead` milliseconds, which may be negative, to `time`.
 pub(crate) fn shifted(time: Duration, ahead: i64) -> Duration {
     let apart = Duration::from_millis(ahead.unsigned_abs());
-    if ahead < 0 { time.saturating_sub(apart) } else { time + apart }
+    if ahead < 0 {
+        time.saturating_sub(apart)
+    } else {
+        time + apart
+    }
 }
 
 #[cfg(test)]

@@ -19,14 +19,16 @@ pub(crate) struct Running {
     pub last_seen: Duration,
     /// True once a media packet has arrived.
     pub flowing: bool,
-    /// When the first packet of the main track arrived. The main track is the first video track, if there is one.
+    /// When the first packet of the main track arrived. The main track is the first video track, if
+    /// there is one.
     pub first_video: Option<Duration>,
-    /// When the latest packet of the main (first video) track arrived, or when the leg was opened if none has arrived.
+    /// When the latest packet of the main (first video) track arrived, or when the leg was opened
+    /// if none has arrived.
     pub last_video: Duration,
 }
 
-/// Returns the next item from any leg, with the leg's index. An item of `None` means that the leg has ended.
-/// Cancel-safe.
+/// Returns the next item from any leg, with the leg's index. An item of `None` means that the leg
+/// has ended. Cancel-safe.
 ///
 /// The newest leg is polled first, because it has to catch up during a handover.
 pub(crate) async fn next_item(legs: &mut [Running]) -> (usize, Option<Result<LegItem, LegError>>) {

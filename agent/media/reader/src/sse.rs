@@ -1,4 +1,5 @@
-//! A parser for server-sent events (WHATWG HTML, section 9.2.6), and the client for an agent's event stream.
+//! A parser for server-sent events (WHATWG HTML, section 9.2.6), and the client for an agent's
+//! event stream.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -28,7 +29,8 @@ pub(crate) struct SseEvent {
     pub data: String,
 }
 
-/// An incremental parser. Lines must end in LF or CR LF. A lone CR, which the standard also allows, is not supported.
+/// An incremental parser. Lines must end in LF or CR LF. A lone CR, which the standard also allows,
+/// is not supported.
 #[derive(Debug, Default)]
 pub(crate) struct SseParser {
     line: Vec<u8>,
@@ -43,8 +45,8 @@ impl SseParser {
     /// Consumes bytes and returns the events that they complete.
     ///
     /// # Errors
-    /// [`TooLarge`] if an event exceeds the limit. The connection must then be closed, because event boundaries are
-    /// lost.
+    /// [`TooLarge`] if an event exceeds the limit. The connection must then be closed, because
+    /// event boundaries are lost.
     pub(crate) fn push(&mut self, bytes: &[u8]) -> Result<Vec<SseEvent>, TooLarge> {
         let mut found = Vec::new();
         for part in bytes.split_inclusive(|byte| *byte == b'\n') {
@@ -58,6 +60,7 @@ impl SseParser {
                 found.extend(self.line(text.trim_end_matches(['\n', '\r'])));
             }
         }
+
         Ok(found)
     }
 
@@ -67,6 +70,7 @@ impl SseParser {
             event.data.pop();
             return (!event.data.is_empty()).then_some(event);
         }
+
         let (field, value) = line.split_once(':').unwrap_or((line, ""));
         let value = value.strip_prefix(' ').unwrap_or(value);
         match field {
@@ -96,8 +100,9 @@ pub(crate) enum SseError {
     Silent(Duration),
 }
 
-/// Opens an agent's event stream, filtered for `workers`. With `None`, or with an older agent, all events are sent.
-/// `last` is the last event ID received from this agent, so that it can replay missed events.
+/// Opens an agent's event stream, filtered for `workers`. With `None`, or with an older agent, all
+/// events are sent. `last` is the last event ID received from this agent, so that it can replay
+/// missed events.
 pub(crate) async fn open(
     http: &reqwest::Client,
     agent: &Url,
@@ -105,17 +110,30 @@ pub(crate) async fn open(
     last: Option<&str>,
 ) -> Result<reqwest::Response, SseError> {
     // Worker IDs contain no characters that need escaping.
-    let names = workers
-        .map_or_else(|| "*".to_owned(), |workers| workers.iter().map(WorkerId::as_str).collect::<Vec<_>>().join(","));
+    let names = workers.map_or_else(
+        || "*".to_owned(),
+        |workers| {
+            workers
+                .iter()
+                .map(WorkerId::as_str)
+                .collect::<Vec<_>>()
+                .join(",")
+        },
+    );
     let url = crate::agent::url(agent, &format!("events?replay={REPLAYED}&workers={names}"));
     let mut request = http.get(url).header("accept", "text/event-stream");
+
     if let Some(id) = last {
         request = request.header("last-event-id", id);
     }
     let answer = tokio::time::timeout(RESPONSE_TIMEOUT, request.send())
         .await
         .map_err(|_| SseError::Silent(RESPONSE_TIMEOUT))??;
-    if answer.status().is_success() { Ok(answer) } else { Err(SseError::Status(answer.status())) }
+    if answer.status().is_success() {
+        Ok(answer)
+    } else {
+        Err(SseError::Status(answer.status()))
+    }
 }
 
 /// Forwards events until the connection fails, and stores the ID of the last event in `last`.
@@ -127,7 +145,9 @@ pub(crate) async fn read(
     let mut body = answer.bytes_stream();
     let mut parser = SseParser::default();
     loop {
-        let bytes = tokio::time::timeout(IDLE, body.next()).await.map_err(|_| SseError::Silent(IDLE))?;
+        let bytes = tokio::time::timeout(IDLE, body.next())
+            .await
+            .map_err(|_| SseError::Silent(IDLE))?;
         for event in parser.push(&bytes.ok_or(SseError::Closed)??)? {
             let id = event.id;
             match serde_json::from_str(&event.data) {
@@ -136,7 +156,9 @@ pub(crate) async fn read(
                     tracing::debug!(name = event.name, %error, "ignoring an event that this version does not know")
                 }
             }
-            // Update the ID only after sending, so that an event is replayed if this future is cancelled.
+
+            // Update the ID only after sending, so that an event is replayed if this future is
+            // cancelled.
             if id.is_some() {
                 *last = id;
             }
@@ -155,8 +177,16 @@ mod tests {
 
     fn expected() -> Vec<SseEvent> {
         vec![
-            SseEvent { name: "drain.notice".into(), id: Some("7".into()), data: "{\"a\":\n1}".into() },
-            SseEvent { name: String::new(), id: Some("8".into()), data: "x".into() },
+            SseEvent {
+                name: "drain.notice".into(),
+                id: Some("7".into()),
+                data: "{\"a\":\n1}".into(),
+            },
+            SseEvent {
+                name: String::new(),
+                id: Some("8".into()),
+                data: "x".into(),
+            },
         ]
     }
 

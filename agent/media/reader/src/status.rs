@@ -18,8 +18,8 @@ pub struct Status {
     pub counters: StitchCounters,
     /// `Some` while frames come from a recording.
     pub replay: Option<ReplayStatus>,
-    /// The longest pause between two frames in the last handover, minus the frame interval. This covers both planned
-    /// moves and lost legs. `None` before the first handover.
+    /// The longest pause between two frames in the last handover, minus the frame interval. This
+    /// covers both planned moves and lost legs. `None` before the first handover.
     pub last_pause: Option<Duration>,
 }
 
@@ -28,7 +28,14 @@ impl Status {
     #[must_use]
     pub fn opening() -> Self {
         let counters = StitchCounters::default();
-        Self { state: State::Opening, leg: None, legs: 0, counters, replay: None, last_pause: None }
+        Self {
+            state: State::Opening,
+            leg: None,
+            legs: 0,
+            counters,
+            replay: None,
+            last_pause: None,
+        }
     }
 }
 
@@ -37,8 +44,8 @@ impl Status {
 pub struct ReplayStatus {
     /// How far the last delivered frame is behind the camera, in steps of 100 ms.
     pub backlog: Duration,
-    /// The average seconds of recording delivered per second. The worker is catching up if this is above 1. `None` for
-    /// the first 200 ms.
+    /// The average seconds of recording delivered per second. The worker is catching up if this is
+    /// above 1. `None` for the first 200 ms.
     pub rate: Option<f64>,
 }
 

@@ -1,5 +1,5 @@
-//! The [`Stream`] handle that applications use. Opening a stream starts the tasks that read frames, send reports to the
-//! fleet and write checkpoints.
+//! The [`Stream`] handle that applications use. Opening a stream starts the tasks that read frames,
+//! send reports to the fleet and write checkpoints.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -32,8 +32,8 @@ const QUEUE: usize = 64;
 /// How long [`Stream::close`] waits for the final checkpoint, and again for the final reports.
 const LAST_REPORTS: Duration = Duration::from_secs(2);
 
-/// The frames of one camera. Dropping the stream closes its connections. [`Stream::close`] also waits for that to
-/// finish.
+/// The frames of one camera. Dropping the stream closes its connections. [`Stream::close`] also
+/// waits for that to finish.
 #[derive(Debug)]
 pub struct Stream {
     items: Items,
@@ -63,19 +63,20 @@ struct CheckpointWriter {
 }
 
 impl Stream {
-    /// Connects to the configured URL, retrying until the first packet arrives or `open_timeout` expires.
+    /// Connects to the configured URL, retrying until the first packet arrives or `open_timeout`
+    /// expires.
     ///
     /// # Errors
     ///
-    /// [`Error::Config`] lists all configuration problems, and [`Error::NotOpened`] describes the last attempts. No
-    /// tasks are left running after an error.
+    /// [`Error::Config`] lists all configuration problems, and [`Error::NotOpened`] describes the
+    /// last attempts. No tasks are left running after an error.
     pub async fn open(config: StreamConfig) -> Result<Self, Error> {
         let span = tracing::info_span!("worker", stream = config.stream);
         Self::connect(config, false).instrument(span).await
     }
 
-    /// Like [`Stream::open`], but returns as soon as a server has answered PLAY. This avoids waiting for the first
-    /// packet, which may be a keyframe that is ten seconds away.
+    /// Like [`Stream::open`], but returns as soon as a server has answered PLAY. This avoids
+    /// waiting for the first packet, which may be a keyframe that is ten seconds away.
     #[doc(hidden)]
     pub async fn open_without_packets(config: StreamConfig) -> Result<Self, Error> {
         let span = tracing::info_span!("worker", stream = config.stream);
@@ -86,11 +87,18 @@ impl Stream {
         let mut settings = CheckedConfig::try_from(config).map_err(Error::Config)?;
         if let Some(follow) = &mut settings.given.follow {
             let known = follow.owner.wait_for(Option::is_some);
-            if !matches!(tokio::time::timeout(settings.given.open_timeout, known).await, Ok(Ok(_))) {
+            if !matches!(
+                tokio::time::timeout(settings.given.open_timeout, known).await,
+                Ok(Ok(_))
+            ) {
                 let why = "the stream has no known owner".to_owned();
-                return Err(Error::NotOpened { after: settings.given.open_timeout, why });
+                return Err(Error::NotOpened {
+                    after: settings.given.open_timeout,
+                    why,
+                });
             }
         }
+
         let http = agent::http_client(&settings.given.trust).map_err(Error::Http)?;
         let names = (settings.worker.to_string(), settings.stream.to_string());
         let (store, start, resuming) = match &settings.given.checkpoints {
@@ -106,28 +114,64 @@ impl Stream {
         let (stop, stopped) = oneshot::channel();
         let (to_status, status) = watch::channel(Status::opening());
         let (to_lag, lag) = watch::channel(Lag::default());
-        // The event subscription ends when the session drops its receiver. The task that sends reports ends when the
-        // session drops its sender.
-        let status_source = StatusSource { status: status.clone(), lag: lag.clone() };
+
+        // The event subscription ends when the session drops its receiver. The task that sends
+        // reports ends when the session drops its sender.
+        let status_source = StatusSource {
+            status: status.clone(),
+            lag: lag.clone(),
+        };
         let events = sharing::join(&settings, &http, status_source);
         let uplink = spawn(uplink::run(settings.clone(), http.clone(), reports));
-        let outlets =
-            Outlets { to_app, reports: to_uplink, status: to_status, lag: to_lag.clone(), ready, without_packets };
+        let outlets = Outlets {
+            to_app,
+            reports: to_uplink,
+            status: to_status,
+            lag: to_lag.clone(),
+            ready,
+            without_packets,
+        };
+
         spawn(access::check(settings.clone(), http.clone()));
         let session = Session::new(settings.clone(), http.clone(), outlets, resuming);
         let session = spawn(session.run(events, stopped));
         let Described { tracks, sdp } = access::opened(&settings, &http, opened).await?;
-        let watched = tracks.iter().find(|track| track.media == "video").or(tracks.first());
+        let watched = tracks
+            .iter()
+            .find(|track| track.media == "video")
+            .or(tracks.first());
         let checkpoints = store.zip(watched.cloned()).map(|(store, track)| {
-            let explicit = settings.given.checkpoints.as_ref().is_some_and(|rules| rules.explicit);
+            let explicit = settings
+                .given
+                .checkpoints
+                .as_ref()
+                .is_some_and(|rules| rules.explicit);
             let (stop, stopped) = watch::channel(());
-            CheckpointWriter { explicit, given: None, stop, task: spawn(store.run(track, stopped)) }
+            CheckpointWriter {
+                explicit,
+                given: None,
+                stop,
+                task: spawn(store.run(track, stopped)),
+            }
         });
+
         let items = match settings.given.latest {
             Some(latest) => Items::Newest(NewestItems::start(latest, &tracks, items, to_lag)),
             None => Items::Every(items),
         };
-        Ok(Self { items, tracks, sdp, status, lag, stop: Some(stop), session, uplink, start, checkpoints, names })
+        Ok(Self {
+            items,
+            tracks,
+            sdp,
+            status,
+            lag,
+            stop: Some(stop),
+            session,
+            uplink,
+            start,
+            checkpoints,
+            names,
+        })
     }
 
     /// Returns the next frame or gap, or `None` after an error. Cancel-safe.
@@ -136,14 +180,15 @@ impl Stream {
     /// [`StreamConfig::latest`] is set.
     ///
     /// # Errors
-    /// [`Error::Gone`], [`Error::TracksChanged`] or [`Error::Checkpoint`]. Any error ends the stream.
+    /// [`Error::Gone`], [`Error::TracksChanged`] or [`Error::Checkpoint`]. Any error ends the
+    /// stream.
     pub async fn next(&mut self) -> Option<Result<Item, Error>> {
         std::future::poll_fn(|context| self.poll(context, false)).await
     }
 
-    /// Like [`Stream::next`], for an application that decodes every frame but uses only the newest. With
-    /// [`StreamConfig::latest`], it returns the frames since the last keyframe (up to 20 s) instead of waiting for the
-    /// next keyframe.
+    /// Like [`Stream::next`], for an application that decodes every frame but uses only the newest.
+    /// With [`StreamConfig::latest`], it returns the frames since the last keyframe (up to 20 s)
+    /// instead of waiting for the next keyframe.
     ///
     /// # Errors
     /// See [`Stream::next`].
@@ -151,7 +196,11 @@ impl Stream {
         std::future::poll_fn(|context| self.poll(context, true)).await
     }
 
-    fn poll(&mut self, context: &mut Context<'_>, decodes: bool) -> Poll<Option<Result<Item, Error>>> {
+    fn poll(
+        &mut self,
+        context: &mut Context<'_>,
+        decodes: bool,
+    ) -> Poll<Option<Result<Item, Error>>> {
         self.finish_given();
         let next = self.items.poll_next(context, decodes);
         if let Poll::Ready(item) = &next {
@@ -167,7 +216,8 @@ impl Stream {
         matches!(&self.items, Items::Every(items) if !items.is_empty())
     }
 
-    /// Returns the position at which the stream started. Without checkpoints, this is always [`Start::Live`].
+    /// Returns the position at which the stream started. Without checkpoints, this is always
+    /// [`Start::Live`].
     #[must_use]
     pub const fn start(&self) -> &Start {
         &self.start
@@ -179,10 +229,14 @@ impl Stream {
         (&self.names.0, &self.names.1)
     }
 
-    /// Marks the previously returned frame as processed, unless the application marks frames itself (`explicit`
-    /// checkpoints).
+    /// Marks the previously returned frame as processed, unless the application marks frames itself
+    /// (`explicit` checkpoints).
     fn finish_given(&mut self) {
-        if let Some(entry) = self.checkpoints.as_mut().filter(|writing| !writing.explicit).and_then(|w| w.given.take())
+        if let Some(entry) = self
+            .checkpoints
+            .as_mut()
+            .filter(|writing| !writing.explicit)
+            .and_then(|w| w.given.take())
         {
             entry.done();
         }
@@ -200,7 +254,8 @@ impl Stream {
         &self.tracks
     }
 
-    /// The SDP of the first leg. With [`StreamConfig::transparent`], its formats are the stream's tracks, in order.
+    /// The SDP of the first leg. With [`StreamConfig::transparent`], its formats are the stream's
+    /// tracks, in order.
     #[doc(hidden)]
     #[must_use]
     pub fn sdp(&self) -> &Description {
@@ -242,8 +297,8 @@ impl Stream {
         self.status.clone()
     }
 
-    /// Closes the connections with TEARDOWN, sends the final reports and returns the counters. This takes at most a few
-    /// seconds. Unread frames are dropped.
+    /// Closes the connections with TEARDOWN, sends the final reports and returns the counters. This
+    /// takes at most a few seconds. Unread frames are dropped.
     pub async fn close(mut self) -> StitchCounters {
         drop(self.stop.take());
         self.items.close();
@@ -255,8 +310,12 @@ impl Stream {
                 task.abort();
             }
         }
+
         let _ = (&mut self.session).await;
-        if tokio::time::timeout(LAST_REPORTS, &mut self.uplink).await.is_err() {
+        if tokio::time::timeout(LAST_REPORTS, &mut self.uplink)
+            .await
+            .is_err()
+        {
             tracing::debug!("the last reports could not be sent");
             self.uplink.abort();
         }

@@ -5,12 +5,12 @@ use mtxfleet_wire::NodeId;
 /// How a worker connects to another node during a drain.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Via {
-    /// Connect directly to the nodes that the drain suggests. The configured URL (usually the load balancer) is used
-    /// only if all of them fail.
+    /// Connect directly to the nodes that the drain suggests. The configured URL (usually the load
+    /// balancer) is used only if all of them fail.
     #[default]
     Direct,
-    /// Always connect through the configured URL, which no longer routes to the draining node. Use this if the worker
-    /// can reach only the load balancer.
+    /// Always connect through the configured URL, which no longer routes to the draining node. Use
+    /// this if the worker can reach only the load balancer.
     StableUrl,
 }
 
@@ -23,7 +23,8 @@ pub(crate) enum Target {
         rtsp: String,
     },
     StableUrl,
-    /// The load balancer's URL, with a request that it choose a different node than for the stream's other readers.
+    /// The load balancer's URL, with a request that it choose a different node than for the
+    /// stream's other readers.
     Apart,
 }
 

@@ -1,7 +1,9 @@
-//! Verifies the targets of move commands, because a worker sends its credentials to whichever node it moves to.
+//! Verifies the targets of move commands, because a worker sends its credentials to whichever node
+//! it moves to.
 //!
-//! Any client with write access to Redis can forge a command. For commands from Redis, the worker therefore accepts
-//! only nodes that an agent lists as fleet members. Commands that come directly from an agent need no verification.
+//! Any client with write access to Redis can forge a command. For commands from Redis, the worker
+//! therefore accepts only nodes that an agent lists as fleet members. Commands that come directly
+//! from an agent need no verification.
 
 use std::collections::{HashSet, VecDeque};
 use std::time::Duration;
@@ -19,16 +21,16 @@ const MAX_AGENTS: usize = 3;
 /// The timeout per agent. It is short because a drain is waiting.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long the list of fleet members is cached. The time is limited because a member's address may later be assigned
-/// to another machine.
+/// How long the list of fleet members is cached. The time is limited because a member's address may
+/// later be assigned to another machine.
 const CACHE_TTL: Duration = Duration::from_secs(60);
 
-/// The minimum interval between two requests for the member list when a command names an unknown node. Such a node may
-/// have just been launched.
+/// The minimum interval between two requests for the member list when a command names an unknown
+/// node. Such a node may have just been launched.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// If no agent responded, requests for the fleet's member list are skipped for this long, so that they do not delay
-/// every move command.
+/// If no agent responded, requests for the fleet's member list are skipped for this long, so that
+/// they do not delay every move command.
 const UNREACHABLE_BACKOFF: Duration = Duration::from_secs(10);
 
 pub(crate) struct TargetVerifier {
@@ -48,18 +50,29 @@ impl TargetVerifier {
             tracing::warn!("{warning_for}");
         }
         let agents = settings.agents.clone().into();
-        Self { http: http.clone(), agents, members: HashSet::new(), asked: None, are_silent: false }
+        Self {
+            http: http.clone(),
+            agents,
+            members: HashSet::new(),
+            asked: None,
+            are_silent: false,
+        }
     }
 
     /// Removes each suggested target node from `legs` that no agent lists as a fleet member.
     pub(crate) async fn check(&mut self, legs: &mut [LegNotice]) {
         self.refresh(legs).await;
-        let why = if self.members.is_empty() { "no agent responds" } else { "no agent knows the node" };
+        let why = if self.members.is_empty() {
+            "no agent responds"
+        } else {
+            "no agent knows the node"
+        };
         for leg in legs {
             leg.candidates.retain(|candidate| {
                 let is_member = self.members.contains(&candidate.rtsp);
                 if !is_member && !self.agents.is_empty() {
-                    let (node, rtsp) = (&candidate.node, &candidate.rtsp);
+                    let node = &candidate.node;
+                    let rtsp = &candidate.rtsp;
                     tracing::warn!(%node, rtsp, why, "ignoring a node from Redis that no agent confirms as a member");
                 }
                 is_member
@@ -67,11 +80,13 @@ impl TargetVerifier {
         }
     }
 
-    /// Refreshes the list of fleet members if necessary. Call this when a drain notice arrives, so that the move
-    /// command that follows is not delayed.
+    /// Refreshes the list of fleet members if necessary. Call this when a drain notice arrives, so
+    /// that the move command that follows is not delayed.
     pub(crate) async fn refresh(&mut self, legs: &[LegNotice]) {
         let are_in = |members: &HashSet<String>| {
-            legs.iter().flat_map(|leg| &leg.candidates).all(|candidate| members.contains(&candidate.rtsp))
+            legs.iter()
+                .flat_map(|leg| &leg.candidates)
+                .all(|candidate| members.contains(&candidate.rtsp))
         };
         let wait = match () {
             () if are_in(&self.members) => CACHE_TTL,
@@ -81,20 +96,24 @@ impl TargetVerifier {
         if legs.is_empty() || self.asked.is_some_and(|asked| asked.elapsed() < wait) {
             return;
         }
+
         let mut members = HashSet::new();
         for _ in 0..self.agents.len().min(MAX_AGENTS) {
             let asked = get::<FleetView>(&self.http, &self.agents[0], "fleet");
             if let Ok(Ok(fleet)) = tokio::time::timeout(REQUEST_TIMEOUT, asked).await {
                 let rtsp = |member: MemberView| member.facts.map(|facts| facts.rtsp);
                 members.extend(fleet.members.into_iter().filter_map(rtsp));
-                // An agent that has just started or is isolated knows few members, so try the next agent.
+                // An agent that has just started or is isolated knows few members, so try the next
+                // agent.
                 if !members.is_empty() && are_in(&members) {
                     break;
                 }
             }
             self.agents.rotate_left(1);
         }
-        (self.asked, self.are_silent) = (Some(Instant::now()), members.is_empty());
+
+        self.asked = Some(Instant::now());
+        self.are_silent = members.is_empty();
         if !members.is_empty() {
             self.members = members;
         }
@@ -106,13 +125,14 @@ fn warning_for(settings: &CheckedConfig) -> Option<&'static str> {
     match &settings.redis {
         _ if !settings.agents.is_empty() || settings.given.follow.is_some() => None,
         None => Some(
-            "neither `agents` nor `redis` is set, so this worker receives no drain notices: each drain will \
-             wait for it until the deadline and then disconnect it",
+            "neither `agents` nor `redis` is set, so this worker receives no drain notices: \
+             each drain will wait for it until the deadline and then disconnect it",
         ),
         Some(_) if settings.given.via == Via::StableUrl => None,
         Some(_) => Some(
-            "`agents` is not set, so nodes named in Redis cannot be verified: this worker will move through \
-             the stable URL during drains, and will lose frames when a pulled camera changes node",
+            "`agents` is not set, so nodes named in Redis cannot be verified: this worker will \
+             move through the stable URL during drains, and will lose frames when a pulled \
+             camera changes node",
         ),
     }
 }
@@ -142,23 +162,45 @@ mod tests {
                     "http": "", "version": "", "started": 0 });
                 json!({ "node": name, "liveness": "alive", "facts": facts, "load": null })
             };
-            let members: Vec<Value> = members.lock().expect("not poisoned").iter().map(member).collect();
-            std::future::ready(axum::Json(json!({ "cluster": "lab", "seen_by": "d1", "at": 0, "members": members })))
+            let members: Vec<Value> = members
+                .lock()
+                .expect("not poisoned")
+                .iter()
+                .map(member)
+                .collect();
+
+            std::future::ready(axum::Json(
+                json!({ "cluster": "lab", "seen_by": "d1", "at": 0, "members": members }),
+            ))
         };
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
+
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0")
+            .await
+            .expect("a port");
         let url = format!("http://{}", listener.local_addr().expect("bound"));
-        tokio::spawn(async { axum::serve(listener, axum::Router::new().route("/v1/fleet", get(fleet))).await });
+        tokio::spawn(async {
+            axum::serve(listener, axum::Router::new().route("/v1/fleet", get(fleet))).await
+        });
         (url, asked)
     }
 
     fn verifier(agents: Vec<String>) -> TargetVerifier {
-        let config = StreamConfig { agents, ..StreamConfig::new("cam1", "w", "rtsp://127.0.0.1:1", "lab") };
-        TargetVerifier::new(&CheckedConfig::try_from(config).expect("valid"), &reqwest::Client::new())
+        let config = StreamConfig {
+            agents,
+            ..StreamConfig::new("cam1", "w", "rtsp://127.0.0.1:1", "lab")
+        };
+        TargetVerifier::new(
+            &CheckedConfig::try_from(config).expect("valid"),
+            &reqwest::Client::new(),
+        )
     }
 
     fn order(to: &[&str]) -> [LegNotice; 1] {
-        let candidate =
-            |name: &&str| Candidate { node: name.parse().expect("valid"), rtsp: format!("{name}:8554"), warm: true };
+        let candidate = |name: &&str| Candidate {
+            node: name.parse().expect("valid"),
+            rtsp: format!("{name}:8554"),
+            warm: true,
+        };
         [LegNotice {
             leg: "l1".parse().expect("valid"),
             worker: "w".parse().expect("valid"),
@@ -171,7 +213,11 @@ mod tests {
     async fn left(verifier: &mut TargetVerifier, to: &[&str]) -> Vec<String> {
         let mut legs = order(to);
         verifier.check(&mut legs).await;
-        legs[0].candidates.iter().map(|candidate| candidate.node.to_string()).collect()
+        legs[0]
+            .candidates
+            .iter()
+            .map(|candidate| candidate.node.to_string())
+            .collect()
     }
 
     #[tokio::test]
@@ -179,17 +225,27 @@ mod tests {
         let members = Members::new(Mutex::new(vec!["d1", "d2"]));
         let (agent, asked) = mock_agent(Arc::clone(&members)).await;
         let asked = || *asked.lock().expect("not poisoned");
+
         // The first agent is unreachable.
         let mut verifier = verifier(vec!["http://127.0.0.1:1".to_owned(), agent]);
         verifier.refresh(&order(&["d2"])).await;
         assert_eq!(asked(), 1, "the notice triggers a lookup");
         assert_eq!(left(&mut verifier, &["d2"]).await, ["d2"]);
         assert_eq!(asked(), 1, "the command uses the cached list");
+
         members.lock().expect("not poisoned").push("d3");
         verifier.asked = Some(Instant::now());
-        assert_eq!(left(&mut verifier, &["d2", "unknown", "d3"]).await, ["d2"], "lookups are rate-limited");
+        assert_eq!(
+            left(&mut verifier, &["d2", "unknown", "d3"]).await,
+            ["d2"],
+            "lookups are rate-limited"
+        );
+
         verifier.asked = Instant::now().checked_sub(RETRY_INTERVAL);
-        assert_eq!(left(&mut verifier, &["d2", "unknown", "d3"]).await, ["d2", "d3"]);
+        assert_eq!(
+            left(&mut verifier, &["d2", "unknown", "d3"]).await,
+            ["d2", "d3"]
+        );
         assert_eq!(asked(), 2);
     }
 
@@ -197,10 +253,22 @@ mod tests {
     fn missing_agents_cause_a_warning() {
         let lacks = |redis: Option<&str>, agents: &[&str]| {
             let config = StreamConfig::new("cam1", "w", "rtsp://127.0.0.1:1", "lab");
-            let (redis, agents) = (redis.map(str::to_owned), agents.iter().map(|&agent| agent.to_owned()).collect());
-            warning_for(&CheckedConfig::try_from(StreamConfig { redis, agents, ..config }).expect("valid"))
+            let redis = redis.map(str::to_owned);
+            let agents = agents.iter().map(|&agent| agent.to_owned()).collect();
+            warning_for(
+                &CheckedConfig::try_from(StreamConfig {
+                    redis,
+                    agents,
+                    ..config
+                })
+                .expect("valid"),
+            )
         };
-        assert!(lacks(None, &[]).is_some_and(|warning_for| warning_for.contains("receives no drain notices")));
+
+        assert!(
+            lacks(None, &[])
+                .is_some_and(|warning_for| warning_for.contains("receives no drain notices"))
+        );
         assert!(
             lacks(Some("redis://127.0.0.1:1"), &[])
                 .is_some_and(|warning_for| warning_for.contains("cannot be verified"))
@@ -211,7 +279,17 @@ mod tests {
     #[tokio::test]
     async fn no_node_is_accepted_without_an_agent() {
         let _ = rustls::crypto::ring::default_provider().install_default();
-        assert_eq!(left(&mut verifier(Vec::new()), &["d1"]).await, [] as [&str; 0]);
-        assert_eq!(left(&mut verifier(vec!["http://127.0.0.1:1".to_owned()]), &["d1"]).await, [] as [&str; 0]);
+        assert_eq!(
+            left(&mut verifier(Vec::new()), &["d1"]).await,
+            [] as [&str; 0]
+        );
+        assert_eq!(
+            left(
+                &mut verifier(vec!["http://127.0.0.1:1".to_owned()]),
+                &["d1"]
+            )
+            .await,
+            [] as [&str; 0]
+        );
     }
 }

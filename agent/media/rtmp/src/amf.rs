@@ -26,13 +26,23 @@ pub(crate) enum Value<'a> {
 
 impl<'a> Value<'a> {
     pub(crate) const fn as_bytes(&self) -> Option<&'a [u8]> {
-        if let Self::String(bytes) = *self { Some(bytes) } else { None }
+        if let Self::String(bytes) = *self {
+            Some(bytes)
+        } else {
+            None
+        }
     }
 
     /// Returns the value of an object's string property.
     pub(crate) fn property(&self, name: &str) -> Option<&'a [u8]> {
-        let Self::Object(properties) = self else { return None };
-        properties.iter().find(|(key, _)| *key == name.as_bytes())?.1.as_bytes()
+        let Self::Object(properties) = self else {
+            return None;
+        };
+        properties
+            .iter()
+            .find(|(key, _)| *key == name.as_bytes())?
+            .1
+            .as_bytes()
     }
 }
 
@@ -46,10 +56,17 @@ fn value<'a>(input: &mut &'a [u8], depth: usize) -> Option<Value<'a>> {
         STRING => return string(input, 2).map(Value::String),
         LONG_STRING => return string(input, 4).map(Value::String),
         OBJECT => return object(input, depth),
-        ECMA_ARRAY => return input.try_get_u32().ok().and_then(|_count| object(input, depth)),
+        ECMA_ARRAY => {
+            return input
+                .try_get_u32()
+                .ok()
+                .and_then(|_count| object(input, depth));
+        }
         STRICT_ARRAY => {
             let count = input.try_get_u32().ok()?;
-            return (0..count).try_for_each(|_| value(input, depth + 1).map(drop)).map(|()| Value::Other);
+            return (0..count)
+                .try_for_each(|_| value(input, depth + 1).map(drop))
+                .map(|()| Value::Other);
         }
         NULL | UNDEFINED => 0,
         BOOLEAN => 1,
@@ -57,6 +74,7 @@ fn value<'a>(input: &mut &'a [u8], depth: usize) -> Option<Value<'a>> {
         DATE => 10,
         _ => return None,
     };
+
     input.split_off(..skipped).map(|_| Value::Other)
 }
 

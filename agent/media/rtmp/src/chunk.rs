@@ -1,17 +1,20 @@
-//! Reassembles messages from one direction of an RTMP connection (section 5.3). Where implementations disagree, this
-//! reader follows MediaMTX, so that a publisher gets the same result with and without the balancer.
+//! Reassembles messages from one direction of an RTMP connection (section 5.3). Where
+//! implementations disagree, this reader follows MediaMTX, so that a publisher gets the same result
+//! with and without the balancer.
 
 use bytes::Buf;
 use serde::{Deserialize, Serialize};
 
 use crate::HANDSHAKE_BYTES;
 use crate::message::{
-    ABORT, ACKNOWLEDGEMENT, EXTENDED_TIMESTAMP, MAX_MESSAGE_BYTES, Message, SET_CHUNK_SIZE, WINDOW_SIZE,
+    ABORT, ACKNOWLEDGEMENT, EXTENDED_TIMESTAMP, MAX_MESSAGE_BYTES, Message, SET_CHUNK_SIZE,
+    WINDOW_SIZE,
 };
 
 const INITIAL_CHUNK_SIZE: u32 = 128;
 
-/// The maximum number of RTMP chunk streams on one connection. MediaMTX accepts 62, and encoders use fewer than ten.
+/// The maximum number of RTMP chunk streams on one connection. MediaMTX accepts 62, and encoders
+/// use fewer than ten.
 const MAX_CHUNK_STREAMS: usize = 64;
 
 /// The limit for the incomplete messages of all chunk streams together.
@@ -37,8 +40,8 @@ impl From<ChunkError> for std::io::Error {
     }
 }
 
-/// The reader for the bytes that follow the handshake. It is sent to a new process in a handover, so the field names
-/// must not change.
+/// The reader for the bytes that follow the handshake. It is sent to a new process in a handover,
+/// so the field names must not change.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ChunkReader {
     chunk_size: u32,
@@ -77,14 +80,24 @@ impl Default for ChunkReader {
 
 impl ChunkReader {
     pub(crate) const fn with_chunk_size(chunk_size: u32) -> Self {
-        Self { chunk_size, streams: Vec::new(), received: HANDSHAKE_BYTES as u64, window: 0, acknowledged: 0 }
+        Self {
+            chunk_size,
+            streams: Vec::new(),
+            received: HANDSHAKE_BYTES as u64,
+            window: 0,
+            acknowledged: 0,
+        }
     }
 
-    /// Consumes whole chunks from `input` until a message is complete. Returns `None` if more input is needed.
+    /// Consumes whole chunks from `input` until a message is complete. Returns `None` if more input
+    /// is needed.
     ///
     /// # Errors
     /// Fails if the input is not a valid chunk stream. The reader is then unusable.
-    pub fn read(&mut self, input: &mut (impl Buf + AsRef<[u8]>)) -> Result<Option<Message>, ChunkError> {
+    pub fn read(
+        &mut self,
+        input: &mut (impl Buf + AsRef<[u8]>),
+    ) -> Result<Option<Message>, ChunkError> {
         while let Some((length, message)) = self.read_chunk(input.as_ref())? {
             input.advance(length);
             self.received += length as u64;
@@ -102,42 +115,68 @@ impl ChunkReader {
 
     /// Returns the acknowledgement that the peer expects by now, if any (section 5.4.3).
     pub fn take_acknowledgement(&mut self) -> Option<Message> {
-        (self.window > 0 && self.received - self.acknowledged >= u64::from(self.window)).then(|| {
-            self.acknowledged = self.received;
-            Message::control(ACKNOWLEDGEMENT, &(self.received as u32).to_be_bytes())
-        })
+        (self.window > 0 && self.received - self.acknowledged >= u64::from(self.window)).then(
+            || {
+                self.acknowledged = self.received;
+                Message::control(ACKNOWLEDGEMENT, &(self.received as u32).to_be_bytes())
+            },
+        )
     }
 
-    /// Returns the length of the first chunk and the message that it completes, or `None` if the chunk is incomplete.
+    /// Returns the length of the first chunk and the message that it completes, or `None` if the
+    /// chunk is incomplete.
     fn read_chunk(&mut self, input: &[u8]) -> Result<Option<(usize, Option<Message>)>, ChunkError> {
         let mut rest = input;
-        let Some((format, id)) = basic_header(&mut rest) else { return Ok(None) };
+        let Some((format, id)) = basic_header(&mut rest) else {
+            return Ok(None);
+        };
+
         let index = self.streams.iter().position(|stream| stream.id == id);
         let (previous, received) = match index.map(|index| &self.streams[index]) {
             Some(stream) => (stream.header, stream.body.len()),
             None if format != 0 => return Err(ChunkError::NoHeader(id)),
-            None if self.streams.len() >= MAX_CHUNK_STREAMS => return Err(ChunkError::TooManyStreams),
+            None if self.streams.len() >= MAX_CHUNK_STREAMS => {
+                return Err(ChunkError::TooManyStreams);
+            }
             None => (Header::default(), 0),
         };
         if received > 0 && format != 3 {
             return Err(ChunkError::Interrupted(id));
         }
-        let Some(header) = previous.next(format, received > 0, &mut rest) else { return Ok(None) };
+        let Some(header) = previous.next(format, received > 0, &mut rest) else {
+            return Ok(None);
+        };
         if header.length > MAX_MESSAGE_BYTES {
             return Err(ChunkError::MessageSize(header.length));
         }
+
         let missing = header.length as usize - received;
-        let Some(data) = rest.split_off(..missing.min(self.chunk_size as usize)) else { return Ok(None) };
-        if self.streams.iter().map(|stream| stream.body.len()).sum::<usize>() + data.len() > MAX_INCOMPLETE_BYTES {
+        let Some(data) = rest.split_off(..missing.min(self.chunk_size as usize)) else {
+            return Ok(None);
+        };
+        if self
+            .streams
+            .iter()
+            .map(|stream| stream.body.len())
+            .sum::<usize>()
+            + data.len()
+            > MAX_INCOMPLETE_BYTES
+        {
             return Err(ChunkError::TooManyStreams);
         }
+
         let index = index.unwrap_or_else(|| {
-            self.streams.push(ChunkStream { id, header, body: Vec::new() });
+            self.streams.push(ChunkStream {
+                id,
+                header,
+                body: Vec::new(),
+            });
             self.streams.len() - 1
         });
         let stream = &mut self.streams[index];
         stream.header = header;
         stream.body.extend_from_slice(data);
+
         let message = (data.len() == missing).then(|| Message {
             kind: header.kind,
             timestamp: header.timestamp,
@@ -149,20 +188,28 @@ impl ChunkReader {
 
     /// Applies a protocol control message (section 5.4).
     fn apply(&mut self, message: &Message) -> Result<(), ChunkError> {
-        match (message.kind, message.body.first_chunk().copied().map(u32::from_be_bytes)) {
+        match (
+            message.kind,
+            message.body.first_chunk().copied().map(u32::from_be_bytes),
+        ) {
             (SET_CHUNK_SIZE, Some(size @ 1..=MAX_MESSAGE_BYTES)) => self.chunk_size = size,
             (SET_CHUNK_SIZE, _) => return Err(ChunkError::ChunkSize),
             (ABORT, Some(id)) => {
-                if let Some(stream) = self.streams.iter_mut().find(|stream| stream.id == id && !stream.body.is_empty())
+                if let Some(stream) = self
+                    .streams
+                    .iter_mut()
+                    .find(|stream| stream.id == id && !stream.body.is_empty())
                 {
                     stream.body = Vec::new();
-                    // MediaMTX also forgets the length, which decides where a following chunk without one ends.
+                    // MediaMTX also forgets the length, which decides where a following chunk
+                    // without one ends.
                     stream.header.length = 0;
                 }
             }
             (WINDOW_SIZE, Some(window)) => self.window = window,
             _ => {}
         }
+
         Ok(())
     }
 }
@@ -179,18 +226,23 @@ fn basic_header(input: &mut &[u8]) -> Option<(u8, u32)> {
 }
 
 impl Header {
-    /// Reads the message header of the next chunk (section 5.3.1.2). Returns `None` if it is incomplete.
+    /// Reads the message header of the next chunk (section 5.3.1.2). Returns `None` if it is
+    /// incomplete.
     fn next(mut self, format: u8, continues_message: bool, input: &mut &[u8]) -> Option<Self> {
         if format == 3 {
             if self.is_extended {
                 input.try_get_u32().ok()?;
             }
-            self.timestamp = self.timestamp.wrapping_add(if continues_message { 0 } else { self.delta });
+            self.timestamp =
+                self.timestamp
+                    .wrapping_add(if continues_message { 0 } else { self.delta });
             return Some(self);
         }
+
         let mut time = input.try_get_uint(3).ok()? as u32;
         if format <= 1 {
-            (self.length, self.kind) = (input.try_get_uint(3).ok()? as u32, input.try_get_u8().ok()?);
+            (self.length, self.kind) =
+                (input.try_get_uint(3).ok()? as u32, input.try_get_u8().ok()?);
         }
         if format == 0 {
             self.stream = input.try_get_u32_le().ok()?;
@@ -198,10 +250,15 @@ impl Header {
         if time == EXTENDED_TIMESTAMP {
             time = input.try_get_u32().ok()?;
         }
+
         self.is_extended = time >= EXTENDED_TIMESTAMP;
-        // After a format 0 header, the RTMP specification uses its absolute timestamp as the delta for the next chunk.
-        // MediaMTX uses zero, so do the same.
-        (self.timestamp, self.delta) = if format == 0 { (time, 0) } else { (self.timestamp.wrapping_add(time), time) };
+        // After a format 0 header, the RTMP specification uses its absolute timestamp as the delta
+        // for the next chunk. MediaMTX uses zero, so do the same.
+        (self.timestamp, self.delta) = if format == 0 {
+            (time, 0)
+        } else {
+            (self.timestamp.wrapping_add(time), time)
+        };
         Some(self)
     }
 }

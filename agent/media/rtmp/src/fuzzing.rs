@@ -7,9 +7,14 @@ use crate::{ChunkReader, Commands, Message, Status, Tag};
 /// # Panics
 /// Panics if encoding a message changes it.
 pub fn rtmp(mut bytes: &[u8]) {
-    let (mut reader, mut commands) = (ChunkReader::default(), Commands::default());
+    let mut reader = ChunkReader::default();
+    let mut commands = Commands::default();
     while let Ok(Some(message)) = reader.read(&mut bytes) {
-        _ = (commands.observe(&message), Status::of(&message), Tag::of(&message));
+        _ = (
+            commands.observe(&message),
+            Status::of(&message),
+            Tag::of(&message),
+        );
         _ = (message.ping_response(), reader.take_acknowledgement());
         assert_eq!(Message::decode_all(&message.encode()).next(), Some(message));
     }

@@ -1,7 +1,8 @@
-//! Parses as much of RTMP as the balancer needs to forward a publisher's messages unchanged. It does no I/O.
+//! Parses as much of RTMP as the balancer needs to forward a publisher's messages unchanged. It
+//! does no I/O.
 //!
-//! No RTMP library is used, because the balancer must read chunks exactly as MediaMTX does and must send the parser's
-//! state to a new process during an upgrade.
+//! No RTMP library is used, because the balancer must read chunks exactly as MediaMTX does and must
+//! send the parser's state to a new process during an upgrade.
 //!
 //! - `chunk` reassembles [`Message`]s from the chunk stream.
 //! - `command` finds the stream that a client asks for and the server's response, using `amf`.

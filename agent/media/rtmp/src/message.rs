@@ -1,5 +1,5 @@
-//! An RTMP message, and its encoding as a single chunk with a full header. Such a chunk does not depend on earlier
-//! chunks, so the same bytes can be sent to any server, starting at any message.
+//! An RTMP message, and its encoding as a single chunk with a full header. Such a chunk does not
+//! depend on earlier chunks, so the same bytes can be sent to any server, starting at any message.
 
 use bytes::{BufMut as _, Bytes};
 use serde::{Deserialize, Serialize};
@@ -51,13 +51,23 @@ impl Message {
     }
 
     pub(crate) fn control(kind: u8, body: &[u8]) -> Self {
-        Self { kind, body: body.to_vec(), ..Self::default() }
+        Self {
+            kind,
+            body: body.to_vec(),
+            ..Self::default()
+        }
     }
 
     /// Returns the response if this message is a ping request.
     pub fn ping_response(&self) -> Option<Self> {
-        let time = self.body.strip_prefix(&PING_REQUEST).filter(|time| self.kind == USER_CONTROL && time.len() == 4)?;
-        Some(Self::control(USER_CONTROL, &[&PING_RESPONSE[..], time].concat()))
+        let time = self
+            .body
+            .strip_prefix(&PING_REQUEST)
+            .filter(|time| self.kind == USER_CONTROL && time.len() == 4)?;
+        Some(Self::control(
+            USER_CONTROL,
+            &[&PING_RESPONSE[..], time].concat(),
+        ))
     }
 
     pub fn is_ping_response(&self) -> bool {
@@ -73,11 +83,15 @@ impl Message {
         matches!(self.kind, AUDIO | VIDEO)
     }
 
-    /// Encodes the message as one chunk. Unless the body has at most 128 bytes, the peer must have received
-    /// [`Self::max_chunk_size`].
+    /// Encodes the message as one chunk. Unless the body has at most 128 bytes, the peer must have
+    /// received [`Self::max_chunk_size`].
     pub fn encode(&self) -> Bytes {
         let mut bytes = Vec::with_capacity(16 + self.body.len());
-        bytes.put_u8(if self.is_control() { CONTROL_CHUNK_STREAM } else { OTHER_CHUNK_STREAM });
+        bytes.put_u8(if self.is_control() {
+            CONTROL_CHUNK_STREAM
+        } else {
+            OTHER_CHUNK_STREAM
+        });
         bytes.put_uint(self.timestamp.min(EXTENDED_TIMESTAMP).into(), 3);
         bytes.put_uint(self.body.len() as u64, 3);
         bytes.put_u8(self.kind);
@@ -85,6 +99,7 @@ impl Message {
         if self.timestamp >= EXTENDED_TIMESTAMP {
             bytes.put_u32(self.timestamp);
         }
+
         bytes.put_slice(&self.body);
         bytes.into()
     }

@@ -1,5 +1,6 @@
-//! Classifies audio, video and data messages by the FLV tag header at the start of their body. It understands legacy
-//! FLV (FLV specification 10.1, annex E.4) and Enhanced RTMP v2, and does not read the coded data.
+//! Classifies audio, video and data messages by the FLV tag header at the start of their body. It
+//! understands legacy FLV (FLV specification 10.1, annex E.4) and Enhanced RTMP v2, and does not
+//! read the coded data.
 
 use crate::amf;
 use crate::message::{AUDIO, DATA, Message, VIDEO};
@@ -52,17 +53,26 @@ pub struct Tag<'a> {
 }
 
 impl<'a> Tag<'a> {
-    /// Parses the FLV tag header of an audio, video or metadata message. Returns `None` for any other content, and for
-    /// a message that carries several tracks.
+    /// Parses the FLV tag header of an audio, video or metadata message. Returns `None` for any
+    /// other content, and for a message that carries several tracks.
     pub fn of(message: &'a Message) -> Option<Self> {
         match message.kind {
             VIDEO => Self::video(&message.body),
             AUDIO => Self::audio(&message.body),
             DATA => {
                 let mut names = amf::values(&message.body).take(2);
-                let (track, content) = (Track::Data, Content::Metadata);
-                let tag = Self { track, content, is_enhanced: false, is_h264: false, data: &message.body };
-                names.any(|name| name.as_bytes() == Some(b"onMetaData")).then_some(tag)
+                let track = Track::Data;
+                let content = Content::Metadata;
+                let tag = Self {
+                    track,
+                    content,
+                    is_enhanced: false,
+                    is_h264: false,
+                    data: &message.body,
+                };
+                names
+                    .any(|name| name.as_bytes() == Some(b"onMetaData"))
+                    .then_some(tag)
             }
             _ => None,
         }
@@ -76,10 +86,17 @@ impl<'a> Tag<'a> {
             let has_offset = packet_type == CODED_FRAMES && matches!(codec, b"avc1" | b"hvc1");
             (packet_type, id, codec == b"avc1", has_offset, data)
         } else {
-            let (packet_type, data) = rest.split_first().filter(|(packet_type, _)| **packet_type <= CODED_FRAMES)?;
+            let (packet_type, data) = rest
+                .split_first()
+                .filter(|(packet_type, _)| **packet_type <= CODED_FRAMES)?;
             (*packet_type, 0, first & 0x0f == H264, true, data)
         };
-        let offset = if has_offset { data.split_off(..3)? } else { &[0, 0, 0][..] };
+
+        let offset = if has_offset {
+            data.split_off(..3)?
+        } else {
+            &[0, 0, 0][..]
+        };
         let content = match packet_type {
             SEQUENCE_START => Content::SequenceHeader,
             TRACK_METADATA => Content::Metadata,
@@ -89,23 +106,43 @@ impl<'a> Tag<'a> {
             },
             _ => return None,
         };
-        Some(Self { track: Track::Video(id), content, is_enhanced, is_h264, data })
+
+        Some(Self {
+            track: Track::Video(id),
+            content,
+            is_enhanced,
+            is_h264,
+            data,
+        })
     }
 
     fn audio(body: &'a [u8]) -> Option<Self> {
         let (first, rest) = body.split_first()?;
         let (packet_type, id, data) = match first >> 4 {
-            ENHANCED_AUDIO => enhanced_header(body, AUDIO_MULTITRACK).map(|(kind, _, id, data)| (kind, id, data))?,
-            AAC => rest.split_first().map(|(packet_type, data)| (*packet_type, 0, data))?,
+            ENHANCED_AUDIO => enhanced_header(body, AUDIO_MULTITRACK)
+                .map(|(kind, _, id, data)| (kind, id, data))?,
+            AAC => rest
+                .split_first()
+                .map(|(packet_type, data)| (*packet_type, 0, data))?,
             _ => (CODED_FRAMES, 0, rest),
         };
         let content = match packet_type {
             SEQUENCE_START => Content::SequenceHeader,
             TRACK_METADATA => Content::Metadata,
-            CODED_FRAMES => Content::Frame { is_keyframe: false, composition_offset: 0 },
+            CODED_FRAMES => Content::Frame {
+                is_keyframe: false,
+                composition_offset: 0,
+            },
             _ => return None,
         };
-        Some(Self { track: Track::Audio(id), content, is_enhanced: first >> 4 == ENHANCED_AUDIO, is_h264: false, data })
+
+        Some(Self {
+            track: Track::Audio(id),
+            content,
+            is_enhanced: first >> 4 == ENHANCED_AUDIO,
+            is_h264: false,
+            data,
+        })
     }
 }
 
@@ -113,12 +150,16 @@ impl<'a> Tag<'a> {
 fn enhanced_header(body: &[u8], multitrack: u8) -> Option<(u8, &[u8; 4], u8, &[u8])> {
     let (first, rest) = body.split_first()?;
     if first & 0x0f != multitrack {
-        return rest.split_first_chunk().map(|(codec, data)| (first & 0x0f, codec, 0, data));
+        return rest
+            .split_first_chunk()
+            .map(|(codec, data)| (first & 0x0f, codec, 0, data));
     }
+
     // The upper four bits are zero if the message has one track.
     let (packet_type, rest) = rest.split_first().filter(|(byte, _)| **byte >> 4 == 0)?;
     let (codec, rest) = rest.split_first_chunk()?;
-    rest.split_first().map(|(id, data)| (*packet_type, codec, *id, data))
+    rest.split_first()
+        .map(|(id, data)| (*packet_type, codec, *id, data))
 }
 
 #[cfg(test)]
@@ -129,7 +170,10 @@ mod tests {
 
     #[test]
     fn legacy_enhanced_and_multitrack_headers_are_classified() {
-        let frame = |is_keyframe, composition_offset| Content::Frame { is_keyframe, composition_offset };
+        let frame = |is_keyframe, composition_offset| Content::Frame {
+            is_keyframe,
+            composition_offset,
+        };
         let cases: [(u8, &[u8], Track, Content); 14] = [
             (VIDEO, b"\x17\0\0\0\0", Video(0), SequenceHeader),
             (VIDEO, b"\x17\x01\0\0\x50", Video(0), frame(true, 80)),
@@ -139,19 +183,37 @@ mod tests {
             (VIDEO, b"\xa1hvc1\0\0\x28", Video(0), frame(false, 40)),
             (VIDEO, b"\x93hvc1", Video(0), frame(true, 0)),
             (VIDEO, b"\xd4hvc1", Video(0), Metadata),
-            (VIDEO, b"\x96\x01avc1\x02\0\0\x28", Video(2), frame(true, 40)),
+            (
+                VIDEO,
+                b"\x96\x01avc1\x02\0\0\x28",
+                Video(2),
+                frame(true, 40),
+            ),
             (AUDIO, b"\xaf\0", Audio(0), SequenceHeader),
             (AUDIO, b"\x72", Audio(0), frame(false, 0)),
             (AUDIO, b"\x90Opus", Audio(0), SequenceHeader),
             (AUDIO, b"\x94Opus", Audio(0), Metadata),
             (AUDIO, b"\x95\0mp4a\x01", Audio(1), SequenceHeader),
         ];
+
         for (kind, header, track, content) in cases {
-            let message = Message { kind, body: [header, b"data"].concat(), ..Message::default() };
+            let message = Message {
+                kind,
+                body: [header, b"data"].concat(),
+                ..Message::default()
+            };
             let found = Tag::of(&message).map(|tag| (tag.track, tag.content, tag.data));
             assert_eq!(found, Some((track, content, &b"data"[..])), "{header:x?}");
+
             for length in 0..header.len() {
-                assert_eq!(Tag::of(&Message { body: header[..length].to_vec(), ..message }), None, "{header:x?}");
+                assert_eq!(
+                    Tag::of(&Message {
+                        body: header[..length].to_vec(),
+                        ..message
+                    }),
+                    None,
+                    "{header:x?}"
+                );
             }
         }
     }
@@ -159,7 +221,10 @@ mod tests {
     #[test]
     fn only_on_meta_data_describes_the_stream() {
         let track = |body: &[u8]| Tag::of(&Message::control(DATA, body)).map(|tag| tag.track);
-        assert_eq!(track(b"\x02\0\x0d@setDataFrame\x02\0\x0aonMetaData\x05"), Some(Track::Data));
+        assert_eq!(
+            track(b"\x02\0\x0d@setDataFrame\x02\0\x0aonMetaData\x05"),
+            Some(Track::Data)
+        );
         assert_eq!(track(b"\x02\0\x0aonCuePoint\x05"), None);
     }
 }

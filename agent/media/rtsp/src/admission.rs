@@ -1,8 +1,8 @@
 //! Hands out the balancer's connection slots.
 //!
-//! A connection is unauthenticated until a node has accepted its client. An unauthenticated connection has one deadline
-//! for its whole handshake, and is evicted if a new connection arrives while the balancer is full. Viewers cannot take
-//! the slots that are reserved for cameras.
+//! A connection is unauthenticated until a node has accepted its client. An unauthenticated
+//! connection has one deadline for its whole handshake, and is evicted if a new connection arrives
+//! while the balancer is full. Viewers cannot take the slots that are reserved for cameras.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-/// The time that a new connection has to get authenticated. It covers TLS, every request up to authentication, and the
-/// 10 s that a node may wait for an on-demand stream.
+/// The time that a new connection has to get authenticated. It covers TLS, every request up to
+/// authentication, and the 10 s that a node may wait for an on-demand stream.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// One connection slot in this many is reserved for cameras.
@@ -35,13 +35,14 @@ struct Slots {
     max: usize,
     max_viewers: usize,
     viewers: usize,
-    /// The ID of the next connection. IDs only increase, so the lowest ID belongs to the oldest connection.
+    /// The ID of the next connection. IDs only increase, so the lowest ID belongs to the oldest
+    /// connection.
     next_id: u64,
     taken: BTreeMap<u64, Entry>,
     /// The unauthenticated connections, indexed by [`ClientKind`].
     unauthenticated: [BTreeSet<u64>; 2],
-    /// The connections that belong to RTSP-over-HTTP tunnels, keyed by their `x-sessioncookie` header. Each tunnel has
-    /// two connections.
+    /// The connections that belong to RTSP-over-HTTP tunnels, keyed by their `x-sessioncookie`
+    /// header. Each tunnel has two connections.
     tunnels: BTreeSet<(String, u64)>,
 }
 
@@ -70,29 +71,56 @@ struct Taken {
 }
 
 impl Admission {
-    /// Creates `max` slots. `has_cameras` says whether the balancer has a port for cameras. If it has none, no slots
-    /// are reserved for cameras.
+    /// Creates `max` slots. `has_cameras` says whether the balancer has a port for cameras. If it
+    /// has none, no slots are reserved for cameras.
     pub fn new(max: usize, has_cameras: bool) -> Self {
-        let reserved = if has_cameras && max > 1 { max.div_ceil(RESERVED_ONE_IN) } else { 0 };
-        Self(Arc::new(Mutex::new(Slots { max, max_viewers: max - reserved, ..Slots::default() })))
+        let reserved = if has_cameras && max > 1 {
+            max.div_ceil(RESERVED_ONE_IN)
+        } else {
+            0
+        };
+        Self(Arc::new(Mutex::new(Slots {
+            max,
+            max_viewers: max - reserved,
+            ..Slots::default()
+        })))
     }
 
-    /// Returns a slot, evicting the oldest unauthenticated connection if necessary. Returns `None` if authenticated clients have
-    /// every slot that this kind of client may use.
+    /// Returns a slot, evicting the oldest unauthenticated connection if necessary. Returns `None`
+    /// if authenticated clients have every slot that this kind of client may use.
     pub fn admit(&self, kind: ClientKind) -> Option<Slot> {
         let mut slots = self.lock();
         let viewers_are_full = kind == ClientKind::Viewer && slots.viewers >= slots.max_viewers;
         if viewers_are_full || slots.taken.len() >= slots.max {
             let [cameras, viewers] = &slots.unauthenticated;
-            let oldest = *cameras.first().filter(|_| !viewers_are_full).into_iter().chain(viewers.first()).min()?;
+            let oldest = *cameras
+                .first()
+                .filter(|_| !viewers_are_full)
+                .into_iter()
+                .chain(viewers.first())
+                .min()?;
             slots.release(oldest)?.signals.evicted.cancel();
         }
-        let (id, signals) = (slots.next_id, Signals::default());
+
+        let id = slots.next_id;
+        let signals = Signals::default();
         slots.next_id += 1;
         slots.viewers += usize::from(kind == ClientKind::Viewer);
         slots.unauthenticated[kind as usize].insert(id);
-        slots.taken.insert(id, Entry { kind, signals: signals.clone(), cookie: None });
-        Some(Slot(Arc::new(Taken { admission: self.clone(), id, signals })))
+        slots.taken.insert(
+            id,
+            Entry {
+                kind,
+                signals: signals.clone(),
+                cookie: None,
+            },
+        );
+
+        Some(Slot(Arc::new(Taken {
+            admission: self.clone(),
+            id,
+            signals,
+        })))
     }
 
     fn lock(&self) -> MutexGuard<'_, Slots> {
@@ -112,13 +140,18 @@ impl Slots {
     }
 
     fn tunnel(&self, cookie: &str) -> impl Iterator<Item = u64> {
-        self.tunnels.range((cookie.to_owned(), 0)..=(cookie.to_owned(), u64::MAX)).map(|(_, id)| *id)
+        self.tunnels
+            .range((cookie.to_owned(), 0)..=(cookie.to_owned(), u64::MAX))
+            .map(|(_, id)| *id)
     }
 
-    /// Marks a connection as authenticated. If it belongs to an HTTP tunnel, the tunnel's other connection is marked
-    /// too.
+    /// Marks a connection as authenticated. If it belongs to an HTTP tunnel, the tunnel's other
+    /// connection is marked too.
     fn authenticate(&mut self, id: u64) {
-        let cookie = self.taken.get(&id).and_then(|entry| entry.cookie.as_deref());
+        let cookie = self
+            .taken
+            .get(&id)
+            .and_then(|entry| entry.cookie.as_deref());
         let ids: Vec<u64> = cookie.map_or_else(|| vec![id], |cookie| self.tunnel(cookie).collect());
         for id in ids {
             if let Some(entry) = self.taken.get(&id) {
@@ -130,19 +163,33 @@ impl Slots {
 }
 
 impl Slot {
-    /// Records that a node has accepted the client. The connection no longer has a deadline and cannot be evicted.
+    /// Records that a node has accepted the client. The connection no longer has a deadline and
+    /// cannot be evicted.
     pub fn authenticated(&self) {
         self.0.admission.lock().authenticate(self.0.id);
     }
 
-    /// Marks the connection as one half of an HTTP tunnel. Both halves are authenticated as soon as either is.
+    /// Marks the connection as one half of an HTTP tunnel. Both halves are authenticated as soon as
+    /// either is.
     pub fn link(&self, cookie: &str) {
-        let (mut slots, id) = (self.0.admission.lock(), self.0.id);
-        let Some(entry) = slots.taken.get_mut(&id).filter(|entry| entry.cookie.is_none()) else { return };
+        let mut slots = self.0.admission.lock();
+        let id = self.0.id;
+        let Some(entry) = slots
+            .taken
+            .get_mut(&id)
+            .filter(|entry| entry.cookie.is_none())
+        else {
+            return;
+        };
+
         entry.cookie = Some(cookie.to_owned());
         slots.tunnels.insert((cookie.to_owned(), id));
-        let is_authenticated =
-            |id| slots.taken.get(&id).is_some_and(|entry| entry.signals.authenticated.is_cancelled());
+        let is_authenticated = |id| {
+            slots
+                .taken
+                .get(&id)
+                .is_some_and(|entry| entry.signals.authenticated.is_cancelled())
+        };
         if slots.tunnel(cookie).any(is_authenticated) {
             slots.authenticate(id);
         }
@@ -156,7 +203,8 @@ impl Slot {
     /// Runs the future that serves the connection.
     ///
     /// # Errors
-    /// Fails if the future does, or if the connection is evicted or reaches [`HANDSHAKE_TIMEOUT`] before it is authenticated.
+    /// Fails if the future does, or if the connection is evicted or reaches [`HANDSHAKE_TIMEOUT`]
+    /// before it is authenticated.
     pub async fn supervise(&self, serving: impl Future<Output = io::Result<()>>) -> io::Result<()> {
         let mut serving = pin!(serving);
         tokio::select! {
@@ -174,7 +222,9 @@ impl Slot {
 /// Creates a connection slot with a pool of its own, so that no other connection can evict it.
 impl Default for Slot {
     fn default() -> Self {
-        Admission::new(1, false).admit(ClientKind::Viewer).expect("the only slot is free")
+        Admission::new(1, false)
+            .admit(ClientKind::Viewer)
+            .expect("the only slot is free")
     }
 }
 
@@ -194,16 +244,27 @@ mod tests {
     }
 
     async fn survives(slot: &Slot) -> bool {
-        tokio::time::timeout(2 * HANDSHAKE_TIMEOUT, slot.supervise(std::future::pending())).await.is_err()
+        tokio::time::timeout(
+            2 * HANDSHAKE_TIMEOUT,
+            slot.supervise(std::future::pending()),
+        )
+        .await
+        .is_err()
     }
 
     #[test]
     fn full_balancer_evicts_the_oldest_unauthenticated_connection() {
         let admission = Admission::new(3, true);
-        let [playing, older, newer] = [Viewer, Camera, Viewer].map(|kind| admission.admit(kind).unwrap());
+        let [playing, older, newer] =
+            [Viewer, Camera, Viewer].map(|kind| admission.admit(kind).unwrap());
         playing.authenticated();
+
         let camera = admission.admit(Camera).unwrap();
-        assert_eq!([&playing, &older, &newer].map(is_evicted), [false, true, false]);
+        assert_eq!(
+            [&playing, &older, &newer].map(is_evicted),
+            [false, true, false]
+        );
+
         // Dropping an evicted slot must not free a second one.
         drop(older);
         newer.authenticated();

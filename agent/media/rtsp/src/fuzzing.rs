@@ -28,14 +28,23 @@ pub fn socket(bytes: &[u8]) -> Socket {
 pub fn relay(bytes: &[u8]) {
     let mut messages = MessageReader::new(bytes);
     while let Some(Ok(Some(message))) = messages.next().now_or_never() {
-        let Incoming::Request(request) = message else { continue };
+        let Incoming::Request(request) = message else {
+            continue;
+        };
         let rebuilt = request_bytes(&request);
-        let Ok(Some((Message::Request(again), length))) = parse(&rebuilt) else { panic!("cannot rebuild {request:?}") };
-        assert_eq!((length, again.body(), Target::of(&again)), (rebuilt.len(), request.body(), Target::of(&request)));
+        let Ok(Some((Message::Request(again), length))) = parse(&rebuilt) else {
+            panic!("cannot rebuild {request:?}")
+        };
+
+        assert_eq!(
+            (length, again.body(), Target::of(&again)),
+            (rebuilt.len(), request.body(), Target::of(&request))
+        );
     }
 }
 
-/// Pairs the two connections of an HTTP tunnel, which a zero byte separates, and decodes the tunnel.
+/// Pairs the two connections of an HTTP tunnel, which a zero byte separates, and decodes the
+/// tunnel.
 ///
 /// # Panics
 /// Panics if it is called inside a Tokio runtime.
@@ -46,7 +55,10 @@ pub fn tunnel(bytes: &[u8]) {
         let socket = socket(halves.next().unwrap_or_default());
         Box::pin(tunnels.accept(socket, BytesMut::new(), Ipv4Addr::LOCALHOST.into()))
     };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().expect("a runtime");
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .build()
+        .expect("a runtime");
     runtime.block_on(async {
         // Poll instead of awaiting, so that a half without a partner does not wait for its timeout.
         let mut get = accept().fuse();

@@ -1,5 +1,5 @@
-//! Predicts a stream's next keyframe. A client that reconnects cannot decode anything before a keyframe, so a draining
-//! balancer disconnects each client shortly before one.
+//! Predicts a stream's next keyframe. A client that reconnects cannot decode anything before a
+//! keyframe, so a draining balancer disconnects each client shortly before one.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -25,18 +25,25 @@ struct Keyframes {
 impl KeyframeClock {
     /// Records that a keyframe has just arrived.
     pub fn tick(&self) {
-        let (now, mut keyframes) = (Instant::now(), self.0.lock().unwrap_or_else(PoisonError::into_inner));
+        let now = Instant::now();
+        let mut keyframes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let interval = keyframes.last.replace(now).map(|last| now - last);
-        keyframes.interval = interval.filter(|interval| *interval >= MIN_INTERVAL).or(keyframes.interval);
+        keyframes.interval = interval
+            .filter(|interval| *interval >= MIN_INTERVAL)
+            .or(keyframes.interval);
     }
 
-    /// Returns how long to wait so that a client is disconnected shortly before a keyframe and misses the least video.
-    /// It is zero if the next keyframe cannot be predicted.
+    /// Returns how long to wait so that a client is disconnected shortly before a keyframe and
+    /// misses the least video. It is zero if the next keyframe cannot be predicted.
     pub fn time_until_cheapest_disconnect(&self) -> Duration {
         let keyframes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let Some((last, interval)) = keyframes.last.zip(keyframes.interval) else { return Duration::ZERO };
-        let (elapsed, best) = (last.elapsed(), interval - RECONNECT_TIME.min(interval / 2));
-        best.checked_sub(elapsed).unwrap_or_else(|| (best + interval).saturating_sub(elapsed))
+        let Some((last, interval)) = keyframes.last.zip(keyframes.interval) else {
+            return Duration::ZERO;
+        };
+        let elapsed = last.elapsed();
+        let best = interval - RECONNECT_TIME.min(interval / 2);
+        best.checked_sub(elapsed)
+            .unwrap_or_else(|| (best + interval).saturating_sub(elapsed))
     }
 }
 
@@ -48,10 +55,16 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn client_is_disconnected_just_early_enough_to_catch_the_next_keyframe() {
-        let (clock, ms) = (KeyframeClock::default(), Duration::from_millis);
+        let clock = KeyframeClock::default();
+        let ms = Duration::from_millis;
         clock.tick();
         advance(ms(4000)).await;
-        assert_eq!(clock.time_until_cheapest_disconnect(), ms(0), "the interval is still unknown");
+        assert_eq!(
+            clock.time_until_cheapest_disconnect(),
+            ms(0),
+            "the interval is still unknown"
+        );
+
         clock.tick();
         clock.tick();
         for (step, wait) in [(1000, 2500), (2900, 3600), (60_000, 0)] {

@@ -1,6 +1,7 @@
-//! Splits a TCP stream into RTSP messages and interleaved packets (RFC 2326, section 10.12). The balancer, the
-//! relay and the workers' client share these parsers. Code that reads from publishing cameras calls [`parse`] and
-//! [`interleaved_prefix`] directly, and has its own rules for stray bytes between messages.
+//! Splits a TCP stream into RTSP messages and interleaved packets (RFC 2326, section 10.12). The
+//! balancer, the relay and the workers' client share these parsers. Code that reads from publishing
+//! cameras calls [`parse`] and [`interleaved_prefix`] directly, and has its own rules for stray
+//! bytes between messages.
 
 use std::future::poll_fn;
 use std::io;
@@ -45,12 +46,21 @@ pub struct MessageReader<R> {
 
 impl<R: AsyncRead + Unpin> MessageReader<R> {
     pub fn new(from: R) -> Self {
-        Self { from, buffer: BytesMut::new(), read_size: MEDIA_READ_SIZE }
+        Self {
+            from,
+            buffer: BytesMut::new(),
+            read_size: MEDIA_READ_SIZE,
+        }
     }
 
-    /// Creates a reader for a client's requests. `buffer` holds bytes that were already read from the connection.
+    /// Creates a reader for a client's requests. `buffer` holds bytes that were already read from
+    /// the connection.
     pub fn after(buffer: BytesMut, from: R) -> Self {
-        Self { from, buffer, read_size: READ_SIZE }
+        Self {
+            from,
+            buffer,
+            read_size: READ_SIZE,
+        }
     }
 
     /// The bytes that have been read but not yet returned.
@@ -82,10 +92,19 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
                 return Poll::Ready(Ok(Some(item)));
             }
             make_room(&mut self.buffer, self.read_size);
-            if ready!(poll_read_buf(Pin::new(&mut self.from), context, &mut self.buffer))? == 0 {
+
+            if ready!(poll_read_buf(
+                Pin::new(&mut self.from),
+                context,
+                &mut self.buffer
+            ))? == 0
+            {
                 return Poll::Ready(match self.buffer.is_empty() {
                     true => Ok(None),
-                    false => Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the connection closed in mid-message")),
+                    false => Err(io::Error::new(
+                        io::ErrorKind::UnexpectedEof,
+                        "the connection closed in mid-message",
+                    )),
                 });
             }
         }
@@ -102,9 +121,15 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
                 return Ok(None);
             }
             self.buffer.advance(INTERLEAVED_PREFIX_LEN);
-            return Ok(Some(Incoming::Data { channel, data: self.buffer.split_to(length) }));
+            return Ok(Some(Incoming::Data {
+                channel,
+                data: self.buffer.split_to(length),
+            }));
         }
-        let Some((message, length)) = parse(&self.buffer)? else { return Ok(None) };
+        let Some((message, length)) = parse(&self.buffer)? else {
+            return Ok(None);
+        };
+
         self.buffer.advance(length);
         Ok(match message {
             Message::Request(request) => Some(Incoming::Request(request)),
@@ -114,8 +139,9 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
     }
 }
 
-/// Reads the next message together with its original bytes, for a proxy that forwards them. Returns `None` at the end
-/// of the stream. Cancel-safe, and after an error `buffer` still holds the offending bytes.
+/// Reads the next message together with its original bytes, for a proxy that forwards them. Returns
+/// `None` at the end of the stream. Cancel-safe, and after an error `buffer` still holds the
+/// offending bytes.
 ///
 /// # Errors
 /// Fails if the connection fails, or as [`parse`] does.
@@ -141,48 +167,76 @@ fn make_room(buffer: &mut BytesMut, size: usize) {
     }
 }
 
-/// Returns the number of padding bytes at the start of `bytes`. Some clients send blank lines or NUL bytes between
-/// messages.
+/// Returns the number of padding bytes at the start of `bytes`. Some clients send blank lines or
+/// NUL bytes between messages.
 fn padding_len(bytes: &[u8]) -> usize {
-    bytes.iter().take_while(|byte| matches!(byte, b'\r' | b'\n' | b' ' | 0)).count()
+    bytes
+        .iter()
+        .take_while(|byte| matches!(byte, b'\r' | b'\n' | b' ' | 0))
+        .count()
 }
 
-/// Parses the first message in `bytes` and returns it with its length. Returns `None` if it is incomplete.
+/// Parses the first message in `bytes` and returns it with its length. Returns `None` if it is
+/// incomplete.
 ///
 /// # Errors
-/// Fails with [`io::ErrorKind::InvalidData`] if the bytes are not RTSP, or if the message exceeds 64 KiB.
+/// Fails with [`io::ErrorKind::InvalidData`] if the bytes are not RTSP, or if the message exceeds
+/// 64 KiB.
 pub fn parse(bytes: &[u8]) -> io::Result<Option<(Message<Vec<u8>>, usize)>> {
     let invalid = |reason| Err(io::Error::new(io::ErrorKind::InvalidData, reason));
     if bytes.is_empty() {
         return Ok(None);
     }
+
     let parsed = match Message::parse(bytes) {
         Err(ParseError::Error) => parse_leniently(bytes),
         parsed => parsed,
     };
     match parsed {
         Ok(parsed) => Ok(Some(parsed)),
-        // `MAX_MESSAGE_LEN` does not apply to an interleaved packet, because its 16-bit length field already limits its
-        // size.
-        Err(ParseError::Incomplete(_)) if bytes.len() < MAX_MESSAGE_LEN || bytes[0] == b'$' => Ok(None),
+        // `MAX_MESSAGE_LEN` does not apply to an interleaved packet, because its 16-bit length
+        // field already limits its size.
+        Err(ParseError::Incomplete(_)) if bytes.len() < MAX_MESSAGE_LEN || bytes[0] == b'$' => {
+            Ok(None)
+        }
         Err(ParseError::Incomplete(_)) => invalid("the RTSP message is larger than 64 KiB"),
         Err(ParseError::Error) => invalid("the data is not an RTSP message"),
     }
 }
 
-/// Parses a message that MediaMTX accepts although it breaks the RFC: one with raw non-ASCII bytes in the URL or in a
-/// header, or with a header name that is not a token. Such bytes are percent-encoded, and such headers are dropped.
+/// Parses a message that MediaMTX accepts although it breaks the RFC: one with raw non-ASCII bytes
+/// in the URL or in a header, or with a header name that is not a token. Such bytes are
+/// percent-encoded, and such headers are dropped.
 fn parse_leniently(bytes: &[u8]) -> Result<(Message<Vec<u8>>, usize), ParseError> {
-    let first_line = bytes.split(|byte| *byte == b'\r').next().unwrap_or_default();
+    let first_line = bytes
+        .split(|byte| *byte == b'\r')
+        .next()
+        .unwrap_or_default();
     let is_complete_line = first_line.len() < bytes.len();
-    let has_url = first_line.windows(5).any(|part| part.eq_ignore_ascii_case(b" rtsp"));
-    if !first_line.ends_with(b" RTSP/1.0") && !first_line.starts_with(b"RTSP/1.0 ") && (is_complete_line || !has_url) {
+    let has_url = first_line
+        .windows(5)
+        .any(|part| part.eq_ignore_ascii_case(b" rtsp"));
+    if !first_line.ends_with(b" RTSP/1.0")
+        && !first_line.starts_with(b"RTSP/1.0 ")
+        && (is_complete_line || !has_url)
+    {
         return Err(ParseError::Error);
     }
-    let head_len = bytes.windows(4).position(|part| part == b"\r\n\r\n").ok_or(ParseError::Incomplete(None))?;
+
+    let head_len = bytes
+        .windows(4)
+        .position(|part| part == b"\r\n\r\n")
+        .ok_or(ParseError::Incomplete(None))?;
     let mut repaired = Vec::with_capacity(bytes.len());
-    for (index, line) in bytes[..head_len].split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii).enumerate() {
-        let name_len = line.iter().take_while(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(byte)).count();
+    for (index, line) in bytes[..head_len]
+        .split(|byte| *byte == b'\n')
+        .map(<[u8]>::trim_ascii)
+        .enumerate()
+    {
+        let name_len = line
+            .iter()
+            .take_while(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(byte))
+            .count();
         if index == 0 || (name_len > 0 && line.get(name_len) == Some(&b':')) {
             for byte in line {
                 match byte {
@@ -190,31 +244,43 @@ fn parse_leniently(bytes: &[u8]) -> Result<(Message<Vec<u8>>, usize), ParseError
                     _ => repaired.extend(format!("%{byte:02X}").bytes()),
                 }
             }
-            // Some cameras leave out the reason phrase, and with it the space after the status code.
+
+            // Some cameras leave out the reason phrase, and with it the space after the status
+            // code.
             if index == 0 && line.len() == b"RTSP/1.0 200".len() {
                 repaired.push(b' ');
             }
             repaired.extend(b"\r\n");
         }
     }
+
     repaired.extend(b"\r\n");
-    let (repaired_head_len, body) = (repaired.len(), head_len + 4);
+    let repaired_head_len = repaired.len();
+    let body = head_len + 4;
     repaired.extend(&bytes[body..]);
     let (message, length) = Message::parse(&repaired)?;
     Ok((message, body + length.saturating_sub(repaired_head_len)))
 }
 
-/// Parses the prefix of an interleaved packet. Returns the channel and the length of the packet that follows the
-/// prefix, or `None` if `bytes` does not start with a complete prefix. The packet itself may still be incomplete.
+/// Parses the prefix of an interleaved packet. Returns the channel and the length of the packet
+/// that follows the prefix, or `None` if `bytes` does not start with a complete prefix. The packet
+/// itself may still be incomplete.
 #[inline]
 pub fn interleaved_prefix(bytes: &[u8]) -> Option<(u8, usize)> {
-    let [b'$', channel, high, low, ..] = *bytes else { return None };
+    let [b'$', channel, high, low, ..] = *bytes else {
+        return None;
+    };
     Some((channel, usize::from(u16::from_be_bytes([high, low]))))
 }
 
 /// Prefixes an RTP or RTCP packet of at most 65,535 bytes for sending on an interleaved channel.
 pub fn interleave(channel: u8, packet: &[u8]) -> Vec<u8> {
-    [&[b'$', channel], &(packet.len() as u16).to_be_bytes(), packet].concat()
+    [
+        &[b'$', channel],
+        &(packet.len() as u16).to_be_bytes(),
+        packet,
+    ]
+    .concat()
 }
 
 /// Gives access to header values as text.
@@ -234,17 +300,28 @@ impl<B> Headers for Response<B> {
     }
 }
 
-/// Reads the RTP and RTCP channels from a `Transport` header such as `RTP/AVP/TCP;unicast;interleaved=0-1`.
+/// Reads the RTP and RTCP channels from a `Transport` header such as
+/// `RTP/AVP/TCP;unicast;interleaved=0-1`.
 ///
-/// Returns `None` if the header offers no usable TCP transport, and `Some(None)` if it leaves the channels to the server.
+/// Returns `None` if the header offers no usable TCP transport, and `Some(None)` if it leaves the
+/// channels to the server.
 pub fn interleaved(transport: &str) -> Option<Option<(u8, u8)>> {
     let parameters = |offer| str::split(offer, ';').map(str::trim);
-    let is_tcp = |offer: &&str| offer.split(';').any(|part| part.trim().eq_ignore_ascii_case("RTP/AVP/TCP"));
+    let is_tcp = |offer: &&str| {
+        offer
+            .split(';')
+            .any(|part| part.trim().eq_ignore_ascii_case("RTP/AVP/TCP"))
+    };
     let offer = transport.split(',').find(is_tcp)?;
-    let Some(channels) = parameters(offer).find_map(|part| part.strip_prefix("interleaved=")) else {
+    let Some(channels) = parameters(offer).find_map(|part| part.strip_prefix("interleaved="))
+    else {
         return Some(None);
     };
-    let mut channels = channels.trim_matches('"').split('-').map(|channel| channel.trim().parse::<u8>().ok());
+
+    let mut channels = channels
+        .trim_matches('"')
+        .split('-')
+        .map(|channel| channel.trim().parse::<u8>().ok());
     let rtp = channels.next()??;
     Some(Some((rtp, channels.next().unwrap_or(rtp.checked_add(1))?)))
 }
@@ -274,6 +351,7 @@ mod tests {
                 }
             }
         }
+
         drop(reader);
         writer.await.unwrap();
         seen
@@ -297,15 +375,36 @@ mod tests {
             b"SET_PARAMETER rtsp://a/b?name=T\xfcr RTSP/1.0\r\nUser-Agent: Kamera \xe4\r\nX Odd : 1\r\nCSeq: 7\r\n\
             Content-Length: 2\r\n\r\nhi\0OPTIONS * RTSP/1.0\r\nCSeq: 8\r\n\r\n";
         let seen = read_all(odd).await;
-        let [Ok(Incoming::Request(first)), Ok(Incoming::Request(second))] = &seen[..] else { panic!("{seen:?}") };
-        assert_eq!((first.request_uri().unwrap().query(), &first.body()[..]), (Some("name=T%FCr"), &b"hi"[..]));
-        assert_eq!([first, second].map(|request| request.text(&rtsp_types::headers::CSEQ)), [Some("7"), Some("8")]);
+        let [Ok(Incoming::Request(first)), Ok(Incoming::Request(second))] = &seen[..] else {
+            panic!("{seen:?}")
+        };
+
+        assert_eq!(
+            (first.request_uri().unwrap().query(), &first.body()[..]),
+            (Some("name=T%FCr"), &b"hi"[..])
+        );
+        assert_eq!(
+            [first, second].map(|request| request.text(&rtsp_types::headers::CSEQ)),
+            [Some("7"), Some("8")]
+        );
     }
 
     #[tokio::test]
     async fn garbage_ends_the_connection() {
-        assert!(read_all(b"GET / nonsense\r\n\r\n").await.pop().unwrap().is_err());
-        assert!(read_all(b"$\x00\xff\xff cut off").await.pop().unwrap().is_err());
+        assert!(
+            read_all(b"GET / nonsense\r\n\r\n")
+                .await
+                .pop()
+                .unwrap()
+                .is_err()
+        );
+        assert!(
+            read_all(b"$\x00\xff\xff cut off")
+                .await
+                .pop()
+                .unwrap()
+                .is_err()
+        );
     }
 
     #[tokio::test]
@@ -319,9 +418,18 @@ mod tests {
 
     #[test]
     fn only_tcp_transports_are_taken() {
-        assert_eq!(interleaved("RTP/AVP/TCP;unicast;interleaved=2-3"), Some(Some((2, 3))));
-        assert_eq!(interleaved("RTP/AVP;unicast;client_port=1-2,RTP/AVP/TCP;unicast"), Some(None));
-        assert_eq!(interleaved("unicast;RTP/AVP/TCP;interleaved=4"), Some(Some((4, 5))));
+        assert_eq!(
+            interleaved("RTP/AVP/TCP;unicast;interleaved=2-3"),
+            Some(Some((2, 3)))
+        );
+        assert_eq!(
+            interleaved("RTP/AVP;unicast;client_port=1-2,RTP/AVP/TCP;unicast"),
+            Some(None)
+        );
+        assert_eq!(
+            interleaved("unicast;RTP/AVP/TCP;interleaved=4"),
+            Some(Some((4, 5)))
+        );
         assert_eq!(interleaved("RTP/AVP;unicast;client_port=1-2"), None);
         assert_eq!(interleaved("RTP/AVP/TCP;interleaved=900-901"), None);
     }

@@ -1,5 +1,6 @@
-//! Opens connections to a node's MediaMTX or agent, over plain TCP or TLS. A connection can start with a PROXY protocol
-//! header, so that the node sees the client's address instead of the balancer's.
+//! Opens connections to a node's MediaMTX or agent, over plain TCP or TLS. A connection can start
+//! with a PROXY protocol header, so that the node sees the client's address instead of the
+//! balancer's.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -14,11 +15,12 @@ use tokio::time::timeout;
 use crate::node_tls::NodeTls;
 use crate::{Socket, threads};
 
-/// The timeout for connecting to a node. A machine that is down does not refuse connections, so only a timeout detects
-/// it. Connecting within a site takes milliseconds.
+/// The timeout for connecting to a node. A machine that is down does not refuse connections, so
+/// only a timeout detects it. Connecting within a site takes milliseconds.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The kernel still accepts connections for a frozen server, so the TLS handshake needs its own timeout.
+/// The kernel still accepts connections for a frozen server, so the TLS handshake needs its own
+/// timeout.
 const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The information that the balancer uses to choose a node.
@@ -47,11 +49,11 @@ pub struct Node {
 pub enum Encryption {
     #[default]
     Plain,
-    /// TLS without verification of the certificate. It is used for a TLS-only node that announces no certificate,
-    /// because its agent runs an earlier release.
+    /// TLS without verification of the certificate. It is used for a TLS-only node that announces
+    /// no certificate, because its agent runs an earlier release.
     AnyCertificate,
-    /// Connect with TLS to the given port instead of the plain port, and accept only the certificate with the given
-    /// fingerprint.
+    /// Connect with TLS to the given port instead of the plain port, and accept only the
+    /// certificate with the given fingerprint.
     Pinned(Rtsps),
 }
 
@@ -59,7 +61,11 @@ pub enum Encryption {
 ///
 /// # Errors
 /// Fails if the node cannot be reached in time or presents the wrong certificate.
-pub async fn open(mut node: SocketAddr, encryption: &Encryption, client: Option<SocketAddr>) -> io::Result<Socket> {
+pub async fn open(
+    mut node: SocketAddr,
+    encryption: &Encryption,
+    client: Option<SocketAddr>,
+) -> io::Result<Socket> {
     let tls = match encryption {
         Encryption::Plain => None,
         Encryption::AnyCertificate => Some(Trusted::Any),
@@ -69,23 +75,38 @@ pub async fn open(mut node: SocketAddr, encryption: &Encryption, client: Option<
         }
     };
     let mut server = timeout(CONNECT_TIMEOUT, TcpStream::connect(node)).await??;
+
     // RTP packets are small and sensitive to latency, so disable Nagle's algorithm.
     server.set_nodelay(true)?;
     if let Some(client) = client {
         server.write_all(&proxy_header(client, node)).await?;
     }
-    let Some(trusted) = tls else { return Ok(Socket::Left(server)) };
-    let handshake = async move { timeout(TLS_HANDSHAKE_TIMEOUT, NodeTls::connect(trusting(trusted), server)).await };
-    Ok(Socket::Right(Box::new(threads::on_control_thread(handshake).await??)))
+
+    let Some(trusted) = tls else {
+        return Ok(Socket::Left(server));
+    };
+    let handshake = async move {
+        timeout(
+            TLS_HANDSHAKE_TIMEOUT,
+            NodeTls::connect(trusting(trusted), server),
+        )
+        .await
+    };
+    Ok(Socket::Right(Box::new(
+        threads::on_control_thread(handshake).await??,
+    )))
 }
 
-/// Builds a PROXY protocol version 2 header (HAProxy's `proxy-protocol.txt`, section 2.2). Both addresses must be in
-/// the same family, so an IPv4 address is mapped to IPv6 if the other address is IPv6.
+/// Builds a PROXY protocol version 2 header (HAProxy's `proxy-protocol.txt`, section 2.2). Both
+/// addresses must be in the same family, so an IPv4 address is mapped to IPv6 if the other address
+/// is IPv6.
 fn proxy_header(client: SocketAddr, server: SocketAddr) -> Vec<u8> {
     const SIGNATURE: &[u8; 12] = b"\r\n\r\n\0\r\nQUIT\n";
     let ends = [client, server].map(|end| end.ip().to_canonical());
     let (family, addresses) = match ends {
-        [IpAddr::V4(client), IpAddr::V4(server)] => (0x11, [client.octets(), server.octets()].concat()),
+        [IpAddr::V4(client), IpAddr::V4(server)] => {
+            (0x11, [client.octets(), server.octets()].concat())
+        }
         ends => (
             0x21,
             ends.map(|end| match end {
@@ -95,9 +116,19 @@ fn proxy_header(client: SocketAddr, server: SocketAddr) -> Vec<u8> {
             .concat(),
         ),
     };
-    let ports = [client.port(), server.port()].map(u16::to_be_bytes).concat();
+
+    let ports = [client.port(), server.port()]
+        .map(u16::to_be_bytes)
+        .concat();
     let length = (addresses.len() + ports.len()) as u16;
-    [SIGNATURE, &[0x21, family][..], &length.to_be_bytes(), &addresses, &ports].concat()
+    [
+        SIGNATURE,
+        &[0x21, family][..],
+        &length.to_be_bytes(),
+        &addresses,
+        &ports,
+    ]
+    .concat()
 }
 
 #[cfg(test)]
@@ -106,11 +137,27 @@ mod tests {
 
     #[test]
     fn proxy_header_lists_client_then_server_in_one_address_family() {
-        let header = proxy_header("192.0.2.7:5000".parse().unwrap(), "10.0.0.1:8554".parse().unwrap());
-        assert_eq!(header[12..], [0x21, 0x11, 0, 12, 192, 0, 2, 7, 10, 0, 0, 1, 0x13, 0x88, 0x21, 0x6a]);
-        let mapped = proxy_header("[::ffff:192.0.2.7]:5000".parse().unwrap(), "10.0.0.1:8554".parse().unwrap());
+        let header = proxy_header(
+            "192.0.2.7:5000".parse().unwrap(),
+            "10.0.0.1:8554".parse().unwrap(),
+        );
+        assert_eq!(
+            header[12..],
+            [
+                0x21, 0x11, 0, 12, 192, 0, 2, 7, 10, 0, 0, 1, 0x13, 0x88, 0x21, 0x6a
+            ]
+        );
+
+        let mapped = proxy_header(
+            "[::ffff:192.0.2.7]:5000".parse().unwrap(),
+            "10.0.0.1:8554".parse().unwrap(),
+        );
         assert_eq!(mapped, header);
-        let wide = proxy_header("[2001:db8::7]:5000".parse().unwrap(), "10.0.0.1:8554".parse().unwrap());
+
+        let wide = proxy_header(
+            "[2001:db8::7]:5000".parse().unwrap(),
+            "10.0.0.1:8554".parse().unwrap(),
+        );
         assert_eq!((&wide[12..16], wide.len()), (&[0x21, 0x21, 0, 36][..], 52));
         assert_eq!(wide[42..48], [0xff, 0xff, 10, 0, 0, 1]);
     }

@@ -1,7 +1,8 @@
 //! A TLS connection to a node that can be handed to another process.
 //!
-//! rustls performs the handshake and normally carries all data. It cannot resume an established connection, so a
-//! handover extracts the traffic secrets, and [`record_layer`] carries the connection from then on.
+//! rustls performs the handshake and normally carries all data. It cannot resume an established
+//! connection, so a handover extracts the traffic secrets, and [`record_layer`] carries the
+//! connection from then on.
 
 pub(crate) mod fuzzing;
 mod keys;
@@ -26,7 +27,8 @@ use tokio_rustls::client::TlsStream;
 pub(crate) enum NodeTls {
     Rustls(Box<TlsStream<Transport>>, Arc<Secrets>),
     Resumed(Box<RecordLayer>),
-    /// The connection is unusable, because an attempt to extract its TLS secrets for a handover failed.
+    /// The connection is unusable, because an attempt to extract its TLS secrets for a handover
+    /// failed.
     Broken,
 }
 
@@ -53,8 +55,8 @@ impl KeyLog for Secrets {
     }
 }
 
-/// The TCP connection under rustls. It keeps a copy of any incomplete TLS record, because rustls buffers such a record
-/// but does not give it back for a handover.
+/// The TCP connection under rustls. It keeps a copy of any incomplete TLS record, because rustls
+/// buffers such a record but does not give it back for a handover.
 #[derive(Debug)]
 pub(crate) struct Transport {
     tcp: TcpStream,
@@ -68,7 +70,11 @@ impl NodeTls {
         config.enable_secret_extraction = true;
         config.key_log = secrets.clone();
         let name = ServerName::try_from("localhost").map_err(io::Error::other)?;
-        let transport = Transport { tcp, incomplete: Vec::new(), is_write_closed: false };
+        let transport = Transport {
+            tcp,
+            incomplete: Vec::new(),
+            is_write_closed: false,
+        };
         let stream = TlsConnector::from(Arc::new(config)).connect(name, transport);
         Ok(Self::Rustls(Box::new(stream.await?), secrets))
     }
@@ -77,7 +83,8 @@ impl NodeTls {
         Ok(Self::Resumed(Box::new(RecordLayer::new(tcp, snapshot)?)))
     }
 
-    /// Whether the connection can be handed over to another process. That is possible only with TLS 1.3.
+    /// Whether the connection can be handed over to another process. That is possible only with TLS
+    /// 1.3.
     pub(crate) fn can_hand_over(&self) -> bool {
         match self {
             Self::Rustls(_, secrets) => secrets.client.get().is_some(),
@@ -94,12 +101,15 @@ impl NodeTls {
         }
     }
 
-    /// Returns the state from which another process can continue. The connection stays usable in this process, in case
-    /// the handover fails.
+    /// Returns the state from which another process can continue. The connection stays usable in
+    /// this process, in case the handover fails.
     pub(crate) fn snapshot(&mut self) -> io::Result<TlsSnapshot> {
         if !self.can_hand_over() {
-            return Err(io::Error::other("the connection to the node does not use TLS 1.3"));
+            return Err(io::Error::other(
+                "the connection to the node does not use TLS 1.3",
+            ));
         }
+
         let layer = match std::mem::replace(self, Self::Broken) {
             Self::Rustls(stream, secrets) => Box::new(leave_rustls(*stream, &secrets)?),
             Self::Resumed(layer) => layer,
@@ -120,40 +130,87 @@ impl NodeTls {
 }
 
 fn leave_rustls(stream: TlsStream<Transport>, secrets: &Secrets) -> io::Result<RecordLayer> {
-    let (Transport { tcp, incomplete, is_write_closed }, mut connection) = stream.into_inner();
-    let (mut plaintext, mut unsent) = (Vec::new(), Vec::new());
-    // This succeeds only after a `close_notify`. Otherwise it ends with `WouldBlock` once the buffer is empty.
+    let (
+        Transport {
+            tcp,
+            incomplete,
+            is_write_closed,
+        },
+        mut connection,
+    ) = stream.into_inner();
+    let mut plaintext = Vec::new();
+    let mut unsent = Vec::new();
+
+    // This succeeds only after a `close_notify`. Otherwise it ends with `WouldBlock` once the
+    // buffer is empty.
     let is_read_closed = connection.reader().read_to_end(&mut plaintext).is_ok();
-    // After the node asks for a key update, rustls changes its key immediately but holds back the announcement until
-    // the next write. Without this write, the node would never learn of the new key.
+
+    // After the node asks for a key update, rustls changes its key immediately but holds back the
+    // announcement until the next write. Without this write, the node would never learn of the new
+    // key.
     _ = connection.writer().write(&[])?;
+
     while connection.wants_write() {
         connection.write_tls(&mut unsent)?;
     }
-    let extracted = connection.dangerous_extract_secrets().map_err(io::Error::other)?;
-    let direction = |(sequence, keys): (u64, ConnectionTrafficSecrets), first: &OnceLock<Secret>| {
+    let extracted = connection
+        .dangerous_extract_secrets()
+        .map_err(io::Error::other)?;
+    let direction = |(sequence, keys): (u64, ConnectionTrafficSecrets),
+                     first: &OnceLock<Secret>| {
         let (suite, iv) = match keys {
             ConnectionTrafficSecrets::Aes128Gcm { iv, .. } => (Suite::Aes128Gcm, iv),
             ConnectionTrafficSecrets::Aes256Gcm { iv, .. } => (Suite::Aes256Gcm, iv),
             ConnectionTrafficSecrets::Chacha20Poly1305 { iv, .. } => (Suite::Chacha20Poly1305, iv),
-            _ => return Err(io::Error::other("the connection to the node uses an unknown cipher")),
+            _ => {
+                return Err(io::Error::other(
+                    "the connection to the node uses an unknown cipher",
+                ));
+            }
         };
-        let first = first.get().ok_or_else(|| io::Error::other("the traffic secret was not recorded"))?;
+        let first = first
+            .get()
+            .ok_or_else(|| io::Error::other("the traffic secret was not recorded"))?;
+
         Direction::find(suite, first.clone(), iv.as_ref(), sequence)
     };
-    let (send, receive) = (direction(extracted.tx, &secrets.client)?, direction(extracted.rx, &secrets.server)?);
-    let flags = Flags { is_read_closed, is_write_closed, owes_key_update: false };
-    RecordLayer::new(tcp, TlsSnapshot { send, receive, received: incomplete, plaintext, unsent, flags })
+
+    let send = direction(extracted.tx, &secrets.client)?;
+    let receive = direction(extracted.rx, &secrets.server)?;
+    let flags = Flags {
+        is_read_closed,
+        is_write_closed,
+        owes_key_update: false,
+    };
+    RecordLayer::new(
+        tcp,
+        TlsSnapshot {
+            send,
+            receive,
+            received: incomplete,
+            plaintext,
+            unsent,
+            flags,
+        },
+    )
 }
 
 impl AsyncRead for NodeTls {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         self.stream()?.poll_read(cx, buffer)
     }
 }
 
 impl AsyncWrite for NodeTls {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.stream()?.poll_write(cx, bytes)
     }
 
@@ -179,7 +236,11 @@ impl AsyncWrite for NodeTls {
 }
 
 impl AsyncRead for Transport {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let start = buffer.filled().len();
         ready!(Pin::new(&mut self.tcp).poll_read(cx, buffer))?;
         self.incomplete.extend_from_slice(&buffer.filled()[start..]);
@@ -193,7 +254,11 @@ impl AsyncRead for Transport {
 }
 
 impl AsyncWrite for Transport {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.tcp).poll_write(cx, bytes)
     }
 

@@ -1,5 +1,6 @@
-//! Lists the authenticated cameras and viewers that the balancer serves itself, so that it can disconnect one whose access is
-//! revoked, or all of them in a drain. A connection that is only passed to a node is not listed, because that node disconnects it.
+//! Lists the authenticated cameras and viewers that the balancer serves itself, so that it can
+//! disconnect one whose access is revoked, or all of them in a drain. A connection that is only
+//! passed to a node is not listed, because that node disconnects it.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -19,12 +20,12 @@ struct Registry {
     open: BTreeMap<u64, (SessionInfo, CancellationToken)>,
 }
 
-/// The user, address, action and stream that a node checked when it accepted a client. They are needed to check later
-/// whether that access was revoked.
+/// The user, address, action and stream that a node checked when it accepted a client. They are
+/// needed to check later whether that access was revoked.
 #[derive(Debug, Clone)]
 pub struct SessionInfo {
-    /// The user name that was sent to the node. It may be the user name of a ticket, which the balancer sends in place
-    /// of the client's password. Empty for an anonymous client.
+    /// The user name that was sent to the node. It may be the user name of a ticket, which the
+    /// balancer sends in place of the client's password. Empty for an anonymous client.
     pub user: String,
     /// The client's address, if the balancer passes client addresses on to the nodes.
     pub address: Option<SocketAddr>,
@@ -44,11 +45,16 @@ pub struct Registration {
 
 impl Sessions {
     pub fn register(&self, info: SessionInfo) -> Registration {
-        let (mut registry, revoked) = (self.lock(), CancellationToken::new());
+        let mut registry = self.lock();
+        let revoked = CancellationToken::new();
         let id = registry.next_id;
         registry.next_id += 1;
         registry.open.insert(id, (info, revoked.clone()));
-        Registration { sessions: self.clone(), id, revoked }
+        Registration {
+            sessions: self.clone(),
+            id,
+            revoked,
+        }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -60,14 +66,23 @@ impl Sessions {
         let describe = |(info, revoked): &(SessionInfo, CancellationToken)| {
             let session = BalancerSession {
                 user: info.user.clone(),
-                address: info.address.map(|address| address.ip().to_canonical().to_string()).unwrap_or_default(),
+                address: info
+                    .address
+                    .map(|address| address.ip().to_canonical().to_string())
+                    .unwrap_or_default(),
                 publishes: info.publishes,
                 stream: info.stream.clone(),
                 age_ms: info.authenticated.elapsed().as_millis() as u64,
             };
             (session, revoked.clone())
         };
-        self.lock().open.values().filter(|(_, revoked)| !revoked.is_cancelled()).map(describe).collect()
+
+        self.lock()
+            .open
+            .values()
+            .filter(|(_, revoked)| !revoked.is_cancelled())
+            .map(describe)
+            .collect()
     }
 
     fn lock(&self) -> MutexGuard<'_, Registry> {

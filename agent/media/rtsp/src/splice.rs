@@ -1,5 +1,5 @@
-//! Forwards bytes unchanged in both directions between a client and a node. The balancer uses this for connections that
-//! it does not need to interpret.
+//! Forwards bytes unchanged in both directions between a client and a node. The balancer uses this
+//! for connections that it does not need to interpret.
 
 use std::future::poll_fn;
 use std::io;
@@ -16,31 +16,37 @@ use tokio_util::io::{poll_read_buf, poll_write_buf};
 
 use crate::threads::{self, MediaThread};
 use crate::{
-    Fallback, HandoverConnection, HandoverKind, Slot, Socket, Successor, TlsSnapshot, Unprotected, header_value,
-    transfer,
+    Fallback, HandoverConnection, HandoverKind, Slot, Socket, Successor, TlsSnapshot, Unprotected,
+    header_value, transfer,
 };
 
 const READ_SIZE: usize = 32 * 1024;
 
-/// After one direction closes, the other stays open for this long. The remaining peer may be frozen or may have
-/// vanished without closing.
+/// After one direction closes, the other stays open for this long. The remaining peer may be frozen
+/// or may have vanished without closing.
 const HALF_CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The headers that show that a node has authenticated the client. A node sends them only in response to a SETUP or
-/// PLAY that it accepted.
+/// The headers that show that a node has authenticated the client. A node sends them only in
+/// response to a SETUP or PLAY that it accepted.
 const ACCEPTANCE_HEADERS: [&[u8]; 2] = [b"\r\nTransport: ", b"\r\nRTP-Info: "];
 
-/// The number of bytes at the start of each direction that are searched for `ACCEPTANCE_HEADERS` and for the cookie of
-/// an HTTP tunnel.
+/// The number of bytes at the start of each direction that are searched for `ACCEPTANCE_HEADERS`
+/// and for the cookie of an HTTP tunnel.
 const MAX_INSPECTED_BYTES: usize = 64 * 1024;
 
 /// The state of a forwarded connection that is sent to a new process in an upgrade.
 ///
-/// It holds the pending bytes for the node and for the client, the TLS state of the connection to the node, and why the
-/// client is not protected from drains. A process of an earlier release rejects more than two elements, so it never
-/// takes over a connection that it cannot decrypt. The last two elements are therefore sent only if one of them is set.
+/// It holds the pending bytes for the node and for the client, the TLS state of the connection to
+/// the node, and why the client is not protected from drains. A process of an earlier release
+/// rejects more than two elements, so it never takes over a connection that it cannot decrypt. The
+/// last two elements are therefore sent only if one of them is set.
 #[derive(Deserialize)]
-struct Handover(Vec<u8>, Vec<u8>, #[serde(default)] Option<TlsSnapshot>, #[serde(default)] Option<Fallback>);
+struct Handover(
+    Vec<u8>,
+    Vec<u8>,
+    #[serde(default)] Option<TlsSnapshot>,
+    #[serde(default)] Option<Fallback>,
+);
 
 #[derive(Debug)]
 pub struct Splice {
@@ -52,8 +58,8 @@ pub struct Splice {
 }
 
 impl Splice {
-    /// Forwards data like [`Self::run`], for a client that may not be authenticated yet. When the node accepts the
-    /// client, its connection `slot` is marked as authenticated.
+    /// Forwards data like [`Self::run`], for a client that may not be authenticated yet. When the
+    /// node accepts the client, its connection `slot` is marked as authenticated.
     ///
     /// # Errors
     ///
@@ -72,14 +78,19 @@ impl Splice {
         self.run(successor, listed.filter(|_| is_accepted)).await
     }
 
-    /// Relays until the node accepts the client or either side closes, and returns whether it was accepted. No byte is
-    /// lost if this future is dropped.
+    /// Relays until the node accepts the client or either side closes, and returns whether it was
+    /// accepted. No byte is lost if this future is dropped.
     async fn relay_handshake(&mut self, slot: &Slot) -> io::Result<bool> {
-        let (mut requests, mut responses) = (Vec::new(), Vec::new());
+        let mut requests = Vec::new();
+        let mut responses = Vec::new();
         loop {
-            for (seen, new) in [(&mut requests, &self.for_node), (&mut responses, &self.for_client)] {
+            for (seen, new) in [
+                (&mut requests, &self.for_node),
+                (&mut responses, &self.for_client),
+            ] {
                 seen.extend_from_slice(&new[..new.len().min(MAX_INSPECTED_BYTES - seen.len())]);
             }
+
             if !self.for_node.is_empty() && requests.len() < MAX_INSPECTED_BYTES {
                 header_value(&requests, "x-sessioncookie").inspect(|cookie| slot.link(cookie));
             }
@@ -88,11 +99,16 @@ impl Splice {
                 slot.authenticated();
                 return Ok(true);
             }
-            for (socket, bytes) in [(&mut self.node, &mut self.for_node), (&mut self.client, &mut self.for_client)] {
+
+            for (socket, bytes) in [
+                (&mut self.node, &mut self.for_node),
+                (&mut self.client, &mut self.for_client),
+            ] {
                 socket.write_all_buf(bytes).await?;
                 socket.flush().await?;
                 bytes.reserve(1024);
             }
+
             let read = tokio::select! {
                 read = self.client.read_buf(&mut self.for_node) => read?,
                 read = self.node.read_buf(&mut self.for_client) => read?,
@@ -102,35 +118,58 @@ impl Splice {
             }
         }
     }
-    /// Forwards data until both directions have closed or the connection has been handed to a new process.
+    /// Forwards data until both directions have closed or the connection has been handed to a new
+    /// process.
     ///
-    /// If `listed` is set, the client is reported in the meantime as one that a node's drain would disconnect, and the
-    /// new process then reports it too. Only workers are not reported, because they move between nodes automatically.
+    /// If `listed` is set, the client is reported in the meantime as one that a node's drain would
+    /// disconnect, and the new process then reports it too. Only workers are not reported, because
+    /// they move between nodes automatically.
     ///
     /// # Errors
     ///
     /// Fails if reading from or writing to either socket fails.
-    pub async fn run(self, successor: &Successor, listed: Option<(&Unprotected, Fallback)>) -> io::Result<()> {
-        let _counted = listed.as_ref().map(|(list, fallback)| list.add(fallback.clone()));
+    pub async fn run(
+        self,
+        successor: &Successor,
+        listed: Option<(&Unprotected, Fallback)>,
+    ) -> io::Result<()> {
+        let _counted = listed
+            .as_ref()
+            .map(|(list, fallback)| list.add(fallback.clone()));
         let fallback = listed.map(|(_, fallback)| fallback);
-        MediaThread::least_busy().run(self.forward(successor.clone(), fallback)).await
+        MediaThread::least_busy()
+            .run(self.forward(successor.clone(), fallback))
+            .await
     }
 
     async fn forward(mut self, successor: Successor, fallback: Option<Fallback>) -> io::Result<()> {
-        [&mut self.client, &mut self.node].into_iter().for_each(threads::move_here);
+        [&mut self.client, &mut self.node]
+            .into_iter()
+            .for_each(threads::move_here);
         let can_hand_over = transfer::can_export(&self.client) && transfer::can_export(&self.node);
         for tries in 0.. {
-            let Self { client, node, for_node, for_client } = &mut self;
-            let (mut ended, mut last) = ([false; 2], None);
+            let Self {
+                client,
+                node,
+                for_node,
+                for_client,
+            } = &mut self;
+            let mut ended = [false; 2];
+            let mut last = None;
             let passing = poll_fn(|cx| {
                 ended[0] = ended[0] || poll_copy(cx, client, for_node, node)?.is_ready();
                 ended[1] = ended[1] || poll_copy(cx, node, for_client, client)?.is_ready();
                 match ended {
                     [true, true] => Poll::Ready(Ok(())),
                     [false, false] => Poll::Pending,
-                    _ => last.get_or_insert_with(|| Box::pin(sleep(HALF_CLOSE_TIMEOUT))).as_mut().poll(cx).map(Ok),
+                    _ => last
+                        .get_or_insert_with(|| Box::pin(sleep(HALF_CLOSE_TIMEOUT)))
+                        .as_mut()
+                        .poll(cx)
+                        .map(Ok),
                 }
             });
+
             let handover = tokio::select! {
                 ended = passing => return ended,
                 handover = successor.connect(&HandoverKind::Splice, tries), if can_hand_over => handover,
@@ -140,37 +179,60 @@ impl Splice {
                 Err(error) => tracing::info!(%error, "connection handover failed, will retry"),
             }
         }
+
         Ok(())
     }
 
-    async fn hand_over(&mut self, mut handover: HandoverConnection, fallback: Option<&Fallback>) -> io::Result<()> {
-        let ((client, _), (node, tls)) = (transfer::export(&mut self.client)?, transfer::export(&mut self.node)?);
-        let (for_node, for_client) = (&self.for_node[..], &self.for_client[..]);
+    async fn hand_over(
+        &mut self,
+        mut handover: HandoverConnection,
+        fallback: Option<&Fallback>,
+    ) -> io::Result<()> {
+        let (client, _) = transfer::export(&mut self.client)?;
+        let (node, tls) = transfer::export(&mut self.node)?;
+        let for_node = &self.for_node[..];
+        let for_client = &self.for_client[..];
         let state = match (&tls, fallback) {
             (None, None) => serde_json::json!([for_node, for_client]),
             _ => serde_json::json!([for_node, for_client, tls, fallback]),
         };
-        handover.send_json(&state, &[client.as_fd(), node.as_fd()]).await?;
+        handover
+            .send_json(&state, &[client.as_fd(), node.as_fd()])
+            .await?;
         handover.give().await
     }
 
-    /// Takes over a forwarded connection from the previous process. Also returns its entry, if any, in the list of
-    /// clients that a node's drain would disconnect.
+    /// Takes over a forwarded connection from the previous process. Also returns its entry, if any,
+    /// in the list of clients that a node's drain would disconnect.
     ///
     /// # Errors
     ///
     /// Fails if the handover does not complete. The previous process then keeps the connection.
-    pub async fn take_over(mut handover: HandoverConnection) -> io::Result<(Self, Option<Fallback>)> {
-        let (Handover(for_node, for_client, tls, fallback), files) = handover.receive_json().await?;
+    pub async fn take_over(
+        mut handover: HandoverConnection,
+    ) -> io::Result<(Self, Option<Fallback>)> {
+        let (Handover(for_node, for_client, tls, fallback), files) =
+            handover.receive_json().await?;
         let [client, node] = files.try_into().map_err(|_| io::ErrorKind::InvalidData)?;
-        let (client, node) = (transfer::import(client, None)?, transfer::import(node, tls)?);
-        let taken = Self { client, node, for_node: for_node[..].into(), for_client: for_client[..].into() };
+        let client = transfer::import(client, None)?;
+        let node = transfer::import(node, tls)?;
+        let taken = Self {
+            client,
+            node,
+            for_node: for_node[..].into(),
+            for_client: for_client[..].into(),
+        };
         handover.take().await.map(|()| (taken, fallback))
     }
 }
 
 /// Copies data in one direction until end of file, then shuts down the destination.
-fn poll_copy(cx: &mut Context<'_>, from: &mut Socket, read: &mut BytesMut, to: &mut Socket) -> Poll<io::Result<()>> {
+fn poll_copy(
+    cx: &mut Context<'_>,
+    from: &mut Socket,
+    read: &mut BytesMut,
+    to: &mut Socket,
+) -> Poll<io::Result<()>> {
     loop {
         while !read.is_empty() {
             if ready!(poll_write_buf(Pin::new(&mut *to), cx, read))? == 0 {
@@ -193,16 +255,28 @@ mod tests {
 
     async fn pair() -> io::Result<(TcpStream, Socket)> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
-        Ok((TcpStream::connect(listener.local_addr()?).await?, Socket::Left(listener.accept().await?.0)))
+        Ok((
+            TcpStream::connect(listener.local_addr()?).await?,
+            Socket::Left(listener.accept().await?.0),
+        ))
     }
 
     #[tokio::test(start_paused = true)]
     async fn half_closed_connection_times_out() {
-        let ((_viewer, client), (server, node)) = (tokio::io::duplex(64), tokio::io::duplex(64));
-        let (client, node) = (Socket::Right(Box::new(client)), Socket::Right(Box::new(node)));
-        let splice = Splice { client, node, for_node: BytesMut::new(), for_client: BytesMut::new() };
-        let (successor, minute) = (Successor::default(), Duration::from_secs(60));
+        let (_viewer, client) = tokio::io::duplex(64);
+        let (server, node) = tokio::io::duplex(64);
+        let client = Socket::Right(Box::new(client));
+        let node = Socket::Right(Box::new(node));
+        let splice = Splice {
+            client,
+            node,
+            for_node: BytesMut::new(),
+            for_client: BytesMut::new(),
+        };
+        let successor = Successor::default();
+        let minute = Duration::from_secs(60);
         let mut running = std::pin::pin!(splice.run(&successor, None));
+
         assert!(
             tokio::time::timeout(minute, &mut running).await.is_err(),
             "the splice should run while both sides are open"
@@ -215,11 +289,20 @@ mod tests {
     async fn retried_handover_loses_no_bytes_and_keeps_the_client_listed() -> io::Result<()> {
         let dir = tempfile::tempdir()?;
         let path = dir.path().join("socket");
-        let (listener, successor) = (UnixListener::bind(&path)?, Successor::at(path));
-        let ((mut viewer, client), (mut server, node)) = (pair().await?, pair().await?);
-        let old = Splice { client, node, for_node: BytesMut::new(), for_client: BytesMut::from(&b"first"[..]) };
+        let listener = UnixListener::bind(&path)?;
+        let successor = Successor::at(path);
+        let (mut viewer, client) = pair().await?;
+        let (mut server, node) = pair().await?;
+        let old = Splice {
+            client,
+            node,
+            for_node: BytesMut::new(),
+            for_client: BytesMut::from(&b"first"[..]),
+        };
+
         successor.started.cancel();
-        // Send more than the socket buffers hold, so that the old process is still forwarding data during the handover.
+        // Send more than the socket buffers hold, so that the old process is still forwarding data
+        // during the handover.
         let sent: Vec<u8> = (0..16 << 20).map(|at: u32| (at % 251) as u8).collect();
         let sends = async {
             server.write_all(&sent).await?;
@@ -228,35 +311,66 @@ mod tests {
         let fallback = Fallback::new("cam1", false, "it uses Digest authentication");
         let reads = async {
             let mut read = Vec::new();
-            old.run(&successor, Some((&Unprotected::default(), fallback.clone()))).await?;
+            old.run(
+                &successor,
+                Some((&Unprotected::default(), fallback.clone())),
+            )
+            .await?;
             viewer.shutdown().await?;
             viewer.read_to_end(&mut read).await.map(|_| read)
         };
+
         let new = async {
             drop(listener.accept().await?);
             let mut handover = HandoverConnection::from(listener.accept().await?.0);
-            assert_eq!(handover.receive_json::<HandoverKind>().await?.0, HandoverKind::Splice);
+            assert_eq!(
+                handover.receive_json::<HandoverKind>().await?.0,
+                HandoverKind::Splice
+            );
             let (splice, listed) = Splice::take_over(handover).await?;
             assert_eq!(listed.as_ref(), Some(&fallback));
             splice.run(&Successor::default(), None).await
         };
         let all = async { tokio::try_join!(sends, reads, new) };
         let ((), read, ()) = tokio::time::timeout(Duration::from_secs(60), all).await??;
-        assert!(read.strip_prefix(b"first") == Some(&sent[..]), "{} bytes", read.len());
+
+        assert!(
+            read.strip_prefix(b"first") == Some(&sent[..]),
+            "{} bytes",
+            read.len()
+        );
         Ok(())
     }
 
     #[tokio::test(start_paused = true)]
-    async fn passed_connection_outlives_the_handshake_deadline_only_after_the_node_accepts_a_setup() {
-        for (response, survives) in [("200 OK\r\nPublic: SETUP", false), ("200 OK\r\nTransport: RTP/AVP/TCP", true)] {
-            let ((_viewer, client), (mut server, node)) = (tokio::io::duplex(256), tokio::io::duplex(256));
-            let (client, node) = (Socket::Right(Box::new(client)), Socket::Right(Box::new(node)));
-            let splice = Splice { client, node, for_node: BytesMut::new(), for_client: BytesMut::new() };
-            server.write_all(format!("RTSP/1.0 {response}\r\n\r\n").as_bytes()).await.unwrap();
-            let (slot, successor) = (Slot::default(), Successor::default());
+    async fn passed_connection_outlives_the_handshake_deadline_only_after_the_node_accepts_a_setup()
+    {
+        for (response, survives) in [
+            ("200 OK\r\nPublic: SETUP", false),
+            ("200 OK\r\nTransport: RTP/AVP/TCP", true),
+        ] {
+            let (_viewer, client) = tokio::io::duplex(256);
+            let (mut server, node) = tokio::io::duplex(256);
+            let client = Socket::Right(Box::new(client));
+            let node = Socket::Right(Box::new(node));
+            let splice = Splice {
+                client,
+                node,
+                for_node: BytesMut::new(),
+                for_client: BytesMut::new(),
+            };
+            server
+                .write_all(format!("RTSP/1.0 {response}\r\n\r\n").as_bytes())
+                .await
+                .unwrap();
+
+            let slot = Slot::default();
+            let successor = Successor::default();
             let serving = slot.supervise(splice.run_in(&slot, &successor, None));
             assert_eq!(
-                tokio::time::timeout(2 * crate::HANDSHAKE_TIMEOUT, serving).await.is_err(),
+                tokio::time::timeout(2 * crate::HANDSHAKE_TIMEOUT, serving)
+                    .await
+                    .is_err(),
                 survives,
                 "{response}"
             );

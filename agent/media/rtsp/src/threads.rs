@@ -1,8 +1,10 @@
-//! Spreads streams over threads. Each media thread runs its own single-threaded runtime, and all tasks and sockets of
-//! one stream use the same thread, so a packet never has to wake another thread.
+//! Spreads streams over threads. Each media thread runs its own single-threaded runtime, and all
+//! tasks and sockets of one stream use the same thread, so a packet never has to wake another
+//! thread.
 //!
-//! The runtime that calls [`start`] becomes the control thread. It accepts connections, performs TLS handshakes and
-//! talks to agents. In a process that never calls [`start`], everything runs on the caller's runtime.
+//! The runtime that calls [`start`] becomes the control thread. It accepts connections, performs
+//! TLS handshakes and talks to agents. In a process that never calls [`start`], everything runs on
+//! the caller's runtime.
 
 use std::collections::HashMap;
 use std::io;
@@ -20,8 +22,8 @@ static POOL: OnceLock<Pool> = OnceLock::new();
 #[derive(Debug)]
 struct Pool {
     control: Handle,
-    /// The runtime handle of each media thread. A handle's reference count measures the thread's load, because each
-    /// stream and client on that thread holds a reference.
+    /// The runtime handle of each media thread. A handle's reference count measures the thread's
+    /// load, because each stream and client on that thread holds a reference.
     media: Vec<Arc<Handle>>,
     streams: Mutex<HashMap<String, Weak<MediaThread>>>,
 }
@@ -32,7 +34,9 @@ impl Pool {
             let runtime = Builder::new_current_thread().enable_all().build()?;
             let handle = Arc::new(runtime.handle().clone());
             let thread = std::thread::Builder::new().name(format!("media-{index}"));
-            thread.spawn(move || runtime.block_on(std::future::pending::<()>())).map(|_| handle)
+            thread
+                .spawn(move || runtime.block_on(std::future::pending::<()>()))
+                .map(|_| handle)
         };
         Ok(Self {
             control: Handle::current(),
@@ -42,41 +46,59 @@ impl Pool {
     }
 
     fn least_busy(&self) -> MediaThread {
-        let runtime = self.media.iter().min_by_key(|handle| Arc::strong_count(handle)).cloned();
-        MediaThread { runtime, _placement: None }
+        let runtime = self
+            .media
+            .iter()
+            .min_by_key(|handle| Arc::strong_count(handle))
+            .cloned();
+        MediaThread {
+            runtime,
+            _placement: None,
+        }
     }
 
     fn of_stream(&self, stream: &str) -> MediaThread {
         let mut streams = self.streams.lock().unwrap_or_else(PoisonError::into_inner);
-        let placement = streams.get(stream).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let placement = Arc::new(self.least_busy());
-            streams.retain(|_, placement| placement.strong_count() > 0);
-            streams.insert(stream.to_owned(), Arc::downgrade(&placement));
-            placement
-        });
-        MediaThread { runtime: placement.runtime.clone(), _placement: Some(placement) }
+        let placement = streams
+            .get(stream)
+            .and_then(Weak::upgrade)
+            .unwrap_or_else(|| {
+                let placement = Arc::new(self.least_busy());
+                streams.retain(|_, placement| placement.strong_count() > 0);
+                streams.insert(stream.to_owned(), Arc::downgrade(&placement));
+                placement
+            });
+        MediaThread {
+            runtime: placement.runtime.clone(),
+            _placement: Some(placement),
+        }
     }
 }
 
-/// Starts the process's media threads, by default one per available core. Later calls have no effect.
+/// Starts the process's media threads, by default one per available core. Later calls have no
+/// effect.
 ///
 /// # Errors
 /// Fails if a thread cannot be created.
 pub fn start(count: Option<NonZeroUsize>) -> io::Result<()> {
     if POOL.get().is_none() {
-        let count = count.or_else(|| std::thread::available_parallelism().ok()).map_or(1, NonZeroUsize::get);
+        let count = count
+            .or_else(|| std::thread::available_parallelism().ok())
+            .map_or(1, NonZeroUsize::get);
         _ = POOL.set(Pool::new(count)?);
     }
     Ok(())
 }
 
 /// Runs work that would delay packets, such as a TLS handshake, on the control thread.
-pub async fn on_control_thread<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> T {
+pub async fn on_control_thread<T: Send + 'static>(
+    work: impl Future<Output = T> + Send + 'static,
+) -> T {
     run_on(POOL.get().map(|pool| &pool.control), work).await
 }
 
-/// Registers the socket with the calling thread's runtime. Until then, its events pass through the thread that created
-/// it, which works but adds that thread's delays.
+/// Registers the socket with the calling thread's runtime. Until then, its events pass through the
+/// thread that created it, which works but adds that thread's delays.
 pub fn move_here(socket: &mut Socket) {
     if POOL.get().is_some()
         && let Some(tcp) = crate::transfer::tcp_mut(socket)
@@ -86,7 +108,8 @@ pub fn move_here(socket: &mut Socket) {
     }
 }
 
-/// A handle to one of the media threads. Each handle counts towards that thread's load until it is dropped.
+/// A handle to one of the media threads. Each handle counts towards that thread's load until it is
+/// dropped.
 #[derive(Debug, Default)]
 pub struct MediaThread {
     runtime: Option<Arc<Handle>>,
@@ -99,9 +122,12 @@ impl MediaThread {
         POOL.get().map(Pool::least_busy).unwrap_or_default()
     }
 
-    /// Returns the thread on which the stream's upstream or viewers already run, or else the least busy one.
+    /// Returns the thread on which the stream's upstream or viewers already run, or else the least
+    /// busy one.
     pub fn of_stream(stream: &str) -> Self {
-        POOL.get().map(|pool| pool.of_stream(stream)).unwrap_or_default()
+        POOL.get()
+            .map(|pool| pool.of_stream(stream))
+            .unwrap_or_default()
     }
 
     /// Runs `work` on this thread. Dropping the returned future cancels it.
@@ -110,9 +136,14 @@ impl MediaThread {
     }
 }
 
-async fn run_on<T: Send + 'static>(runtime: Option<&Handle>, work: impl Future<Output = T> + Send + 'static) -> T {
+async fn run_on<T: Send + 'static>(
+    runtime: Option<&Handle>,
+    work: impl Future<Output = T> + Send + 'static,
+) -> T {
     let work = Box::pin(work);
-    let Some(runtime) = runtime else { return work.await };
+    let Some(runtime) = runtime else {
+        return work.await;
+    };
     match AbortOnDropHandle::new(runtime.spawn(work)).await {
         Ok(output) => output,
         Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
@@ -126,7 +157,9 @@ mod tests {
     use super::*;
 
     async fn name_of(thread: MediaThread) -> String {
-        thread.run(async { std::thread::current().name().unwrap_or_default().to_owned() }).await
+        thread
+            .run(async { std::thread::current().name().unwrap_or_default().to_owned() })
+            .await
     }
 
     #[tokio::test]
@@ -134,10 +167,16 @@ mod tests {
         let pool = Pool::new(2).unwrap();
         let popular = [(); 5].map(|()| pool.of_stream("popular"));
         let _others = ["a", "b"].map(|stream| pool.of_stream(stream));
-        for (stream, thread) in [("popular", "media-0"), ("a", "media-1"), ("b", "media-1"), ("new", "media-1")] {
+        for (stream, thread) in [
+            ("popular", "media-0"),
+            ("a", "media-1"),
+            ("b", "media-1"),
+            ("new", "media-1"),
+        ] {
             assert_eq!(name_of(pool.of_stream(stream)).await, thread, "{stream}");
         }
         drop(popular);
+
         assert_eq!(name_of(pool.of_stream("new")).await, "media-0");
     }
 }

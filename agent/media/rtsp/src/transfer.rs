@@ -9,17 +9,19 @@ use tokio::net::TcpStream;
 use crate::node_tls::{NodeTls, TlsSnapshot};
 use crate::{Socket, adopt};
 
-/// Returns whether the socket can be handed over to another process. That is possible for plain TCP and for TLS 1.3 to
-/// a node, but not for a client's TLS connection.
+/// Returns whether the socket can be handed over to another process. That is possible for plain TCP
+/// and for TLS 1.3 to a node, but not for a client's TLS connection.
 pub fn can_export(socket: &Socket) -> bool {
     match socket {
         Socket::Left(_) => true,
-        Socket::Right(tls) => (&**tls as &dyn Any).downcast_ref().is_some_and(NodeTls::can_hand_over),
+        Socket::Right(tls) => (&**tls as &dyn Any)
+            .downcast_ref()
+            .is_some_and(NodeTls::can_hand_over),
     }
 }
 
-/// Returns a duplicate of the file descriptor, and the TLS state if there is one. The original socket stays usable, but
-/// any further read or write on it makes the returned TLS state obsolete.
+/// Returns a duplicate of the file descriptor, and the TLS state if there is one. The original
+/// socket stays usable, but any further read or write on it makes the returned TLS state obsolete.
 ///
 /// # Errors
 ///
@@ -32,7 +34,13 @@ pub fn export(socket: &mut Socket) -> io::Result<(OwnedFd, Option<TlsSnapshot>)>
             Some(tls.ok_or(io::ErrorKind::Unsupported)?.snapshot()?)
         }
     };
-    Ok((tcp_mut(socket).ok_or(io::ErrorKind::NotConnected)?.as_fd().try_clone_to_owned()?, snapshot))
+    Ok((
+        tcp_mut(socket)
+            .ok_or(io::ErrorKind::NotConnected)?
+            .as_fd()
+            .try_clone_to_owned()?,
+        snapshot,
+    ))
 }
 
 /// Rebuilds a socket from the file descriptor and TLS state that another process exported.
@@ -57,5 +65,6 @@ pub fn tcp_mut(socket: &mut Socket) -> Option<&mut TcpStream> {
     if tls.is::<NodeTls>() {
         return tls.downcast_mut::<NodeTls>()?.tcp_mut();
     }
-    tls.downcast_mut::<tokio_rustls::server::TlsStream<TcpStream>>().map(|tls| tls.get_mut().0)
+    tls.downcast_mut::<tokio_rustls::server::TlsStream<TcpStream>>()
+        .map(|tls| tls.get_mut().0)
 }

@@ -1,22 +1,33 @@
-//! The content hash by which the same frame is recognized on two legs, or on a leg and in a recording.
+//! The content hash by which the same frame is recognized on two legs, or on a leg and in a
+//! recording.
 
 use mtxfleet_codec::{Codec, NalSink, RtpPacket, depacketize};
 use xxhash_rust::xxh3::Xxh3Default;
 
-/// Hashes the slices of one access unit, so the result does not depend on packetization or on repeated parameter sets.
-/// An access unit without slices is hashed in full.
+/// Hashes the slices of one access unit, so the result does not depend on packetization or on
+/// repeated parameter sets. An access unit without slices is hashed in full.
 pub fn content_hash(codec: Codec, packets: &[RtpPacket]) -> u64 {
     if codec == Codec::Other {
         let mut hash = Xxh3Default::new();
-        packets.iter().for_each(|packet| hash.update(&packet.payload));
+        packets
+            .iter()
+            .for_each(|packet| hash.update(&packet.payload));
         return hash.digest();
     }
+
     let hash = |slices_only| {
-        let mut hasher = Hasher { codec, slices_only, hash: Xxh3Default::new(), nal_len: None, has_slice: false };
+        let mut hasher = Hasher {
+            codec,
+            slices_only,
+            hash: Xxh3Default::new(),
+            nal_len: None,
+            has_slice: false,
+        };
         depacketize(codec, packets, &mut hasher);
         hasher.end_nal();
         (hasher.has_slice, hasher.hash.digest())
     };
+
     match hash(true) {
         (true, of_slices) => of_slices,
         (false, _) => hash(false).1,
@@ -73,16 +84,32 @@ mod tests {
 
     fn hash(payloads: &[&[u8]]) -> u64 {
         let packet = |payload: &&[u8]| RtpPacket::new(0, 0, false, payload.to_vec().into());
-        content_hash(Codec::H264, &payloads.iter().map(packet).collect::<Vec<_>>())
+        content_hash(
+            Codec::H264,
+            &payloads.iter().map(packet).collect::<Vec<_>>(),
+        )
     }
 
     #[test]
     fn hash_depends_on_the_slices_and_not_on_their_packetization() {
         let whole = hash(&[&[0x67, 1], &[0x65, 0xaa, 0xbb, 0xcc]]);
-        assert_eq!(whole, hash(&[&[0x06, 9], &[0x7c, 0x85, 0xaa], &[0x7c, 0x45, 0xbb, 0xcc]]));
-        assert_eq!(whole, hash(&[&[0x7c, 0x87, 1, 0, 0, 0, 1, 0x65, 0xaa], &[0x7c, 0x47, 0xbb, 0xcc]]));
+        assert_eq!(
+            whole,
+            hash(&[&[0x06, 9], &[0x7c, 0x85, 0xaa], &[0x7c, 0x45, 0xbb, 0xcc]])
+        );
+        assert_eq!(
+            whole,
+            hash(&[
+                &[0x7c, 0x87, 1, 0, 0, 0, 1, 0x65, 0xaa],
+                &[0x7c, 0x47, 0xbb, 0xcc]
+            ])
+        );
+
         assert_ne!(whole, hash(&[&[0x67, 1], &[0x65, 0xaa, 0xbb, 0xcd]]));
-        assert_ne!(hash(&[&[0x41, 1, 2], &[0x41, 3]]), hash(&[&[0x41, 1], &[0x41, 2, 0x41, 3]]));
+        assert_ne!(
+            hash(&[&[0x41, 1, 2], &[0x41, 3]]),
+            hash(&[&[0x41, 1], &[0x41, 2, 0x41, 3]])
+        );
         assert_ne!(hash(&[&[0x06, 1]]), hash(&[&[0x06, 2]]));
     }
 }

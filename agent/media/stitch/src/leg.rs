@@ -1,5 +1,5 @@
-//! The state of one track on one leg: the complete units that have not been emitted yet, and their alignment with the
-//! output.
+//! The state of one track on one leg: the complete units that have not been emitted yet, and their
+//! alignment with the output.
 //!
 //! ```text
 //!              proof, or same numbers         its unit emitted, or met in the history
@@ -28,29 +28,30 @@ pub(crate) enum LegState {
 pub(crate) struct LegTrack {
     pub(crate) key: LegKey,
     pub(crate) place: LegState,
-    /// True once the leg's connection has closed. The leg is kept while its queue has access units that the output may
-    /// need.
+    /// True once the leg's connection has closed. The leg is kept while its queue has access units
+    /// that the output may need.
     pub(crate) closed: bool,
     pub(crate) assembler: Assembler,
-    /// The leg's complete access units in decode order, except those that are known to have been emitted already.
+    /// The leg's complete access units in decode order, except those that are known to have been
+    /// emitted already.
     pub(crate) queue: VecDeque<Unit>,
     queue_cost: usize,
-    /// The history index of the newest emitted access unit that this leg has also delivered. On this leg, the front of
-    /// `queue` comes right after that access unit.
+    /// The history index of the newest emitted access unit that this leg has also delivered. On
+    /// this leg, the front of `queue` comes right after that access unit.
     pub(crate) met: Option<u64>,
-    /// The index of the last emitted access unit at the time when this leg was aligned by matching other legs' queues
-    /// instead of the output.
+    /// The index of the last emitted access unit at the time when this leg was aligned by matching
+    /// other legs' queues instead of the output.
     ///
-    /// It is set only if those legs had sequence numbers that were comparable with the output's. This leg's numbers are
-    /// then comparable too.
+    /// It is set only if those legs had sequence numbers that were comparable with the output's.
+    /// This leg's numbers are then comparable too.
     pub(crate) placed: Option<u64>,
-    /// When the search for this leg's position in the output began, which is the arrival time of the first access unit
-    /// that had to wait for it.
+    /// When the search for this leg's position in the output began, which is the arrival time of
+    /// the first access unit that had to wait for it.
     pub(crate) searching_since: Option<Duration>,
     /// The time of the last packet, or the time the leg was opened if no packet has arrived.
     pub(crate) last_active: Duration,
-    /// The kind of discontinuity that was reported when the output first switched to this leg, or `None` if there was
-    /// none.
+    /// The kind of discontinuity that was reported when the output first switched to this leg, or
+    /// `None` if there was none.
     pub(crate) entry: Option<DiscontinuityKind>,
 }
 
@@ -81,7 +82,9 @@ impl LegTrack {
         hints: &mut PacketizationHints,
     ) -> usize {
         self.last_active = now;
-        let (queue, cost, mut count) = (&mut self.queue, &mut self.queue_cost, 0);
+        let queue = &mut self.queue;
+        let cost = &mut self.queue_cost;
+        let mut count = 0;
         self.assembler.push(now, packet, joining, hints, |unit| {
             *cost += unit.cost();
             queue.push_back(unit);
@@ -90,14 +93,15 @@ impl LegTrack {
         count
     }
 
-    /// Queues the unfinished access unit if it has waited too long for its last packet. Returns the number of access
-    /// units that were queued.
+    /// Queues the unfinished access unit if it has waited too long for its last packet. Returns the
+    /// number of access units that were queued.
     pub(crate) fn flush_overdue(&mut self, now: Duration, hints: &mut PacketizationHints) -> usize {
         let before = self.queue.len();
-        self.assembler.flush_overdue(now, self.last_active, hints, |unit| {
-            self.queue_cost += unit.cost();
-            self.queue.push_back(unit);
-        });
+        self.assembler
+            .flush_overdue(now, self.last_active, hints, |unit| {
+                self.queue_cost += unit.cost();
+                self.queue.push_back(unit);
+            });
         self.queue.len() - before
     }
 
@@ -108,8 +112,8 @@ impl LegTrack {
         }
     }
 
-    /// Returns the next queued access unit and the offsets that convert it to the output's numbering. Returns `None` if
-    /// the queue is empty or the offsets are unknown.
+    /// Returns the next queued access unit and the offsets that convert it to the output's
+    /// numbering. Returns `None` if the queue is empty or the offsets are unknown.
     pub(crate) fn front(&self) -> Option<(&Unit, Offsets)> {
         Some((self.queue.front()?, self.offsets()?))
     }
@@ -127,8 +131,8 @@ impl LegTrack {
 
     /// Restarts the search for this leg's position in the output.
     ///
-    /// Call this after the output has switched to another leg without finding matching frames. The earlier output is
-    /// then no longer a valid reference.
+    /// Call this after the output has switched to another leg without finding matching frames. The
+    /// earlier output is then no longer a valid reference.
     pub(crate) fn search_again(&mut self) {
         self.place = LegState::Searching;
         self.searching_since = None;
@@ -141,8 +145,8 @@ impl LegTrack {
         self.queue_cost = 0;
     }
 
-    /// Drops the oldest access units until the leg's queue is within its size and count limits. Returns how many were
-    /// dropped.
+    /// Drops the oldest access units until the leg's queue is within its size and count limits.
+    /// Returns how many were dropped.
     pub(crate) fn bound(&mut self, max_cost: usize, max_units: usize) -> u64 {
         let mut dropped = 0;
         while (self.queue_cost > max_cost || self.queue.len() > max_units) && self.pop().is_some() {
@@ -162,33 +166,61 @@ impl LegTrack {
 
     /// Removes queued access units that were already emitted from another leg.
     ///
-    /// Only the last `newest` entries of the queue are looked up in `history`. If one is found, it is dropped with
-    /// everything before it, and the match is recorded.
-    pub(crate) fn drop_emitted(&mut self, history: &History, newest: usize, counters: &mut Counters) {
+    /// Only the last `newest` entries of the queue are looked up in `history`. If one is found, it
+    /// is dropped with everything before it, and the match is recorded.
+    pub(crate) fn drop_emitted(
+        &mut self,
+        history: &History,
+        newest: usize,
+        counters: &mut Counters,
+    ) {
         let oldest = self.queue.len().saturating_sub(newest);
         self.take_hashes(oldest);
         let found = |leg: &Self, unit: &Unit, after| {
-            history.find(after, |index, emitted| leg.is_same(unit, index, emitted, history))
+            history.find(after, |index, emitted| {
+                leg.is_same(unit, index, emitted, history)
+            })
         };
-        let Some((last, index)) =
-            (oldest..self.queue.len()).rev().find_map(|at| Some((at, found(self, &self.queue[at], self.met)?)))
+        let Some((last, index)) = (oldest..self.queue.len())
+            .rev()
+            .find_map(|at| Some((at, found(self, &self.queue[at], self.met)?)))
         else {
             return;
         };
+
         for _ in 0..last {
-            counters.duplicates_dropped += u64::from(self.pop().is_some_and(|unit| found(self, &unit, None).is_some()));
+            counters.duplicates_dropped += u64::from(
+                self.pop()
+                    .is_some_and(|unit| found(self, &unit, None).is_some()),
+            );
         }
         self.meet(index, history, counters);
     }
 
-    /// Drops this leg's copy of the access unit that was just emitted from another leg, and everything queued before
-    /// it.
+    /// Drops this leg's copy of the access unit that was just emitted from another leg, and
+    /// everything queued before it.
     pub(crate) fn drop_just_emitted(&mut self, history: &History, counters: &mut Counters) {
-        let (Some(offsets), Some(emitted)) = (self.offsets(), history.last()) else { return };
-        let Some(first) = self.queue.iter().position(|unit| unit.time + offsets.time == emitted.time) else { return };
+        let (Some(offsets), Some(emitted)) = (self.offsets(), history.last()) else {
+            return;
+        };
+        let Some(first) = self
+            .queue
+            .iter()
+            .position(|unit| unit.time + offsets.time == emitted.time)
+        else {
+            return;
+        };
+
         let index = history.next_index() - 1;
         self.take_hashes(first);
-        let Some(at) = self.queue.iter().rposition(|unit| self.is_same(unit, index, emitted, history)) else { return };
+        let Some(at) = self
+            .queue
+            .iter()
+            .rposition(|unit| self.is_same(unit, index, emitted, history))
+        else {
+            return;
+        };
+
         for _ in 0..at {
             self.pop();
         }
@@ -197,22 +229,29 @@ impl LegTrack {
 
     /// Returns whether `unit` is a copy of the emitted access unit at `index`.
     ///
-    /// Timestamps repeat when a clock goes back, so the content must also match. If the content is no longer known, the
-    /// sequence numbers are compared instead.
+    /// Timestamps repeat when a clock goes back, so the content must also match. If the content is
+    /// no longer known, the sequence numbers are compared instead.
     fn is_same(&self, unit: &Unit, index: u64, emitted: &UnitSummary, history: &History) -> bool {
-        let Some(offsets) = self.offsets() else { return false };
+        let Some(offsets) = self.offsets() else {
+            return false;
+        };
         if unit.time + offsets.time != emitted.time {
             return false;
         }
-        let is_comparable = self.seq_is_comparable(history) && history.renumbered().is_none_or(|last| last <= index);
-        // The two sequence number ranges only need to overlap, because a relay may split packets and so change the
-        // range.
+
+        let is_comparable = self.seq_is_comparable(history)
+            && history.renumbered().is_none_or(|last| last <= index);
+        // The two sequence number ranges only need to overlap, because a relay may split packets
+        // and so change the range.
         let numbers_fit = !is_comparable
-            || unit.first_seq + offsets.seq <= emitted.last_seq && emitted.first_seq <= unit.last_seq + offsets.seq;
+            || unit.first_seq + offsets.seq <= emitted.last_seq
+                && emitted.first_seq <= unit.last_seq + offsets.seq;
         match (unit.hash, emitted.hash) {
-            // A metadata track can send different access units with the same timestamp and content, so the sequence
-            // numbers must also match.
-            (Some(ours), Some(theirs)) if self.assembler.codec() == Codec::Other && history.repeats_time(index) => {
+            // A metadata track can send different access units with the same timestamp and content,
+            // so the sequence numbers must also match.
+            (Some(ours), Some(theirs))
+                if self.assembler.codec() == Codec::Other && history.repeats_time(index) =>
+            {
                 ours == theirs && numbers_fit
             }
             (Some(ours), Some(theirs)) => ours == theirs,
@@ -228,8 +267,8 @@ impl LegTrack {
         }
     }
 
-    /// Drops the first queued access unit, which is a copy of the emitted one at `index`. Uses the pair to update the
-    /// leg's sequence number offset.
+    /// Drops the first queued access unit, which is a copy of the emitted one at `index`. Uses the
+    /// pair to update the leg's sequence number offset.
     fn meet(&mut self, index: u64, history: &History, counters: &mut Counters) {
         let Some(unit) = self.pop() else { return };
         counters.duplicates_dropped += 1;
@@ -241,30 +280,41 @@ impl LegTrack {
         }
     }
 
-    /// Returns whether this leg's sequence numbers, after applying the offset, are comparable with those at the end of
-    /// the output.
+    /// Returns whether this leg's sequence numbers, after applying the offset, are comparable with
+    /// those at the end of the output.
     pub(crate) fn seq_is_comparable(&self, history: &History) -> bool {
-        self.offsets().is_some_and(|offsets| offsets.seq_steady) && self.met.max(self.placed) >= history.renumbered()
+        self.offsets().is_some_and(|offsets| offsets.seq_steady)
+            && self.met.max(self.placed) >= history.renumbered()
     }
 
-    /// Returns whether the first access unit in this leg's queue directly follows the last one that was emitted.
+    /// Returns whether the first access unit in this leg's queue directly follows the last one that
+    /// was emitted.
     #[inline]
     pub(crate) fn continues_from(&self, history: &History) -> bool {
-        // Do not accept an access unit with missing packets as the next one. It must wait as if it followed a gap,
-        // because another leg may have a complete copy.
-        let Some((front, offsets)) = self.front().filter(|(front, _)| !front.damaged) else { return false };
-        if front.gap == Gap::None && self.met.is_some() && self.met == history.next_index().checked_sub(1) {
+        // Do not accept an access unit with missing packets as the next one. It must wait as if it
+        // followed a gap, because another leg may have a complete copy.
+        let Some((front, offsets)) = self.front().filter(|(front, _)| !front.damaged) else {
+            return false;
+        };
+        if front.gap == Gap::None
+            && self.met.is_some()
+            && self.met == history.next_index().checked_sub(1)
+        {
             return true;
         }
-        // This leg did not deliver the last emitted access unit itself. Consecutive sequence numbers also show that
-        // nothing is missing, if the leg's numbers are comparable with the output's.
+
+        // This leg did not deliver the last emitted access unit itself. Consecutive sequence
+        // numbers also show that nothing is missing, if the leg's numbers are comparable with the
+        // output's.
         front.gap != Gap::Restart
             && self.seq_is_comparable(history)
-            && history.last().is_some_and(|last| last.last_seq + 1 == front.first_seq + offsets.seq)
+            && history
+                .last()
+                .is_some_and(|last| last.last_seq + 1 == front.first_seq + offsets.seq)
     }
 
-    /// Returns the number of packets missing between the last emitted access unit and the first one in this leg's
-    /// queue, if it can be determined.
+    /// Returns the number of packets missing between the last emitted access unit and the first one
+    /// in this leg's queue, if it can be determined.
     pub(crate) fn lost_before_front(&self, history: &History) -> Option<u64> {
         let (front, offsets) = self.front()?;
         match front.gap {
@@ -277,12 +327,15 @@ impl LegTrack {
         }
     }
 
-    /// Returns whether the first access unit in this leg's queue is no newer than the last one that was emitted.
+    /// Returns whether the first access unit in this leg's queue is no newer than the last one that
+    /// was emitted.
     ///
-    /// Both its sequence numbers and its timestamp must indicate that, because dropping a new access unit by mistake
-    /// would be an unreported loss.
+    /// Both its sequence numbers and its timestamp must indicate that, because dropping a new
+    /// access unit by mistake would be an unreported loss.
     pub(crate) fn front_is_late(&self, history: &History) -> bool {
-        let (Some((front, offsets)), Some(last)) = (self.front(), history.last()) else { return false };
+        let (Some((front, offsets)), Some(last)) = (self.front(), history.last()) else {
+            return false;
+        };
         front.gap != Gap::Restart
             && self.seq_is_comparable(history)
             && front.last_seq + offsets.seq <= last.last_seq
@@ -291,12 +344,17 @@ impl LegTrack {
 
     /// Returns whether this leg alone can deliver everything after the last emitted access unit.
     pub(crate) fn covers(&self) -> bool {
-        self.offsets().is_some() && self.met.is_some() && self.queue.is_empty() && self.assembler.is_whole()
+        self.offsets().is_some()
+            && self.met.is_some()
+            && self.queue.is_empty()
+            && self.assembler.is_whole()
     }
 
-    /// Returns summaries of the queued access units for [`alignment::search`](crate::alignment::search).
+    /// Returns summaries of the queued access units for
+    /// [`alignment::search`](crate::alignment::search).
     ///
-    /// If the leg's offsets are known, the timestamps and sequence numbers are converted to the output's numbering.
+    /// If the leg's offsets are known, the timestamps and sequence numbers are converted to the
+    /// output's numbering.
     pub(crate) fn summaries(&mut self, codec: Codec) -> impl Iterator<Item = UnitSummary> {
         let offsets = self.offsets().unwrap_or(Offsets::SAME);
         self.queue.iter_mut().map(move |unit| UnitSummary {

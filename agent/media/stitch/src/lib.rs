@@ -1,9 +1,10 @@
-//! Merges several RTSP connections to one source into a single stream that contains every frame exactly once and in
-//! order. The worker library uses this crate to move between nodes without losing frames.
+//! Merges several RTSP connections to one source into a single stream that contains every frame
+//! exactly once and in order. The worker library uses this crate to move between nodes without
+//! losing frames.
 //!
-//! A *leg* is one RTSP connection to one relay of a source. A worker that must leave a node opens a second leg to
-//! another node and feeds the packets of both legs to a [`Stitch`]. The worker closes the first leg when the stitch
-//! reports that the second leg *covers* all remaining frames:
+//! A *leg* is one RTSP connection to one relay of a source. A worker that must leave a node opens a
+//! second leg to another node and feeds the packets of both legs to a [`Stitch`]. The worker closes
+//! the first leg when the stitch reports that the second leg *covers* all remaining frames:
 //!
 //! ```text
 //!   leg A   ... 41 42 43 44 45 46 x (closed)             frames, as the legs bring them
@@ -14,15 +15,17 @@
 //!
 //! Each track has its own sequence numbers, so the stitch runs these steps per track:
 //!
-//! 1. It groups the packets of a leg into **access units** (all packets with one timestamp). Legs use TCP, so a jump in
-//!    sequence numbers means loss on that leg. Incomplete units are never emitted.
-//! 2. It **aligns** a new leg with the output by finding a unit with the same sequence numbers, timestamp and content.
-//!    If a relay renumbers packets, it looks for a run of identical, equally spaced frames that matches at only one
-//!    position.
-//! 3. It takes the next unit from a leg on which that unit directly follows the last emitted unit. Decode order is
-//!    arrival order on a leg. Timestamps cannot order units, because they run backwards with B-frames and repeat when a
-//!    camera's clock is set back.
-//! 4. If every leg has the same gap, it **declares a loss** and reports the number of missing packets.
+//! 1. It groups the packets of a leg into **access units** (all packets with one timestamp). Legs
+//!    use TCP, so a jump in sequence numbers means loss on that leg. Incomplete units are never
+//!    emitted.
+//! 2. It **aligns** a new leg with the output by finding a unit with the same sequence numbers,
+//!    timestamp and content. If a relay renumbers packets, it looks for a run of identical, equally
+//!    spaced frames that matches at only one position.
+//! 3. It takes the next unit from a leg on which that unit directly follows the last emitted unit.
+//!    Decode order is arrival order on a leg. Timestamps cannot order units, because they run
+//!    backwards with B-frames and repeat when a camera's clock is set back.
+//! 4. If every leg has the same gap, it **declares a loss** and reports the number of missing
+//!    packets.
 //!
 //! ```text
 //!                   .-----------.  place proven   .---------.  its unit emitted, by it   .--------.
@@ -53,17 +56,19 @@
 //! }
 //! ```
 //!
-//! This crate uses no clock, socket or task. The caller passes `now` and calls [`Stitch::tick`] to apply timeouts.
-//! While only one leg is open, payloads are not copied and only their first bytes are read. [`StitchConfig`] bounds
-//! memory use, and no input causes an error.
+//! This crate uses no clock, socket or task. The caller passes `now` and calls [`Stitch::tick`] to
+//! apply timeouts. While only one leg is open, payloads are not copied and only their first bytes
+//! are read. [`StitchConfig`] bounds memory use, and no input causes an error.
 //!
 //! # Limitations
-//! If a leg both renumbers and loses packets, the stitch may report a gap of unknown size although nothing is missing.
-//! A loss can go unreported in three cases:
+//! If a leg both renumbers and loses packets, the stitch may report a gap of unknown size although
+//! nothing is missing. A loss can go unreported in three cases:
 //!
-//! - The older legs are dead, the new leg is aligned on less than a full run of frames, and the scene repeats.
+//! - The older legs are dead, the new leg is aligned on less than a full run of frames, and the
+//!   scene repeats.
 //! - A relay splits a packet for the first time in the same unit that another leg lost.
-//! - While a leg joins, the camera's clock goes back and it sends an identical frame with the same timestamp.
+//! - While a leg joins, the camera's clock goes back and it sends an identical frame with the same
+//!   timestamp.
 
 mod stitch;
 
@@ -87,6 +92,6 @@ pub use hash::content_hash;
 pub use jitter::arrival_jitter;
 pub use stitch::Stitch;
 pub use types::{
-    AccessUnit, Codec, Counters, Discontinuity, DiscontinuityKind, LegKey, OWNER_CHANGE_SKIP, Output, RtpPacket,
-    StitchConfig, TrackConfig, TrackId,
+    AccessUnit, Codec, Counters, Discontinuity, DiscontinuityKind, LegKey, OWNER_CHANGE_SKIP,
+    Output, RtpPacket, StitchConfig, TrackConfig, TrackId,
 };

@@ -1,20 +1,24 @@
-//! The public interface of the stitch. The caller opens and closes legs, pushes packets and polls for access units.
+//! The public interface of the stitch. The caller opens and closes legs, pushes packets and polls
+//! for access units.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use crate::track::Track;
-use crate::types::{Counters, DiscontinuityKind, LegKey, Output, RtpPacket, StitchConfig, TrackConfig, TrackId};
+use crate::types::{
+    Counters, DiscontinuityKind, LegKey, Output, RtpPacket, StitchConfig, TrackConfig, TrackId,
+};
 
 /// Merges several legs into one stream. See the crate documentation.
 ///
-/// Memory use is bounded by [`StitchConfig`] for each open leg. After every call that takes `now`, call
-/// [`poll`](Self::poll) until it returns `None`, or outputs accumulate. `now` is monotonic time from any fixed origin.
+/// Memory use is bounded by [`StitchConfig`] for each open leg. After every call that takes `now`,
+/// call [`poll`](Self::poll) until it returns `None`, or outputs accumulate. `now` is monotonic
+/// time from any fixed origin.
 #[derive(Debug)]
 pub struct Stitch {
     tracks: Vec<Track>,
-    /// The open legs that are not yet ready to take over the stream, so [`Output::Covered`] has not been emitted for
-    /// them. The first leg is never listed.
+    /// The open legs that are not yet ready to take over the stream, so [`Output::Covered`] has not
+    /// been emitted for them. The first leg is never listed.
     uncovered: Vec<LegKey>,
     next_leg: u32,
     sink: Sink,
@@ -28,16 +32,25 @@ pub(crate) struct Sink {
 }
 
 impl Stitch {
-    /// Creates a stitch. A [`TrackId`] is an index into `tracks`, and every leg must have the same tracks.
+    /// Creates a stitch. A [`TrackId`] is an index into `tracks`, and every leg must have the same
+    /// tracks.
     pub fn new(tracks: Vec<TrackConfig>, config: StitchConfig) -> Self {
-        let tracks = tracks.iter().enumerate().map(|(index, track)| Track::new(TrackId(index), *track, config));
-        Self { tracks: tracks.collect(), uncovered: Vec::new(), next_leg: 0, sink: Sink::default() }
+        let tracks = tracks
+            .iter()
+            .enumerate()
+            .map(|(index, track)| Track::new(TrackId(index), *track, config));
+        Self {
+            tracks: tracks.collect(),
+            uncovered: Vec::new(),
+            next_leg: 0,
+            sink: Sink::default(),
+        }
     }
 
     /// Registers a new connection as a leg. Call this when the connection starts playing.
     ///
-    /// On each track, the output uses the RTP sequence numbers and timestamps of the first leg that delivers an access
-    /// unit.
+    /// On each track, the output uses the RTP sequence numbers and timestamps of the first leg that
+    /// delivers an access unit.
     pub fn open_leg(&mut self, now: Duration) -> LegKey {
         let key = LegKey(self.next_leg);
         self.uncovered.extend((self.next_leg > 0).then_some(key));
@@ -48,7 +61,8 @@ impl Stitch {
         key
     }
 
-    /// Adds the next packet of a leg, in arrival order. Packets for an unknown leg or track are ignored.
+    /// Adds the next packet of a leg, in arrival order. Packets for an unknown leg or track are
+    /// ignored.
     #[inline]
     pub fn push(&mut self, now: Duration, leg: LegKey, track: TrackId, packet: RtpPacket) {
         if let Some(track) = self.tracks.get_mut(track.0) {
@@ -59,8 +73,8 @@ impl Stitch {
         }
     }
 
-    /// Marks a leg as closed. Access units that the leg has already delivered can still be emitted. An unknown key is
-    /// ignored.
+    /// Marks a leg as closed. Access units that the leg has already delivered can still be emitted.
+    /// An unknown key is ignored.
     pub fn close_leg(&mut self, now: Duration, leg: LegKey) {
         self.uncovered.retain(|key| *key != leg);
         for track in &mut self.tracks {
@@ -87,13 +101,17 @@ impl Stitch {
     }
 
     fn report_covered(&mut self, now: Duration) {
-        for leg in self.uncovered.extract_if(.., |leg| self.tracks.iter().all(|track| track.covered_by(*leg, now))) {
+        for leg in self.uncovered.extract_if(.., |leg| {
+            self.tracks.iter().all(|track| track.covered_by(*leg, now))
+        }) {
             let entries = || self.tracks.iter().filter_map(|track| track.entry(leg));
             let lossless = entries().next().is_none();
             let unproven = entries().any(|entry| entry == DiscontinuityKind::UnprovenSwitch);
             self.sink.counters.handovers += 1;
             self.sink.counters.unproven_handovers += u64::from(unproven);
-            self.sink.outputs.push_back(Output::Covered { leg, lossless });
+            self.sink
+                .outputs
+                .push_back(Output::Covered { leg, lossless });
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Checks that the stitch's memory use stays bounded, whatever the legs deliver and however long output is blocked.
+//! Checks that the stitch's memory use stays bounded, whatever the legs deliver and however long
+//! output is blocked.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -58,9 +59,24 @@ struct Scene {
 
 impl Scene {
     fn new() -> Self {
-        let config = StitchConfig { max_buffered_bytes: BOUND, max_retained_bytes: BOUND, ..StitchConfig::default() };
-        let stitch = Stitch::new(vec![TrackConfig { codec: Codec::H264, clock_rate: 90_000 }], config);
-        Self { stitch, held: Held::default(), peak: 0 }
+        let config = StitchConfig {
+            max_buffered_bytes: BOUND,
+            max_retained_bytes: BOUND,
+            ..StitchConfig::default()
+        };
+        let stitch = Stitch::new(
+            vec![TrackConfig {
+                codec: Codec::H264,
+                clock_rate: 90_000,
+            }],
+            config,
+        );
+
+        Self {
+            stitch,
+            held: Held::default(),
+            peak: 0,
+        }
     }
 
     fn push(&mut self, now: Duration, leg: LegKey, packet: RtpPacket) {
@@ -71,7 +87,9 @@ impl Scene {
 
     /// Pushes a one-packet access unit into the stitch.
     fn unit(&mut self, now: Duration, leg: LegKey, number: u16, content: u32) {
-        let packet = self.held.packet(number, u32::from(number) * 3_600, true, content);
+        let packet = self
+            .held
+            .packet(number, u32::from(number) * 3_600, true, content);
         self.push(now, leg, packet);
     }
 }
@@ -84,35 +102,59 @@ fn endless_unit_is_dropped_at_the_limit() {
         let packet = scene.held.packet(number, 0, false, 0);
         scene.push(Duration::ZERO, leg, packet);
     }
-    assert!(scene.peak > BOUND / 2 && scene.peak <= BOUND, "{} bytes", scene.peak);
+
+    assert!(
+        scene.peak > BOUND / 2 && scene.peak <= BOUND,
+        "{} bytes",
+        scene.peak
+    );
 }
 
 #[test]
 fn unalignable_leg_stays_within_the_limit() {
     let mut scene = Scene::new();
-    let (old, unrelated) = (scene.stitch.open_leg(Duration::ZERO), scene.stitch.open_leg(Duration::ZERO));
+    let old = scene.stitch.open_leg(Duration::ZERO);
+    let unrelated = scene.stitch.open_leg(Duration::ZERO);
     for number in 0..PACKETS {
         let now = Duration::from_millis(u64::from(number));
         scene.unit(now, old, number, u32::from(number));
         // This leg has distant sequence numbers and no frames in common with the old leg.
-        scene.unit(now, unrelated, number.wrapping_add(30_000), 1_000_000 + u32::from(number));
+        scene.unit(
+            now,
+            unrelated,
+            number.wrapping_add(30_000),
+            1_000_000 + u32::from(number),
+        );
     }
+
     assert!(scene.stitch.counters().overflow_dropped > 0);
-    assert!(scene.peak > BOUND / 2 && scene.peak <= 2 * BOUND, "{} bytes", scene.peak);
+    assert!(
+        scene.peak > BOUND / 2 && scene.peak <= 2 * BOUND,
+        "{} bytes",
+        scene.peak
+    );
 }
 
 #[test]
 fn leg_waiting_behind_a_gap_stays_within_the_limit() {
     let mut scene = Scene::new();
-    let (torn, hung) = (scene.stitch.open_leg(Duration::ZERO), scene.stitch.open_leg(Duration::ZERO));
+    let torn = scene.stitch.open_leg(Duration::ZERO);
+    let hung = scene.stitch.open_leg(Duration::ZERO);
     for number in 0..10 {
         scene.unit(Duration::ZERO, torn, number, u32::from(number));
         scene.unit(Duration::ZERO, hung, number, u32::from(number));
     }
-    // The clock does not advance, so the stitch keeps waiting for the missing data and never declares it lost.
+
+    // The clock does not advance, so the stitch keeps waiting for the missing data and never
+    // declares it lost.
     for number in 11..PACKETS {
         scene.unit(Duration::ZERO, torn, number, u32::from(number));
     }
+
     assert!(scene.stitch.counters().overflow_dropped > 0);
-    assert!(scene.peak > BOUND / 2 && scene.peak <= 2 * BOUND, "{} bytes", scene.peak);
+    assert!(
+        scene.peak > BOUND / 2 && scene.peak <= 2 * BOUND,
+        "{} bytes",
+        scene.peak
+    );
 }

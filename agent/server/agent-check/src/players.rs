@@ -1,5 +1,5 @@
-//! Serves web players on the agent-check port. The balancer forwards their requests here, because it already knows this
-//! port of every node.
+//! Serves web players on the agent-check port. The balancer forwards their requests here, because
+//! it already knows this port of every node.
 //!
 //! | Path | Response |
 //! |---|---|
@@ -24,8 +24,8 @@ use mtxfleet_node::problems::names::Page;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
 
-/// The address from which a balancer connected, and the player page that it announced. If the page listens on a
-/// wildcard address, the balancer's address is used as the page's host.
+/// The address from which a balancer connected, and the player page that it announced. If the page
+/// listens on a wildcard address, the balancer's address is used as the page's host.
 pub type AnnouncedPage = (IpAddr, Page);
 
 const PLAYER: &str = include_str!("../../../../players/mtxfleet.js");
@@ -45,25 +45,43 @@ pub(super) fn page(sent: &[u8], from: IpAddr) -> Option<AnnouncedPage> {
         "http" => false,
         _ => return None,
     };
-    Some((from, Page { is_tls, at: at.parse().ok()? }))
+    Some((
+        from,
+        Page {
+            is_tls,
+            at: at.parse().ok()?,
+        },
+    ))
 }
 
 /// Serves one HTTP request, whose first bytes are already in `sent`.
 ///
 /// # Errors
 /// Fails if the connection breaks or the request is not valid HTTP.
-pub(super) async fn answer(sent: Vec<u8>, stream: TcpStream, state: Option<BackendState>) -> hyper::Result<()> {
+pub(super) async fn answer(
+    sent: Vec<u8>,
+    stream: TcpStream,
+    state: Option<BackendState>,
+) -> hyper::Result<()> {
     let (read, write) = stream.into_split();
     let io = TokioIo::new(tokio::io::join(Cursor::new(sent).chain(read), write));
-    let service =
-        service_fn(|request: Request<Incoming>| ready(Ok::<_, Infallible>(respond(request.uri().path(), state))));
-    http1::Builder::new().keep_alive(false).serve_connection(io, service).await
+    let service = service_fn(|request: Request<Incoming>| {
+        ready(Ok::<_, Infallible>(respond(request.uri().path(), state)))
+    });
+    http1::Builder::new()
+        .keep_alive(false)
+        .serve_connection(io, service)
+        .await
 }
 
 fn respond(path: &str, state: Option<BackendState>) -> Response<Full<Bytes>> {
     let is_leaving = matches!(state, Some(BackendState::Drain | BackendState::Down));
     let (status, kind, text) = match path {
-        "/mtxfleet/leaving" => (StatusCode::OK, "application/json", if is_leaving { "true" } else { "false" }),
+        "/mtxfleet/leaving" => (
+            StatusCode::OK,
+            "application/json",
+            if is_leaving { "true" } else { "false" },
+        ),
         "/mtxfleet/player.js" => (StatusCode::OK, "text/javascript; charset=utf-8", PLAYER),
         _ => (
             StatusCode::NOT_FOUND,
@@ -71,7 +89,13 @@ fn respond(path: &str, state: Option<BackendState>) -> Response<Full<Bytes>> {
             "not found; the available paths are /mtxfleet/leaving and /mtxfleet/player.js",
         ),
     };
-    let answer = Response::builder().status(status).header(CONTENT_TYPE, kind).header(CACHE_CONTROL, "max-age=1");
-    let answer = answer.header(ACCESS_CONTROL_ALLOW_ORIGIN, "*").body(Full::from(text));
+
+    let answer = Response::builder()
+        .status(status)
+        .header(CONTENT_TYPE, kind)
+        .header(CACHE_CONTROL, "max-age=1");
+    let answer = answer
+        .header(ACCESS_CONTROL_ALLOW_ORIGIN, "*")
+        .body(Full::from(text));
     answer.expect("the static headers are valid")
 }

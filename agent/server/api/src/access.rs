@@ -1,8 +1,8 @@
 //! The API routes for tickets and revocations.
 //!
-//! A balancer exchanges a user's password for a ticket, which is a substitute credential that MediaMTX can verify
-//! cheaply. It also asks which of its sessions have lost their access. `mtxfleet user` asks how many sessions a change
-//! of the users has ended.
+//! A balancer exchanges a user's password for a ticket, which is a substitute credential that
+//! MediaMTX can verify cheaply. It also asks which of its sessions have lost their access.
+//! `mtxfleet user` asks how many sessions a change of the users has ended.
 
 use std::time::Duration;
 
@@ -12,8 +12,8 @@ use axum::{Extension, Json};
 use mtxfleet_auth::revocation::Session;
 use mtxfleet_sys::clock::Clock;
 use mtxfleet_wire::{
-    BalancerSession, BasicCredentials, EndedSession, RevocationsView, SessionCheck, SessionCheckResult, TicketView,
-    UnixMillis, split_ticket_user,
+    BalancerSession, BasicCredentials, EndedSession, RevocationsView, SessionCheck,
+    SessionCheckResult, TicketView, UnixMillis, split_ticket_user,
 };
 
 use super::api::{RequiredAuth, Routes};
@@ -26,8 +26,8 @@ use serde::Deserialize;
 
 const MAX_CHECK_BYTES: usize = 256 * 1024;
 
-/// The maximum length of a name in the record of a revoked session. Clients choose these names, so longer ones are
-/// truncated.
+/// The maximum length of a name in the record of a revoked session. Clients choose these names, so
+/// longer ones are truncated.
 const MAX_NAME_CHARS: usize = 200;
 
 #[derive(Debug, Deserialize, JsonSchema)]
@@ -47,41 +47,64 @@ struct SessionQuery {
 
 pub(super) fn add_to(api: &mut Routes) {
     api.post("/v1/tickets", ticket)
-        .summary("Exchanges a user's password for a ticket, which this node's MediaMTX can verify quickly.")
+        .summary(
+            "Exchanges a user's password for a ticket, which this node's MediaMTX can verify \
+             quickly.",
+        )
         .details(
-            "Balancers call this. A ticket has the permissions and networks of its user, and is valid for as long as the \
-             password. A wrong password gets a ticket that MediaMTX refuses.",
+            "Balancers call this. A ticket has the permissions and networks of its user, and is \
+             valid for as long as the password. A wrong password gets a ticket that MediaMTX \
+             refuses.",
         )
         .needs(RequiredAuth::Worker)
         .body::<BasicCredentials>()
         .returns::<TicketView>();
+
     api.post("/v1/revocations/check", check)
         .summary("Returns those of a balancer's sessions whose access has been revoked.")
-        .details("A balancer polls with an empty list, and sends its sessions when `revision` has changed.")
+        .details(
+            "A balancer polls with an empty list, and sends its sessions when `revision` has \
+             changed.",
+        )
         .needs(RequiredAuth::Worker)
         .body::<SessionCheck>()
         .returns::<SessionCheckResult>();
     api.get("/v1/revocations/check", check_one)
-        .summary("Returns whether one session's access has been revoked, for a balancer that has no worker token.")
+        .summary(
+            "Returns whether one session's access has been revoked, for a balancer that has no \
+             worker token.",
+        )
         .details("`revoked` is `[0]` or empty. The session is not recorded in `/v1/revocations`.")
         .query::<SessionQuery>()
         .returns::<SessionCheckResult>();
+
     api.get("/v1/revocations", ended)
         .summary("Lists the sessions that were disconnected because their access was revoked.")
-        .details("The list contains the sessions of this node, and those that balancers have checked with this agent.")
+        .details(
+            "The list contains the sessions of this node, and those that balancers have checked \
+             with this agent.",
+        )
         .needs(RequiredAuth::Operator)
         .returns::<RevocationsView>();
 }
 
-async fn ticket(app: AppState, JsonBody(credentials): JsonBody<BasicCredentials>) -> Json<TicketView> {
+async fn ticket(
+    app: AppState,
+    JsonBody(credentials): JsonBody<BasicCredentials>,
+) -> Json<TicketView> {
     let settings = &app.settings;
-    let ticket = match settings.authenticator.ticket(&settings.key, &credentials).await {
-        // Return the ticket (a substitute credential) only if MediaMTX has the user entry that accepts it. That entry
-        // is missing if MediaMTX's configuration file has not been written yet, is maintained by hand, or uses an
-        // authentication server.
+    let ticket = match settings
+        .authenticator
+        .ticket(&settings.key, &credentials)
+        .await
+    {
+        // Return the ticket (a substitute credential) only if MediaMTX has the user entry that
+        // accepts it. That entry is missing if MediaMTX's configuration file has not been written
+        // yet, is maintained by hand, or uses an authentication server.
         Some(ticket) if settings.mediamtx.has_user(&ticket.user).await => Some(ticket),
         _ => None,
     };
+
     Json(TicketView { ticket })
 }
 
@@ -102,6 +125,7 @@ async fn check(
             worker: None,
         });
     }
+
     Json(result)
 }
 
@@ -110,8 +134,9 @@ async fn check_one(
     remote: Option<Extension<Remote>>,
     query: Result<Query<SessionQuery>, QueryRejection>,
 ) -> Result<Json<SessionCheckResult>, ApiError> {
-    let Query(query) =
-        query.map_err(|_| ApiError::bad("the parameters are `stream`, `user`, `address`, `publishes` and `age_ms`"))?;
+    let Query(query) = query.map_err(|_| {
+        ApiError::bad("the parameters are `stream`, `user`, `address`, `publishes` and `age_ms`")
+    })?;
     let session = query.stream.map(|stream| BalancerSession {
         stream,
         user: query.user.unwrap_or_default(),
@@ -122,8 +147,13 @@ async fn check_one(
     Ok(Json(find_revoked(&app, remote, session.as_slice())))
 }
 
-fn find_revoked(app: &AppState, remote: Option<Extension<Remote>>, sessions: &[BalancerSession]) -> SessionCheckResult {
-    let (ledger, now) = (app.settings.revocations.ledger(), Clock::wall());
+fn find_revoked(
+    app: &AppState,
+    remote: Option<Extension<Remote>>,
+    sessions: &[BalancerSession],
+) -> SessionCheckResult {
+    let ledger = app.settings.revocations.ledger();
+    let now = Clock::wall();
     let balancer_address = remote.map(|Extension(Remote(address))| address.to_canonical());
     let is_revoked = |reported: &BalancerSession| {
         let session = Session {
@@ -135,8 +165,14 @@ fn find_revoked(app: &AppState, remote: Option<Extension<Remote>>, sessions: &[B
         };
         ledger.is_revoked(&session, now, Duration::ZERO)
     };
-    let revoked = (0..sessions.len()).filter(|index| is_revoked(&sessions[*index])).collect();
-    SessionCheckResult { revision: ledger.revision(now), revoked }
+
+    let revoked = (0..sessions.len())
+        .filter(|index| is_revoked(&sessions[*index]))
+        .collect();
+    SessionCheckResult {
+        revision: ledger.revision(now),
+        revoked,
+    }
 }
 
 async fn ended(app: AppState) -> Json<RevocationsView> {

@@ -1,5 +1,6 @@
-//! A builder that declares each route together with its documentation. The router and the OpenAPI document are both
-//! generated from this one list, so the credentials that a route documents are the ones that the router enforces.
+//! A builder that declares each route together with its documentation. The router and the OpenAPI
+//! document are both generated from this one list, so the credentials that a route documents are
+//! the ones that the router enforces.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -44,8 +45,8 @@ pub(super) struct Operation {
     pub header: Option<(&'static str, &'static str)>,
     pub body: Option<Body>,
     pub responses: Vec<ResponseSpec>,
-    /// Error statuses that are declared explicitly for this operation. The `errors` method adds those that it can
-    /// infer.
+    /// Error statuses that are declared explicitly for this operation. The `errors` method adds
+    /// those that it can infer.
     fails: Vec<StatusCode>,
     /// An error status whose body has extra fields, and the schema of those fields.
     pub error_fields: Option<(StatusCode, SchemaOf)>,
@@ -58,8 +59,8 @@ pub(super) enum RequiredAuth {
     Worker,
     /// The token that agents use with each other.
     Agent,
-    /// For recordings: a worker token, or the credentials of a user with playback permission. The handler receives the
-    /// stream name as a request extension.
+    /// For recordings: a worker token, or the credentials of a user with playback permission. The
+    /// handler receives the stream name as a request extension.
     Reader,
 }
 
@@ -79,7 +80,11 @@ pub(super) struct ResponseSpec {
 }
 
 impl Routes {
-    pub(super) fn get<T: 'static>(&mut self, path: &'static str, handler: impl Handler<T, Arc<App>>) -> &mut Operation {
+    pub(super) fn get<T: 'static>(
+        &mut self,
+        path: &'static str,
+        handler: impl Handler<T, Arc<App>>,
+    ) -> &mut Operation {
         self.add(Method::GET, path, routing::get(handler))
     }
 
@@ -100,25 +105,54 @@ impl Routes {
     }
 
     /// Adds a `GET` route that serves part of the latest snapshot as JSON.
-    pub(super) fn get_from_snapshot<T>(&mut self, path: &'static str, part: fn(&Snapshot) -> T) -> &mut Operation
+    pub(super) fn get_from_snapshot<T>(
+        &mut self,
+        path: &'static str,
+        part: fn(&Snapshot) -> T,
+    ) -> &mut Operation
     where
         T: Serialize + JsonSchema + 'static,
     {
-        self.get(path, move |app: AppState| async move { app.answers.json(path, &app.now(), part) }).returns::<T>()
+        self.get(path, move |app: AppState| async move {
+            app.answers.json(path, &app.now(), part)
+        })
+        .returns::<T>()
     }
 
-    fn add(&mut self, method: Method, path: &'static str, handler: MethodRouter<Arc<App>>) -> &mut Operation {
-        self.operations.push(Operation { method, path, handler, ..Operation::default() });
-        self.operations.last_mut().expect("the operation was just added")
+    fn add(
+        &mut self,
+        method: Method,
+        path: &'static str,
+        handler: MethodRouter<Arc<App>>,
+    ) -> &mut Operation {
+        self.operations.push(Operation {
+            method,
+            path,
+            handler,
+            ..Operation::default()
+        });
+        self.operations
+            .last_mut()
+            .expect("the operation was just added")
     }
 
     pub(super) fn router(self, auth: &Arc<Auth>) -> Router<Arc<App>> {
-        self.operations.into_iter().fold(Router::new(), |router, Operation { path, handler, needs, .. }| match needs {
-            Some(required) => {
-                router.route(path, handler.route_layer(from_fn_with_state((Arc::clone(auth), required), guard)))
-            }
-            None => router.route(path, handler),
-        })
+        self.operations.into_iter().fold(
+            Router::new(),
+            |router,
+             Operation {
+                 path,
+                 handler,
+                 needs,
+                 ..
+             }| match needs {
+                Some(required) => router.route(
+                    path,
+                    handler.route_layer(from_fn_with_state((Arc::clone(auth), required), guard)),
+                ),
+                None => router.route(path, handler),
+            },
+        )
     }
 }
 
@@ -135,15 +169,18 @@ async fn guard(
         RequiredAuth::Agent => auth.agent(&head.headers)?,
         RequiredAuth::Reader => {
             let path = Path::<String>::from_request_parts(&mut head, &()).await;
-            let Path(stream) = path.map_err(|refused| ApiError::new(refused.status(), refused.body_text()))?;
-            // Validate the stream name as a MediaMTX path. Otherwise a `..` in it could select a different stream when
-            // the request is forwarded to another agent. That agent does not authorize the user again.
+            let Path(stream) =
+                path.map_err(|refused| ApiError::new(refused.status(), refused.body_text()))?;
+            // Validate the stream name as a MediaMTX path. Otherwise a `..` in it could select a
+            // different stream when the request is forwarded to another agent. That agent does not
+            // authorize the user again.
             let stream = path_name(&stream).map_err(ApiError::bad)?;
             let from = head.extensions.get().map(|Remote(address)| *address);
             auth.recordings(&head.headers, from, &stream).await?;
             head.extensions.insert(stream);
         }
     }
+
     Ok(next.run(Request::from_parts(head, body)).await)
 }
 
@@ -174,13 +211,21 @@ impl Operation {
     }
 
     pub(super) fn body<T: JsonSchema>(&mut self) -> &mut Self {
-        self.body = Some(Body { name: T::schema_name().into_owned(), schema: T::json_schema, is_required: true });
+        self.body = Some(Body {
+            name: T::schema_name().into_owned(),
+            schema: T::json_schema,
+            is_required: true,
+        });
         self
     }
 
     /// Declares a request body that may be omitted.
     pub(super) fn optional_body<T: JsonSchema>(&mut self) -> &mut Self {
-        self.body = Some(Body { name: T::schema_name().into_owned(), schema: T::json_schema, is_required: false });
+        self.body = Some(Body {
+            name: T::schema_name().into_owned(),
+            schema: T::json_schema,
+            is_required: false,
+        });
         self
     }
 
@@ -190,12 +235,20 @@ impl Operation {
 
     pub(super) fn returns_with_status<T: JsonSchema>(&mut self, status: StatusCode) -> &mut Self {
         let schema: SchemaOf = SchemaGenerator::subschema_for::<T>;
-        self.responses.push(ResponseSpec { status, media_type: "application/json", schema: Some(schema) });
+        self.responses.push(ResponseSpec {
+            status,
+            media_type: "application/json",
+            schema: Some(schema),
+        });
         self
     }
 
     pub(super) fn returns_media(&mut self, media_type: &'static str) -> &mut Self {
-        self.responses.push(ResponseSpec { status: StatusCode::OK, media_type, schema: None });
+        self.responses.push(ResponseSpec {
+            status: StatusCode::OK,
+            media_type,
+            schema: None,
+        });
         self
     }
 
@@ -230,6 +283,7 @@ impl Operation {
         if self.needs.is_some() {
             all.extend([StatusCode::UNAUTHORIZED, StatusCode::FORBIDDEN]);
         }
+
         all
     }
 }

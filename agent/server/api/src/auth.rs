@@ -1,5 +1,6 @@
-//! Authentication and authorization for the HTTP API. Each kind of client has its own bearer token (RFC 6750, section
-//! 2.1). Recordings also accept a user's Basic credentials (RFC 7617). Every decision is counted in a metric.
+//! Authentication and authorization for the HTTP API. Each kind of client has its own bearer token
+//! (RFC 6750, section 2.1). Recordings also accept a user's Basic credentials (RFC 7617). Every
+//! decision is counted in a metric.
 //!
 //! | Endpoint group | Operator | Worker | Agent | User from `[access]` |
 //! |---|---|---|---|---|
@@ -26,13 +27,13 @@ use tokio::sync::Semaphore;
 use super::error::ApiError;
 use super::metrics::Collector;
 
-/// The maximum number of concurrent credential checks per client address. A failed check holds its slot for
-/// [`FAILURE_DELAY`], as in MediaMTX, which slows down password guessing.
+/// The maximum number of concurrent credential checks per client address. A failed check holds its
+/// slot for [`FAILURE_DELAY`], as in MediaMTX, which slows down password guessing.
 const MAX_ATTEMPTS_PER_ADDRESS: usize = 4;
 const FAILURE_DELAY: Duration = Duration::from_secs(2);
 
-/// The accepted tokens for each kind of client. Several can be valid at once, so that a token can be rotated without
-/// downtime.
+/// The accepted tokens for each kind of client. Several can be valid at once, so that a token can
+/// be rotated without downtime.
 #[derive(Debug, Clone, Default)]
 pub struct Keys {
     pub operators: Vec<String>,
@@ -41,8 +42,9 @@ pub struct Keys {
     pub agents: Vec<String>,
     /// Checks users' credentials.
     pub authenticator: Option<Arc<Authenticator>>,
-    /// Enables strict mode, in which a worker needs valid user credentials as well as its token to fetch recordings.
-    /// The value lists the load balancers whose `X-Forwarded-For` header is trusted.
+    /// Enables strict mode, in which a worker needs valid user credentials as well as its token to
+    /// fetch recordings. The value lists the load balancers whose `X-Forwarded-For` header is
+    /// trusted.
     pub strict: Option<Vec<Network>>,
 }
 
@@ -113,7 +115,8 @@ impl Principal {
     }
 }
 
-/// The SHA-256 hash of a token. Comparing hashes prevents timing from revealing how close a guess is.
+/// The SHA-256 hash of a token. Comparing hashes prevents timing from revealing how close a guess
+/// is.
 struct Token([u8; 32]);
 
 impl std::fmt::Debug for Token {
@@ -146,7 +149,10 @@ impl Auth {
 
     /// Replaces all accepted tokens. The user authenticator is not replaced.
     pub fn replace_tokens(&self, keys: Keys) {
-        self.strict.write().unwrap_or_else(PoisonError::into_inner).clone_from(&keys.strict);
+        self.strict
+            .write()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone_from(&keys.strict);
         *self.tokens.write().unwrap_or_else(PoisonError::into_inner) = tokens(keys);
     }
 
@@ -154,8 +160,9 @@ impl Auth {
     pub(super) fn operator(&self, headers: &HeaderMap) -> Result<(), ApiError> {
         if !self.has_token_for(Principal::Operator) {
             return Err(ApiError::forbidden(
-                "commands are disabled because no API token is configured. Set `token` or `token_file` in \
-                 the [http] section of the agent's configuration, then run: systemctl reload mtxfleet",
+                "commands are disabled because no API token is configured. Set `token` or \
+                 `token_file` in the [http] section of the agent's configuration, then run: \
+                 systemctl reload mtxfleet",
             ));
         }
         self.authorize(EndpointGroup::Commands, self.principal(headers))
@@ -166,8 +173,9 @@ impl Auth {
         let principal = self.principal(headers);
         if principal != Principal::Agent && !self.accepts_reports() {
             return Err(ApiError::forbidden(
-                "worker reports are disabled because no API token is configured. Set `worker_token` in the \
-                 [http] section of the agent's configuration, then run: systemctl reload mtxfleet",
+                "worker reports are disabled because no API token is configured. Set \
+                 `worker_token` in the [http] section of the agent's configuration, then run: \
+                 systemctl reload mtxfleet",
             ));
         }
         self.authorize(EndpointGroup::Reports, principal)
@@ -190,37 +198,63 @@ impl Auth {
         from: Option<IpAddr>,
         stream: &StreamName,
     ) -> Result<(), ApiError> {
-        let authenticator = self.authenticator.as_ref().filter(|authenticator| authenticator.has_access_section());
-        let question = || playback_request(credential(headers, header::AUTHORIZATION.as_str()), from, stream);
+        let authenticator = self
+            .authenticator
+            .as_ref()
+            .filter(|authenticator| authenticator.has_access_section());
+        let question = || {
+            playback_request(
+                credential(headers, header::AUTHORIZATION.as_str()),
+                from,
+                stream,
+            )
+        };
         let principal = match (self.principal(headers), authenticator) {
             (Principal::Worker, Some(authenticator)) => {
                 self.may_watch(authenticator, headers, from, stream).await?;
                 Principal::Worker
             }
             // Clients on some networks are allowed without credentials.
-            (Principal::Anonymous, Some(authenticator)) if authenticator.allows_local(&question()).await => {
+            (Principal::Anonymous, Some(authenticator))
+                if authenticator.allows_local(&question()).await =>
+            {
                 Principal::User
             }
-            (Principal::Unknown, Some(authenticator)) if self.is_user(authenticator, &question(), from).await => {
+            (Principal::Unknown, Some(authenticator))
+                if self.is_user(authenticator, &question(), from).await =>
+            {
                 Principal::User
             }
             (principal, _) => principal,
         };
+
         let requires_credentials = authenticator.is_some();
-        if !matches!(principal, Principal::Agent | Principal::User) && !requires_credentials && !self.accepts_reports()
+        if !matches!(principal, Principal::Agent | Principal::User)
+            && !requires_credentials
+            && !self.accepts_reports()
         {
             return Err(ApiError::forbidden(
-                "recordings are disabled because no API token is configured. Set `worker_token` in the \
-                 [http] section of the agent's configuration, then run: systemctl reload mtxfleet",
+                "recordings are disabled because no API token is configured. Set `worker_token` \
+                 in the [http] section of the agent's configuration, then run: systemctl reload \
+                 mtxfleet",
             ));
         }
+
         // The Basic challenge makes browsers prompt for a user name and password.
-        let with_challenge = |refused: ApiError| refused.with_header("www-authenticate", "Basic realm=\"mtxfleet\"");
+        let with_challenge =
+            |refused: ApiError| refused.with_header("www-authenticate", "Basic realm=\"mtxfleet\"");
         self.authorize(EndpointGroup::Recordings, principal)
-            .map_err(|refused| if requires_credentials { with_challenge(refused) } else { refused })
+            .map_err(|refused| {
+                if requires_credentials {
+                    with_challenge(refused)
+                } else {
+                    refused
+                }
+            })
     }
 
-    /// In strict mode, checks that a client with the worker token also has credentials that may read `stream`.
+    /// In strict mode, checks that a client with the worker token also has credentials that may
+    /// read `stream`.
     async fn may_watch(
         &self,
         authenticator: &Authenticator,
@@ -228,24 +262,37 @@ impl Auth {
         from: Option<IpAddr>,
         stream: &StreamName,
     ) -> Result<(), ApiError> {
-        let Some(balancers) = self.strict.read().unwrap_or_else(PoisonError::into_inner).clone() else { return Ok(()) };
+        let Some(balancers) = self
+            .strict
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
+        else {
+            return Ok(());
+        };
+
         let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
-        let is_balancer = from.is_some_and(|from| balancers.iter().any(|network| network.contains(from)));
-        let from =
-            text("x-forwarded-for").filter(|_| is_balancer).and_then(|forwarded| forwarded.parse().ok()).or(from);
+        let is_balancer =
+            from.is_some_and(|from| balancers.iter().any(|network| network.contains(from)));
+        let from = text("x-forwarded-for")
+            .filter(|_| is_balancer)
+            .and_then(|forwarded| forwarded.parse().ok())
+            .or(from);
         let mut asked = AuthRequest {
             action: "read".to_owned(),
             ..playback_request(credential(headers, CREDENTIALS_HEADER), from, stream)
         };
         let query = text(QUERY_HEADER).unwrap_or_default();
-        if let Some((_, token)) =
-            url::form_urlencoded::parse(query.as_bytes()).find(|(key, _)| key == "token" || key == "jwt")
+
+        if let Some((_, token)) = url::form_urlencoded::parse(query.as_bytes())
+            .find(|(key, _)| key == "token" || key == "jwt")
         {
             asked.token = token.into_owned();
         }
         asked.rest.insert("query".to_owned(), query.into());
-        // A worker sends its user credentials only after it has been challenged. A first attempt without credentials
-        // therefore does not count as an authentication failure.
+
+        // A worker sends its user credentials only after it has been challenged. A first attempt
+        // without credentials therefore does not count as an authentication failure.
         let is_first = text(CREDENTIALS_HEADER) == Some("") && query.is_empty();
         if if is_first {
             authenticator.allows_local(&asked).await
@@ -254,28 +301,45 @@ impl Auth {
         } {
             return Ok(());
         }
+
         if !is_first {
             self.count(EndpointGroup::Recordings, Principal::Worker, false);
         }
-        let why = "the worker's RTSP user name or password is wrong or missing, or that user may not watch this stream. \
-         Older releases of the worker library do not send credentials";
+        let why = "the worker's RTSP user name or password is wrong or missing, or that user may not \
+             watch this stream. Older releases of the worker library do not send credentials";
         // This header asks the worker to send its credentials along with its token.
         Err(ApiError::unauthorised(why).with_header(CREDENTIALS_HEADER, "wanted"))
     }
 
     fn count(&self, group: EndpointGroup, principal: Principal, allowed: bool) {
-        *self.counts.lock().unwrap_or_else(PoisonError::into_inner).entry((group, principal, allowed)).or_default() +=
-            1;
+        *self
+            .counts
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .entry((group, principal, allowed))
+            .or_default() += 1;
     }
 
-    async fn is_user(&self, authenticator: &Authenticator, question: &AuthRequest, from: Option<IpAddr>) -> bool {
+    async fn is_user(
+        &self,
+        authenticator: &Authenticator,
+        question: &AuthRequest,
+        from: Option<IpAddr>,
+    ) -> bool {
         let tries = {
             let mut tries = self.tries.lock().unwrap_or_else(PoisonError::into_inner);
             tries.retain(|_, tries| Arc::strong_count(tries) > 1);
             let new = || Arc::new(Semaphore::new(MAX_ATTEMPTS_PER_ADDRESS));
-            Arc::clone(tries.entry(from.map(|address| address.to_canonical())).or_insert_with(new))
+            Arc::clone(
+                tries
+                    .entry(from.map(|address| address.to_canonical()))
+                    .or_insert_with(new),
+            )
         };
-        let Ok(permit) = tries.acquire_owned().await else { return false };
+        let Ok(permit) = tries.acquire_owned().await else {
+            return false;
+        };
+
         let is_user = authenticator.allows_local(question).await;
         if !is_user {
             tokio::spawn(async move {
@@ -287,7 +351,11 @@ impl Auth {
     }
 
     fn has_token_for(&self, principal: Principal) -> bool {
-        self.tokens.read().unwrap_or_else(PoisonError::into_inner).iter().any(|(of, _)| *of == principal)
+        self.tokens
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
+            .iter()
+            .any(|(of, _)| *of == principal)
     }
 
     fn principal(&self, headers: &HeaderMap) -> Principal {
@@ -297,7 +365,10 @@ impl Auth {
             Some((_, sent)) => {
                 let sent = Token::new(sent);
                 let tokens = self.tokens.read().unwrap_or_else(PoisonError::into_inner);
-                tokens.iter().find(|(_, token)| token.is(&sent)).map_or(Principal::Unknown, |(principal, _)| *principal)
+                tokens
+                    .iter()
+                    .find(|(_, token)| token.is(&sent))
+                    .map_or(Principal::Unknown, |(principal, _)| *principal)
             }
         }
     }
@@ -305,8 +376,8 @@ impl Auth {
     fn authorize(&self, group: EndpointGroup, principal: Principal) -> Result<(), ApiError> {
         let allowed = group.allows(principal);
         self.count(group, principal, allowed);
-        // Warn only if the operator token is used for worker reports. Using it for recordings is normal, for example
-        // with `mtxfleet clip`.
+        // Warn only if the operator token is used for worker reports. Using it for recordings is
+        // normal, for example with `mtxfleet clip`.
         if allowed
             && group == EndpointGroup::Reports
             && principal == Principal::Operator
@@ -317,15 +388,21 @@ impl Auth {
                  http.worker_token instead"
             );
         }
+
         match principal {
             _ if allowed => Ok(()),
-            Principal::Anonymous => {
-                Err(ApiError::unauthorised("a token is required: send the header `Authorization: Bearer TOKEN`"))
-            }
-            Principal::Worker | Principal::Agent if group == EndpointGroup::Commands => Err(ApiError::unauthorised(
-                "this token cannot issue commands: use `http.token` from the agent's configuration",
+            Principal::Anonymous => Err(ApiError::unauthorised(
+                "a token is required: send the header `Authorization: Bearer TOKEN`",
             )),
-            _ => Err(ApiError::unauthorised("the token does not match this agent's configuration")),
+            Principal::Worker | Principal::Agent if group == EndpointGroup::Commands => {
+                Err(ApiError::unauthorised(
+                    "this token cannot issue commands: use `http.token` from the agent's \
+                     configuration",
+                ))
+            }
+            _ => Err(ApiError::unauthorised(
+                "the token does not match this agent's configuration",
+            )),
         }
     }
 
@@ -334,10 +411,21 @@ impl Auth {
         let auth = Arc::clone(self);
         Box::new(move || {
             let counts = auth.counts.lock().unwrap_or_else(PoisonError::into_inner);
-            let sample = |(&(group, principal, allowed), &count): (&(EndpointGroup, Principal, bool), &u64)| {
+            let sample = |(&(group, principal, allowed), &count): (
+                &(EndpointGroup, Principal, bool),
+                &u64,
+            )| {
                 let answer = if allowed { "allowed" } else { "refused" };
-                LOGINS.labelled(&[("scope", group.name()), ("as", principal.name()), ("answer", answer)], count as f64)
+                LOGINS.labelled(
+                    &[
+                        ("scope", group.name()),
+                        ("as", principal.name()),
+                        ("answer", answer),
+                    ],
+                    count as f64,
+                )
             };
+
             counts.iter().map(sample).collect()
         })
     }
@@ -346,7 +434,10 @@ impl Auth {
 /// Hashes the tokens. Empty tokens are dropped, so that an empty header never authenticates.
 fn tokens(keys: Keys) -> Vec<(Principal, Token)> {
     let of = |principal: Principal, tokens: Vec<String>| {
-        tokens.into_iter().filter(|text| !text.is_empty()).map(move |text| (principal, Token::new(&text)))
+        tokens
+            .into_iter()
+            .filter(|text| !text.is_empty())
+            .map(move |text| (principal, Token::new(&text)))
     };
     let ours = of(Principal::Operator, keys.operators).chain(of(Principal::Worker, keys.workers));
     ours.chain(of(Principal::Agent, keys.agents)).collect()
@@ -359,16 +450,28 @@ fn credential<'a>(headers: &'a HeaderMap, name: &str) -> Option<(&'a str, &'a st
 }
 
 /// Builds the same authentication request that MediaMTX sends for its own playback server.
-fn playback_request(credential: Option<(&str, &str)>, from: Option<IpAddr>, stream: &StreamName) -> AuthRequest {
+fn playback_request(
+    credential: Option<(&str, &str)>,
+    from: Option<IpAddr>,
+    stream: &StreamName,
+) -> AuthRequest {
     let mut question = AuthRequest {
-        ip: from.map(|address| address.to_canonical().to_string()).unwrap_or_default(),
+        ip: from
+            .map(|address| address.to_canonical().to_string())
+            .unwrap_or_default(),
         action: "playback".to_owned(),
         path: stream.to_string(),
         ..AuthRequest::default()
     };
-    let Some((scheme, sent)) = credential else { return question };
+    let Some((scheme, sent)) = credential else {
+        return question;
+    };
+
     if scheme.eq_ignore_ascii_case("basic") {
-        let login = STANDARD.decode(sent).ok().and_then(|login| String::from_utf8(login).ok());
+        let login = STANDARD
+            .decode(sent)
+            .ok()
+            .and_then(|login| String::from_utf8(login).ok());
         if let Some((user, password)) = login.as_deref().and_then(|login| login.split_once(':')) {
             question.user = user.to_owned();
             question.password = password.to_owned();
@@ -377,13 +480,15 @@ fn playback_request(credential: Option<(&str, &str)>, from: Option<IpAddr>, stre
     } else if scheme.eq_ignore_ascii_case("bearer") {
         question.token = sent.to_owned();
     }
+
     question
 }
 
 metrics! {
     METRICS;
     counter LOGINS = "mtxfleet_http_auth_requests_total",
-        "Requests to this agent that required credentials, by endpoint group, kind of client and result. Labels: \
-         `scope` (`orders`, `reports`, `recordings`, `settings`), `as` (`operator`, `worker`, `agent`, `user`, \
-         `unknown`, `none`), `answer` (`allowed`, `refused`).";
+        "Requests to this agent that required credentials, by endpoint group, kind of client \
+         and result. Labels: `scope` (`orders`, `reports`, `recordings`, `settings`), `as` \
+         (`operator`, `worker`, `agent`, `user`, `unknown`, `none`), `answer` (`allowed`, \
+         `refused`).";
 }

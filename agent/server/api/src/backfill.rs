@@ -1,7 +1,7 @@
 //! Fetches camera availability history from the longest-running agents, once, at startup.
 //!
-//! Without this history, an agent started in the afternoon would report every camera that is routinely switched off in
-//! the evening as failed.
+//! Without this history, an agent started in the afternoon would report every camera that is
+//! routinely switched off in the evening as failed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,17 +15,19 @@ use tokio::sync::{mpsc, watch};
 use super::recordings::fetch;
 use super::{Days, Snapshot};
 
-/// How long to wait after discovering the first other node. Gossip delivers the remaining nodes within this time.
+/// How long to wait after discovering the first other node. Gossip delivers the remaining nodes
+/// within this time.
 const DISCOVERY_DELAY: Duration = Duration::from_secs(3);
-/// The number of agents from which to fetch camera availability history. One is not enough, because it may have been
-/// partitioned when it started.
+/// The number of agents from which to fetch camera availability history. One is not enough, because
+/// it may have been partitioned when it started.
 const MAX_SOURCES: usize = 3;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// The size limit for another agent's response. It is several times the size of the availability history of 4,000
-/// streams.
+/// The size limit for another agent's response. It is several times the size of the availability
+/// history of 4,000 streams.
 const MAX_RESPONSE_BYTES: usize = 32 << 20;
 
-/// Waits, without a timeout, until other agents are known, then sends their availability records to `learned`.
+/// Waits, without a timeout, until other agents are known, then sends their availability records to
+/// `learned`.
 pub async fn from_others(
     client: reqwest::Client,
     snapshots: watch::Receiver<Arc<Snapshot>>,
@@ -34,20 +36,29 @@ pub async fn from_others(
     let mut answers = 0;
     for agent in others(snapshots).await {
         let record = read(&client, &agent, ADDRESS).await;
-        match record.and_then(|record| state_dir::state(&record).map_err(|error| error.to_string())) {
+        match record.and_then(|record| state_dir::state(&record).map_err(|error| error.to_string()))
+        {
             Ok(record) => {
                 answers += 1;
                 if learned.send(record).await.is_err() || answers == MAX_SOURCES {
                     return;
                 }
             }
-            Err(why) => tracing::debug!(agent, why, "cannot fetch availability history from this agent"),
+            Err(why) => tracing::debug!(
+                agent,
+                why,
+                "cannot fetch availability history from this agent"
+            ),
         }
     }
 }
 
 /// Fetches the status page's 24-hour history from the longest-running agent that responds.
-pub async fn last_day(client: reqwest::Client, snapshots: watch::Receiver<Arc<Snapshot>>, days: Days) {
+pub async fn last_day(
+    client: reqwest::Client,
+    snapshots: watch::Receiver<Arc<Snapshot>>,
+    days: Days,
+) {
     for agent in others(snapshots).await.iter().take(MAX_SOURCES) {
         if let Ok(page) = read(&client, agent, "/page.json").await {
             return days.import(&page);
@@ -55,10 +66,14 @@ pub async fn last_day(client: reqwest::Client, snapshots: watch::Receiver<Arc<Sn
     }
 }
 
-/// Waits until the other agents have been discovered and returns their URLs. Returns an empty list if this agent stops
-/// first.
+/// Waits until the other agents have been discovered and returns their URLs. Returns an empty list
+/// if this agent stops first.
 async fn others(mut snapshots: watch::Receiver<Arc<Snapshot>>) -> Vec<String> {
-    if snapshots.wait_for(|seen| !oldest_first(seen).is_empty()).await.is_ok() {
+    if snapshots
+        .wait_for(|seen| !oldest_first(seen).is_empty())
+        .await
+        .is_ok()
+    {
         tokio::time::sleep(DISCOVERY_DELAY).await;
     }
     oldest_first(&snapshots.borrow())
@@ -66,13 +81,26 @@ async fn others(mut snapshots: watch::Receiver<Arc<Snapshot>>) -> Vec<String> {
 
 /// Returns the URLs of the other live agents, longest-running first.
 fn oldest_first(seen: &Snapshot) -> Vec<String> {
-    let others = seen.fleet.members.iter().filter(|member| member.node != seen.fleet.seen_by);
+    let others = seen
+        .fleet
+        .members
+        .iter()
+        .filter(|member| member.node != seen.fleet.seen_by);
     let alive = others.filter(|member| member.liveness == Liveness::Alive);
     let mut agents: Vec<_> = alive.filter_map(|member| member.facts.as_ref()).collect();
     agents.sort_by_key(|facts| facts.started);
-    agents.into_iter().map(mtxfleet_wire::NodeFacts::agent_url).collect()
+    agents
+        .into_iter()
+        .map(mtxfleet_wire::NodeFacts::agent_url)
+        .collect()
 }
 
 async fn read(client: &reqwest::Client, agent: &str, path: &str) -> Result<Vec<u8>, String> {
-    fetch(client.get(format!("{agent}{path}")).timeout(REQUEST_TIMEOUT), MAX_RESPONSE_BYTES).await
+    fetch(
+        client
+            .get(format!("{agent}{path}"))
+            .timeout(REQUEST_TIMEOUT),
+        MAX_RESPONSE_BYTES,
+    )
+    .await
 }

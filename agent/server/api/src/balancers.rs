@@ -1,5 +1,6 @@
-//! Tracks the balancers that report to this agent, and passes operators' drain requests to them. Agents cannot connect
-//! to a balancer, so a request travels in the response to the balancer's next report.
+//! Tracks the balancers that report to this agent, and passes operators' drain requests to them.
+//! Agents cannot connect to a balancer, so a request travels in the response to the balancer's next
+//! report.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,8 +9,8 @@ use axum::Json;
 use axum::http::StatusCode;
 use mtxfleet_sys::clock::Clock;
 use mtxfleet_wire::{
-    BalancerDrainCommand, BalancerReply, BalancerRequest, BalancerState, BalancerStatus, BalancerUndrainCommand,
-    BalancerView,
+    BalancerDrainCommand, BalancerReply, BalancerRequest, BalancerState, BalancerStatus,
+    BalancerUndrainCommand, BalancerView,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
@@ -19,7 +20,8 @@ use super::commands::JsonBody;
 use super::error::ApiError;
 use super::routes::AppState;
 
-/// A balancer that has not reported for this long counts as not responding. Balancers report once per second.
+/// A balancer that has not reported for this long counts as not responding. Balancers report once
+/// per second.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a balancer stays listed after its last report.
@@ -29,10 +31,12 @@ const MAX_BALANCERS: usize = 64;
 const MAX_REPORT_BYTES: usize = 2048;
 
 pub(super) fn add_to(api: &mut Routes) {
-    api.get("/v1/balancers", async |app: AppState| Json(app.balancers.list()))
-        .summary("Lists the balancers that have reported to this agent in the last ten minutes.")
-        .details("A balancer reports only if it has the worker token.")
-        .returns::<Vec<BalancerView>>();
+    api.get("/v1/balancers", async |app: AppState| {
+        Json(app.balancers.list())
+    })
+    .summary("Lists the balancers that have reported to this agent in the last ten minutes.")
+    .details("A balancer reports only if it has the worker token.")
+    .returns::<Vec<BalancerView>>();
     api.post("/v1/balancers", report)
         .summary("Accepts a balancer's status, and returns any pending request for that balancer.")
         .needs(RequiredAuth::Worker)
@@ -41,14 +45,16 @@ pub(super) fn add_to(api: &mut Routes) {
     api.post("/v1/balancers/drain", drain)
         .summary("Starts a drain of a balancer.")
         .details(
-            "Returns once the balancer has confirmed the request. Follow the drain with `GET /v1/balancers`. \
-             Returns 409 if the balancer is already drained or not responding, or if no other balancer can take \
-             its clients. Send concurrent requests to the same agent, so that they cannot drain all balancers.",
+            "Returns once the balancer has confirmed the request. Follow the drain with `GET \
+             /v1/balancers`. Returns 409 if the balancer is already drained or not responding, \
+             or if no other balancer can take its clients. Send concurrent requests to the same \
+             agent, so that they cannot drain all balancers.",
         )
         .needs(RequiredAuth::Operator)
         .body::<BalancerDrainCommand>()
         .returns::<BalancerView>()
         .fails_with(&[StatusCode::NOT_FOUND, StatusCode::CONFLICT]);
+
     api.post("/v1/balancers/undrain", undrain)
         .summary("Cancels a balancer's drain, or returns a drained balancer to service.")
         .needs(RequiredAuth::Operator)
@@ -57,7 +63,10 @@ pub(super) fn add_to(api: &mut Routes) {
         .fails_with(&[StatusCode::NOT_FOUND, StatusCode::CONFLICT]);
 }
 
-async fn report(app: AppState, JsonBody(status): JsonBody<BalancerStatus, MAX_REPORT_BYTES>) -> Json<BalancerReply> {
+async fn report(
+    app: AppState,
+    JsonBody(status): JsonBody<BalancerStatus, MAX_REPORT_BYTES>,
+) -> Json<BalancerReply> {
     Json(app.balancers.report(status))
 }
 
@@ -65,10 +74,14 @@ async fn drain(
     app: AppState,
     JsonBody(command): JsonBody<BalancerDrainCommand>,
 ) -> Result<Json<BalancerView>, ApiError> {
-    // Balancers of the previous release do not report their state. They are known only from the records that they send
-    // about their clients.
+    // Balancers of the previous release do not report their state. They are known only from the
+    // records that they send about their clients.
     let found = app.workers.read().await.unwrap_or_default();
-    let with_records: Vec<&str> = found.balancers.iter().map(|record| record.balancer.as_str()).collect();
+    let with_records: Vec<&str> = found
+        .balancers
+        .iter()
+        .map(|record| record.balancer.as_str())
+        .collect();
     app.balancers.drain(command, &with_records).await.map(Json)
 }
 
@@ -84,8 +97,8 @@ pub(super) struct Balancers {
     known: watch::Sender<BTreeMap<String, Entry>>,
     /// Serializes operators' requests to balancers, and counts them.
     ///
-    /// The lock is held from the validation of a request until the balancer confirms it, so that each validation sees
-    /// the effect of the previous request.
+    /// The lock is held from the validation of a request until the balancer confirms it, so that
+    /// each validation sees the effect of the previous request.
     requests: tokio::sync::Mutex<u64>,
 }
 
@@ -93,50 +106,84 @@ pub(super) struct Balancers {
 struct Entry {
     status: BalancerStatus,
     reported: Instant,
-    /// An operator's request that the balancer has not confirmed yet, and the time at which it expires.
+    /// An operator's request that the balancer has not confirmed yet, and the time at which it
+    /// expires.
     pending: Option<(BalancerRequest, Instant)>,
 }
 
 impl Entry {
     fn view(&self) -> BalancerView {
-        BalancerView { status: self.status.clone(), responding: self.reported.elapsed() < REPORT_TIMEOUT }
+        BalancerView {
+            status: self.status.clone(),
+            responding: self.reported.elapsed() < REPORT_TIMEOUT,
+        }
     }
 }
 
 impl Balancers {
     fn list(&self) -> Vec<BalancerView> {
-        self.known.borrow().values().filter(|entry| entry.reported.elapsed() < LISTED_FOR).map(Entry::view).collect()
+        self.known
+            .borrow()
+            .values()
+            .filter(|entry| entry.reported.elapsed() < LISTED_FOR)
+            .map(Entry::view)
+            .collect()
     }
 
     fn report(&self, status: BalancerStatus) -> BalancerReply {
         let mut reply = BalancerReply::default();
         self.known.send_modify(|known| {
             let reported = Instant::now();
-            let pending = known.remove(&status.balancer).and_then(|entry| entry.pending);
-            let pending = pending
-                .filter(|(request, expires)| reported < *expires && status.last_request.as_ref() != Some(&request.id));
+            let pending = known
+                .remove(&status.balancer)
+                .and_then(|entry| entry.pending);
+            let pending = pending.filter(|(request, expires)| {
+                reported < *expires && status.last_request.as_ref() != Some(&request.id)
+            });
             if known.len() >= MAX_BALANCERS {
                 let oldest = known.values().map(|entry| entry.reported).min();
                 known.retain(|_, entry| Some(entry.reported) != oldest);
             }
+
             reply.request = pending.as_ref().map(|(request, _)| request.clone());
-            known.insert(status.balancer.clone(), Entry { status, reported, pending });
+            known.insert(
+                status.balancer.clone(),
+                Entry {
+                    status,
+                    reported,
+                    pending,
+                },
+            );
         });
+
         reply
     }
 
     /// Removes a balancer that is no longer responding.
     pub(super) fn forget(&self, name: &str) {
-        self.known.send_modify(|known| known.retain(|known, entry| known != name || entry.view().responding));
+        self.known.send_modify(|known| {
+            known.retain(|known, entry| known != name || entry.view().responding)
+        });
     }
 
-    async fn drain(&self, command: BalancerDrainCommand, with_records: &[&str]) -> Result<BalancerView, ApiError> {
-        let BalancerDrainCommand { balancer: name, force, dry_run, reason, within_seconds } = command;
+    async fn drain(
+        &self,
+        command: BalancerDrainCommand,
+        with_records: &[&str],
+    ) -> Result<BalancerView, ApiError> {
+        let BalancerDrainCommand {
+            balancer: name,
+            force,
+            dry_run,
+            reason,
+            within_seconds,
+        } = command;
         let mut count = self.requests.lock().await;
         let view = self.responding(&name)?;
         if view.status.state == BalancerState::Drained {
             return Err(ApiError::conflict(format!(
-                "{name} is already out of service; run `mtxfleet undrain {name}` to return it to service"
+                "{name} is already out of service; run `mtxfleet undrain {name}` to return it \
+                 to service"
             )));
         }
         if view.status.state.is_in_service()
@@ -144,13 +191,24 @@ impl Balancers {
             && let Some(clients) = self.stranded_clients(&view.status, with_records)
         {
             return Err(ApiError::conflict(format!(
-                "{name} is the last balancer in service for {clients}; start another balancer first, or use --force"
+                "{name} is the last balancer in service for {clients}; start another balancer \
+                 first, or use --force"
             )));
         }
+
         if dry_run {
             return Ok(view);
         }
-        self.deliver(&name, BalancerRequest { id: next_id(&mut count), drain: true, reason, within_seconds }).await
+        self.deliver(
+            &name,
+            BalancerRequest {
+                id: next_id(&mut count),
+                drain: true,
+                reason,
+                within_seconds,
+            },
+        )
+        .await
     }
 
     async fn undrain(&self, name: &str) -> Result<BalancerView, ApiError> {
@@ -158,8 +216,13 @@ impl Balancers {
         if self.responding(name)?.status.state.is_in_service() {
             return Err(ApiError::conflict(format!("{name} is not draining")));
         }
-        let request =
-            BalancerRequest { id: next_id(&mut count), drain: false, reason: String::new(), within_seconds: None };
+
+        let request = BalancerRequest {
+            id: next_id(&mut count),
+            drain: false,
+            reason: String::new(),
+            within_seconds: None,
+        };
         self.deliver(name, request).await
     }
 
@@ -170,21 +233,31 @@ impl Balancers {
                 "{name} is not responding; run `mtxfleet status` to see how to start it"
             ))),
             None => Err(ApiError::not_found(format!(
-                "no balancer named {name} reports to this agent; it needs --worker-token-file and this release"
+                "no balancer named {name} reports to this agent; it needs --worker-token-file \
+                 and this release"
             ))),
         }
     }
 
-    /// Returns `"cameras"` or `"viewers"` if no other balancer would accept those clients once `leaving` is drained.
-    fn stranded_clients(&self, leaving: &BalancerStatus, with_records: &[&str]) -> Option<&'static str> {
+    /// Returns `"cameras"` or `"viewers"` if no other balancer would accept those clients once
+    /// `leaving` is drained.
+    fn stranded_clients(
+        &self,
+        leaving: &BalancerStatus,
+        with_records: &[&str],
+    ) -> Option<&'static str> {
         let known = self.known.borrow();
         if with_records.iter().any(|name| !known.contains_key(*name)) {
-            // A balancer of the previous release does not report its ports, so assume that it accepts both cameras and
-            // viewers.
+            // A balancer of the previous release does not report its ports, so assume that it
+            // accepts both cameras and viewers.
             return None;
         }
+
         let others = || {
-            let views = known.values().map(Entry::view).filter(|view| view.responding);
+            let views = known
+                .values()
+                .map(Entry::view)
+                .filter(|view| view.responding);
             views
                 .map(|view| view.status)
                 .filter(|other| other.balancer != leaving.balancer && other.state.is_in_service())
@@ -192,22 +265,33 @@ impl Balancers {
         if leaving.serves_cameras && !others().any(|other| other.serves_cameras) {
             return Some("cameras");
         }
+
         (leaving.serves_viewers && !others().any(|other| other.serves_viewers)).then_some("viewers")
     }
 
-    async fn deliver(&self, name: &str, request: BalancerRequest) -> Result<BalancerView, ApiError> {
+    async fn deliver(
+        &self,
+        name: &str,
+        request: BalancerRequest,
+    ) -> Result<BalancerView, ApiError> {
         let id = Some(request.id.clone());
         self.known.send_modify(|known| {
             if let Some(entry) = known.get_mut(name) {
                 entry.pending = Some((request, Instant::now() + REPORT_TIMEOUT));
             }
         });
+
         let mut known = self.known.subscribe();
-        let confirmed = known.wait_for(|known| known.get(name).is_some_and(|entry| entry.status.last_request == id));
+        let confirmed = known.wait_for(|known| {
+            known
+                .get(name)
+                .is_some_and(|entry| entry.status.last_request == id)
+        });
         match timeout(REPORT_TIMEOUT, confirmed).await {
             Ok(Ok(known)) => Ok(known[name].view()),
             _ => Err(ApiError::conflict(format!(
-                "{name} did not confirm the request within {REPORT_TIMEOUT:?}; check its log and `mtxfleet status`"
+                "{name} did not confirm the request within {REPORT_TIMEOUT:?}; check its log \
+                 and `mtxfleet status`"
             ))),
         }
     }
@@ -223,18 +307,30 @@ mod tests {
     use super::*;
 
     fn serving(name: &str) -> BalancerStatus {
-        BalancerStatus { balancer: name.to_owned(), serves_cameras: true, serves_viewers: true, ..Default::default() }
+        BalancerStatus {
+            balancer: name.to_owned(),
+            serves_cameras: true,
+            serves_viewers: true,
+            ..Default::default()
+        }
     }
 
     fn command(name: &str) -> BalancerDrainCommand {
-        BalancerDrainCommand { balancer: name.to_owned(), ..Default::default() }
+        BalancerDrainCommand {
+            balancer: name.to_owned(),
+            ..Default::default()
+        }
     }
 
     /// Simulates a balancer that reports once per second and carries out every request.
     async fn obey(balancers: &Balancers, mut status: BalancerStatus) {
         loop {
             if let Some(request) = balancers.report(status.clone()).request {
-                status.state = if request.drain { BalancerState::Draining } else { BalancerState::Serving };
+                status.state = if request.drain {
+                    BalancerState::Draining
+                } else {
+                    BalancerState::Serving
+                };
                 status.last_request = Some(request.id);
             }
             tokio::time::sleep(Duration::from_secs(1)).await;
@@ -249,14 +345,30 @@ mod tests {
     async fn concurrent_drains_leave_one_balancer_unless_forced() {
         let balancers = Balancers::default();
         let operator = async {
-            let (first, second) = tokio::join!(balancers.drain(command("a"), &[]), balancers.drain(command("b"), &[]));
+            let (first, second) = tokio::join!(
+                balancers.drain(command("a"), &[]),
+                balancers.drain(command("b"), &[])
+            );
             assert_eq!(first.unwrap().status.state, BalancerState::Draining);
             assert!(error(second).contains("b is the last balancer in service for cameras"));
             assert!(error(balancers.undrain("b").await).contains("not draining"));
-            let forced = balancers.drain(BalancerDrainCommand { force: true, ..command("b") }, &[]).await;
+
+            let forced = balancers
+                .drain(
+                    BalancerDrainCommand {
+                        force: true,
+                        ..command("b")
+                    },
+                    &[],
+                )
+                .await;
             assert_eq!(forced.unwrap().status.state, BalancerState::Draining);
-            assert_eq!(balancers.undrain("a").await.unwrap().status.state, BalancerState::Serving);
+            assert_eq!(
+                balancers.undrain("a").await.unwrap().status.state,
+                BalancerState::Serving
+            );
         };
+
         tokio::select! {
             biased;
             _ = async { tokio::join!(obey(&balancers, serving("a")), obey(&balancers, serving("b"))) } => {}
@@ -267,24 +379,46 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_responding_balancers_with_the_same_kind_of_port_can_take_over() {
         let balancers = Balancers::default();
-        let preview =
-            async |older: &[&str]| balancers.drain(BalancerDrainCommand { dry_run: true, ..command("a") }, older).await;
+        let preview = async |older: &[&str]| {
+            balancers
+                .drain(
+                    BalancerDrainCommand {
+                        dry_run: true,
+                        ..command("a")
+                    },
+                    older,
+                )
+                .await
+        };
+
         balancers.report(serving("dead"));
         tokio::time::advance(REPORT_TIMEOUT).await;
         balancers.report(serving("a"));
-        balancers.report(BalancerStatus { serves_viewers: false, ..serving("for-cameras") });
+        balancers.report(BalancerStatus {
+            serves_viewers: false,
+            ..serving("for-cameras")
+        });
         assert!(error(preview(&["a", "dead"]).await).contains("for viewers"));
         assert!(preview(&["previous-release"]).await.is_ok());
-        assert_eq!(balancers.report(serving("a")).request, None, "a dry run should send no request");
+        assert_eq!(
+            balancers.report(serving("a")).request,
+            None,
+            "a dry run should send no request"
+        );
         assert!(error(balancers.drain(command("dead"), &[]).await).contains("not responding"));
-        assert!(error(balancers.drain(command("typo"), &[]).await).contains("no balancer named typo"));
+        assert!(
+            error(balancers.drain(command("typo"), &[]).await).contains("no balancer named typo")
+        );
     }
 
     #[tokio::test(start_paused = true)]
     async fn unconfirmed_request_is_not_delivered_later() {
         let balancers = Balancers::default();
         balancers.report(serving("a"));
-        let forced = BalancerDrainCommand { force: true, ..command("a") };
+        let forced = BalancerDrainCommand {
+            force: true,
+            ..command("a")
+        };
         assert!(error(balancers.drain(forced, &[]).await).contains("did not confirm"));
         assert_eq!(balancers.report(serving("a")).request, None);
     }

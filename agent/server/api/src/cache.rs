@@ -1,5 +1,5 @@
-//! Caches response bodies until the underlying data changes. In a large fleet, building one takes milliseconds, and
-//! every worker requests the same ones.
+//! Caches response bodies until the underlying data changes. In a large fleet, building one takes
+//! milliseconds, and every worker requests the same ones.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -19,8 +19,8 @@ use super::budget::{Budget, json};
 use super::error::ApiError;
 use crate::workers::FoundWorkers;
 
-/// `/metrics` is rebuilt after this time even if the snapshot is unchanged, because adapters update their counters
-/// independently and sample ages keep growing.
+/// `/metrics` is rebuilt after this time even if the snapshot is unchanged, because adapters update
+/// their counters independently and sample ages keep growing.
 const METRICS_TTL: Duration = Duration::from_millis(250);
 
 #[derive(Debug)]
@@ -33,14 +33,18 @@ pub(super) struct ResponseCache {
 
 #[derive(Debug)]
 struct Cached<S, A> {
-    /// The data from which the cached responses were built. The reference is weak, so that outdated data is freed.
+    /// The data from which the cached responses were built. The reference is weak, so that outdated
+    /// data is freed.
     source: Weak<S>,
     responses: BTreeMap<&'static str, A>,
 }
 
 impl<S, A> Default for Cached<S, A> {
     fn default() -> Self {
-        Self { source: Weak::new(), responses: BTreeMap::new() }
+        Self {
+            source: Weak::new(),
+            responses: BTreeMap::new(),
+        }
     }
 }
 
@@ -52,8 +56,12 @@ impl<S, A: Clone> Cached<S, A> {
         make: impl FnOnce(&S) -> Result<A, ApiError>,
     ) -> Result<A, ApiError> {
         if self.source.as_ptr() != Arc::as_ptr(now) {
-            *self = Self { source: Arc::downgrade(now), responses: BTreeMap::new() };
+            *self = Self {
+                source: Arc::downgrade(now),
+                responses: BTreeMap::new(),
+            };
         }
+
         if let Some(answer) = self.responses.get(key) {
             return Ok(answer.clone());
         }
@@ -71,7 +79,12 @@ fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
 impl ResponseCache {
     pub(super) fn new(budget: Budget) -> Self {
         let (of_fleet, of_workers, metrics) = Default::default();
-        Self { budget, of_fleet, of_workers, metrics }
+        Self {
+            budget,
+            of_fleet,
+            of_workers,
+            metrics,
+        }
     }
 
     pub(super) fn json<T: Serialize>(
@@ -80,12 +93,16 @@ impl ResponseCache {
         now: &Arc<Snapshot>,
         make: impl FnOnce(&Snapshot) -> T,
     ) -> Result<Response, ApiError> {
-        lock(&self.of_fleet).get_or_build(route, now, |now| self.budget.write(&make(now))).map(json)
+        lock(&self.of_fleet)
+            .get_or_build(route, now, |now| self.budget.write(&make(now)))
+            .map(json)
     }
 
     /// Returns the response for `/v1/workers`.
     pub(super) fn workers(&self, found: &Arc<FoundWorkers>) -> Result<Response, ApiError> {
-        lock(&self.of_workers).get_or_build("", found, |found| self.budget.write(&found.view())).map(json)
+        lock(&self.of_workers)
+            .get_or_build("", found, |found| self.budget.write(&found.view()))
+            .map(json)
     }
 
     /// Returns the response for `/metrics`.
@@ -95,10 +112,21 @@ impl ResponseCache {
         render: impl FnOnce(&Snapshot) -> String,
     ) -> Result<Response, ApiError> {
         let mut metrics = lock(&self.metrics);
-        metrics.responses.retain(|_, (made, _)| made.elapsed() < METRICS_TTL);
-        let (_, text) =
-            metrics.get_or_build("", now, |now| Ok((Instant::now(), self.budget.hold(render(now).into_bytes())?)))?;
-        Ok(([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text).into_response())
+        metrics
+            .responses
+            .retain(|_, (made, _)| made.elapsed() < METRICS_TTL);
+
+        let (_, text) = metrics.get_or_build("", now, |now| {
+            Ok((Instant::now(), self.budget.hold(render(now).into_bytes())?))
+        })?;
+        Ok((
+            [(
+                header::CONTENT_TYPE,
+                "text/plain; version=0.0.4; charset=utf-8",
+            )],
+            text,
+        )
+            .into_response())
     }
 }
 
@@ -112,19 +140,28 @@ pub(super) struct CachedFile {
 
 impl CachedFile {
     pub(super) const fn new(file: PathBuf, budget: Budget) -> Self {
-        Self { file, budget, read: Mutex::new(None) }
+        Self {
+            file,
+            budget,
+            read: Mutex::new(None),
+        }
     }
 
-    /// Returns the content, blocking on disk I/O. The inner error means that the memory budget is exhausted.
+    /// Returns the content, blocking on disk I/O. The inner error means that the memory budget is
+    /// exhausted.
     pub(super) fn content(&self) -> io::Result<Result<Bytes, ApiError>> {
         let mut read = lock(&self.read);
         let changed = std::fs::metadata(&self.file)?.modified()?;
         if let Some((_, content)) = read.as_ref().filter(|(at, _)| *at == changed) {
             return Ok(Ok(content.clone()));
         }
+
         *read = None;
         let content = self.budget.hold(state_dir::content(&self.file)?);
-        *read = content.as_ref().ok().map(|content| (changed, content.clone()));
+        *read = content
+            .as_ref()
+            .ok()
+            .map(|content| (changed, content.clone()));
         Ok(content)
     }
 }
@@ -136,12 +173,17 @@ mod tests {
     use super::*;
 
     fn snapshot() -> Arc<Snapshot> {
-        Arc::new(Snapshot::starting("a", &NodeId::new("n").expect("an id"), UnixMillis(1)))
+        Arc::new(Snapshot::starting(
+            "a",
+            &NodeId::new("n").expect("an id"),
+            UnixMillis(1),
+        ))
     }
 
     #[test]
     fn response_is_cached_until_the_snapshot_changes() {
-        let (responses, mut made) = (ResponseCache::new(Budget::new(0)), 0);
+        let responses = ResponseCache::new(Budget::new(0));
+        let mut made = 0;
         let now = snapshot();
         for _ in 0..3 {
             let answer = responses.json("/v1/fleet", &now, |snapshot| {
@@ -150,14 +192,21 @@ mod tests {
             });
             assert!(answer.is_ok());
         }
-        responses.json("/v1/streams", &now, |_| made += 10).expect("created");
-        responses.json("/v1/fleet", &snapshot(), |_| made += 100).expect("created");
+
+        responses
+            .json("/v1/streams", &now, |_| made += 10)
+            .expect("created");
+        responses
+            .json("/v1/fleet", &snapshot(), |_| made += 100)
+            .expect("created");
         assert_eq!(made, 111);
     }
 
     #[tokio::test(start_paused = true)]
     async fn metrics_are_rebuilt_for_a_new_snapshot_or_after_the_ttl() {
-        let (responses, now, mut made) = (ResponseCache::new(Budget::new(0)), snapshot(), 0);
+        let responses = ResponseCache::new(Budget::new(0));
+        let now = snapshot();
+        let mut made = 0;
         let mut scrape = |now: &Arc<Snapshot>| {
             let count = |_: &Snapshot| {
                 made += 1;
@@ -167,6 +216,7 @@ mod tests {
             made
         };
         assert_eq!([scrape(&now), scrape(&now), scrape(&snapshot())], [1, 1, 2]);
+
         let newer = snapshot();
         assert_eq!(scrape(&newer), 3);
         tokio::time::advance(METRICS_TTL).await;

@@ -37,44 +37,72 @@ impl CertificateFiles {
     /// Returns the name of the file that cannot be loaded, and the reason.
     pub fn acceptor(self) -> Result<TlsAcceptor, String> {
         let loaded = Mutex::new((self.modified(), Arc::new(self.read()?)));
-        let current = Arc::new(Current { files: self, loaded });
+        let current = Arc::new(Current {
+            files: self,
+            loaded,
+        });
         let builder = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()));
-        let builder = builder.with_safe_default_protocol_versions().map_err(|error| error.to_string())?;
-        Ok(TlsAcceptor::from(Arc::new(builder.with_no_client_auth().with_cert_resolver(current))))
+        let builder = builder
+            .with_safe_default_protocol_versions()
+            .map_err(|error| error.to_string())?;
+        Ok(TlsAcceptor::from(Arc::new(
+            builder.with_no_client_auth().with_cert_resolver(current),
+        )))
     }
 
     fn modified(&self) -> ModifiedTimes {
-        [&self.certificate, &self.key].map(|file| std::fs::metadata(file).and_then(|file| file.modified()).ok())
+        [&self.certificate, &self.key].map(|file| {
+            std::fs::metadata(file)
+                .and_then(|file| file.modified())
+                .ok()
+        })
     }
 
     fn read(&self) -> Result<CertifiedKey, String> {
-        let fault = |file: &Path, error: &dyn std::fmt::Display| format!("{}: {error}", file.display());
-        let read = |file: &Path| std::fs::read(file).map(decode_pem).map_err(|error| fault(file, &error));
-        let chain = CertificateDer::pem_slice_iter(&read(&self.certificate)?).collect::<Result<Vec<_>, _>>();
+        let fault =
+            |file: &Path, error: &dyn std::fmt::Display| format!("{}: {error}", file.display());
+        let read = |file: &Path| {
+            std::fs::read(file)
+                .map(decode_pem)
+                .map_err(|error| fault(file, &error))
+        };
+        let chain = CertificateDer::pem_slice_iter(&read(&self.certificate)?)
+            .collect::<Result<Vec<_>, _>>();
         let chain = chain.map_err(|error| fault(&self.certificate, &error))?;
         if chain.is_empty() {
-            return Err(fault(&self.certificate, &"the file contains no certificate"));
+            return Err(fault(
+                &self.certificate,
+                &"the file contains no certificate",
+            ));
         }
-        let key = PrivateKeyDer::from_pem_slice(&read(&self.key)?).map_err(|error| fault(&self.key, &error))?;
-        CertifiedKey::from_der(chain, key, &ring::default_provider()).map_err(|error| fault(&self.key, &error))
+
+        let key = PrivateKeyDer::from_pem_slice(&read(&self.key)?)
+            .map_err(|error| fault(&self.key, &error))?;
+        CertifiedKey::from_der(chain, key, &ring::default_provider())
+            .map_err(|error| fault(&self.key, &error))
     }
 }
 
 impl ResolvesServerCert for Current {
-    /// Checks both files on every handshake. This is cheap enough, because browsers open few connections.
+    /// Checks both files on every handshake. This is cheap enough, because browsers open few
+    /// connections.
     fn resolve(&self, _client: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let modified = self.files.modified();
         let mut loaded = self.loaded.lock().unwrap_or_else(PoisonError::into_inner);
         if loaded.0 != modified {
             match self.files.read() {
                 Ok(key) => *loaded = (modified, Arc::new(key)),
-                // A certificate renewal may so far have replaced only one of the two files, so keep the previous
-                // certificate.
+                // A certificate renewal may so far have replaced only one of the two files, so keep
+                // the previous certificate.
                 Err(fault) => {
-                    tracing::warn!(fault, "cannot reload the HTTP API certificate, keeping the previous one")
+                    tracing::warn!(
+                        fault,
+                        "cannot reload the HTTP API certificate, keeping the previous one"
+                    )
                 }
             }
         }
+
         Some(Arc::clone(&loaded.1))
     }
 }

@@ -1,5 +1,5 @@
-//! Limits the number of concurrent clients. One remote address may use at most half of the slots, so that a single
-//! client cannot lock out the others.
+//! Limits the number of concurrent clients. One remote address may use at most half of the slots,
+//! so that a single client cannot lock out the others.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -20,25 +20,40 @@ pub(super) struct Permit {
 
 impl ClientLimit {
     pub(super) fn new(capacity: usize) -> Self {
-        Self { capacity, taken: Arc::default() }
+        Self {
+            capacity,
+            taken: Arc::default(),
+        }
     }
 
-    /// Returns a slot for a client at `from`, or `None` if a limit has been reached. Loopback addresses may use all
-    /// slots, because a local reverse proxy may carry every client.
+    /// Returns a slot for a client at `from`, or `None` if a limit has been reached. Loopback
+    /// addresses may use all slots, because a local reverse proxy may carry every client.
     pub(super) fn take(&self, from: IpAddr) -> Option<Permit> {
         let address = from.to_canonical();
         let mut taken = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
         let theirs = taken.get(&address).copied().unwrap_or_default();
-        let per_address = if address.is_loopback() { self.capacity } else { self.capacity.div_ceil(2) };
+        let per_address = if address.is_loopback() {
+            self.capacity
+        } else {
+            self.capacity.div_ceil(2)
+        };
         if theirs >= per_address || taken.values().sum::<usize>() >= self.capacity {
             return None;
         }
+
         taken.insert(address, theirs + 1);
-        Some(Permit { taken: Arc::clone(&self.taken), address })
+        Some(Permit {
+            taken: Arc::clone(&self.taken),
+            address,
+        })
     }
 
     pub(super) fn taken(&self) -> usize {
-        self.taken.lock().unwrap_or_else(PoisonError::into_inner).values().sum()
+        self.taken
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .values()
+            .sum()
     }
 }
 
@@ -64,11 +79,23 @@ mod tests {
         let take = |from: &str| limit.take(from.parse().expect("an address"));
         let first = [take("10.0.0.1"), take("::ffff:10.0.0.1")];
         assert!(first.iter().all(Option::is_some));
-        assert!(take("10.0.0.1").is_none(), "one address may use only half of the slots");
+        assert!(
+            take("10.0.0.1").is_none(),
+            "one address may use only half of the slots"
+        );
+
         let others = [take("10.0.0.2"), take("2001:db8::1")];
-        assert!(others.iter().all(Option::is_some) && take("10.0.0.3").is_none(), "all slots should be in use");
+        assert!(
+            others.iter().all(Option::is_some) && take("10.0.0.3").is_none(),
+            "all slots should be in use"
+        );
+
         drop(others);
-        assert!(take("10.0.0.3").is_some(), "released slots should be available");
+        assert!(
+            take("10.0.0.3").is_some(),
+            "released slots should be available"
+        );
+
         drop(first);
         let own: Vec<Option<Permit>> = (0..5).map(|_| take("127.0.0.1")).collect();
         assert_eq!((own.iter().flatten().count(), limit.taken()), (4, 4));

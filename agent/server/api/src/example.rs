@@ -8,7 +8,8 @@ use mtxfleet_config_reader::ClusterKey;
 use mtxfleet_mediamtx::{MediaMtx, MediaMtxSettings};
 use mtxfleet_sys::tls::install_crypto;
 use mtxfleet_wire::{
-    Bitrate, LoadReport, NodeFacts, NodeId, NodeState, Role, ServerHealth, StreamName, StreamReport, UnixMillis,
+    Bitrate, LoadReport, NodeFacts, NodeId, NodeState, Role, ServerHealth, StreamName,
+    StreamReport, UnixMillis,
 };
 
 use tokio::sync::{mpsc, watch};
@@ -24,7 +25,11 @@ pub fn node() -> NodeId {
 pub fn settings_handle() -> SettingsHandle {
     install_crypto();
     let api = "http://127.0.0.1:9".parse().expect("a URL");
-    let server = MediaMtxSettings { api, credentials: None, timeout: Duration::from_secs(3) };
+    let server = MediaMtxSettings {
+        api,
+        credentials: None,
+        timeout: Duration::from_secs(3),
+    };
     SettingsHandle {
         overlay: None,
         revocations: Arc::default(),
@@ -65,16 +70,33 @@ pub fn full_snapshot() -> Snapshot {
         sampled: UnixMillis(1),
         ..LoadReport::unknown()
     });
-    let seconds = mtxfleet_wire::Availability { available_seconds: 1, watched_seconds: 2 };
-    let line = |of| mtxfleet_wire::AvailabilityLine { of, up_since: None, day: seconds, week: seconds, month: seconds };
+
+    let seconds = mtxfleet_wire::Availability {
+        available_seconds: 1,
+        watched_seconds: 2,
+    };
+    let line = |of| mtxfleet_wire::AvailabilityLine {
+        of,
+        up_since: None,
+        day: seconds,
+        week: seconds,
+        month: seconds,
+    };
     let subjects = [
         mtxfleet_wire::AvailabilitySubject::Cluster(Role::Ingestion),
         mtxfleet_wire::AvailabilitySubject::Stream("cam1".into()),
     ];
-    snapshot.availability =
-        Arc::new(mtxfleet_wire::AvailabilityView { at: UnixMillis(1), lines: subjects.map(line).into() });
-    snapshot.node.cameras = Some(mtxfleet_wire::CamerasReport { listed: 3, ..Default::default() });
+
+    snapshot.availability = Arc::new(mtxfleet_wire::AvailabilityView {
+        at: UnixMillis(1),
+        lines: subjects.map(line).into(),
+    });
+    snapshot.node.cameras = Some(mtxfleet_wire::CamerasReport {
+        listed: 3,
+        ..Default::default()
+    });
     snapshot.fleet.members = vec![snapshot.node.clone()];
+
     let stream = StreamReport {
         name: StreamName::new("cam1").expect("name"),
         owned: false,
@@ -88,6 +110,7 @@ pub fn full_snapshot() -> Snapshot {
         hls: false,
         bitrate: None,
     };
+
     snapshot.streams = vec![(node(), Arc::new([stream]))];
     snapshot.decided = vec![("window".to_owned(), "nothing", 7)];
     snapshot.orchestrators = vec![mtxfleet_wire::OrchestratorView {
@@ -101,7 +124,10 @@ pub fn full_snapshot() -> Snapshot {
         paused: None,
         renewal: None,
         plan: Some(mtxfleet_wire::PlanView {
-            id: mtxfleet_wire::PlanId { epoch: 7, number: 3 },
+            id: mtxfleet_wire::PlanId {
+                epoch: 7,
+                number: 3,
+            },
             size: 3,
             drains: Vec::new(),
             rule: "load".into(),
@@ -109,6 +135,7 @@ pub fn full_snapshot() -> Snapshot {
         }),
         decisions: vec![(*decision(Role::Distribution, 1)).clone()],
     }];
+
     snapshot
 }
 
@@ -125,7 +152,10 @@ pub fn decision(role: Role, number: u64) -> Arc<mtxfleet_wire::DecisionView> {
         outcome: mtxfleet_wire::OutcomeView::Nothing,
         rule: "load".into(),
         wanted: 2,
-        inputs: mtxfleet_wire::InputsView { serving: 2, ..Default::default() },
+        inputs: mtxfleet_wire::InputsView {
+            serving: 2,
+            ..Default::default()
+        },
         reasons: vec!["2 are wanted and there".into()],
         victims: Vec::new(),
     })

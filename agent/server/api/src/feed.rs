@@ -1,5 +1,5 @@
-//! The event feed behind `GET /v1/events`, in the server-sent events format (WHATWG HTML, section 9.2). It broadcasts
-//! new events to all clients and retains recent ones for replay.
+//! The event feed behind `GET /v1/events`, in the server-sent events format (WHATWG HTML, section
+//! 9.2). It broadcasts new events to all clients and retains recent ones for replay.
 
 mod frame;
 
@@ -22,13 +22,16 @@ use super::client_limit::{ClientLimit, Permit};
 /// The number of recent events retained for clients that reconnect or connect late.
 pub const REPLAY_CAPACITY: usize = 256;
 
-/// Events older than this are not replayed to worker processes, because they cannot concern a leg that is still open.
+/// Events older than this are not replayed to worker processes, because they cannot concern a leg
+/// that is still open.
 const WORKER_REPLAY_WINDOW: Duration = Duration::from_secs(60);
 
-/// A client that lags by this many events is disconnected. It can reconnect with `Last-Event-ID` without missing any.
+/// A client that lags by this many events is disconnected. It can reconnect with `Last-Event-ID`
+/// without missing any.
 const MAX_LAG: usize = 256;
 
-/// The maximum number of clients. Each worker process uses one connection, which costs about 20 KiB.
+/// The maximum number of clients. Each worker process uses one connection, which costs about
+/// 20 KiB.
 const MAX_CLIENTS: usize = 1024;
 
 /// An idle stream gets a comment at this interval, so that both ends can detect a dead connection.
@@ -59,8 +62,8 @@ impl Default for EventFeed {
 /// Selects the past events to send to a new client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Replay {
-    /// The events that follow the event with this ID. If that event is no longer retained, all retained events are
-    /// sent.
+    /// The events that follow the event with this ID. If that event is no longer retained, all
+    /// retained events are sent.
     After(String),
     /// The given number of most recent events.
     Last(usize),
@@ -84,8 +87,8 @@ impl EventFeed {
                 ring.pop_front();
             }
             ring.push_back(Arc::clone(&frame));
-            // Send while holding the lock, so that a client subscribing concurrently gets the event exactly once.
-            // Having no receivers is not an error.
+            // Send while holding the lock, so that a client subscribing concurrently gets the event
+            // exactly once. Having no receivers is not an error.
             let _ = self.sender.send(frame);
             self.published.fetch_add(1, Ordering::Relaxed);
         }
@@ -96,29 +99,53 @@ impl EventFeed {
         &self,
         listener: Subscription,
     ) -> Option<impl Stream<Item = Result<Bytes, Infallible>> + use<>> {
-        let Subscription { from, replay, workers } = listener;
+        let Subscription {
+            from,
+            replay,
+            workers,
+        } = listener;
         let permit = self.client_limit.take(from)?;
         let ring = self.ring.lock().unwrap_or_else(PoisonError::into_inner);
         let skip = match &replay {
-            Replay::After(id) => ring.iter().position(|frame| frame.id.as_str() == id.as_str()).map_or(0, |at| at + 1),
+            Replay::After(id) => ring
+                .iter()
+                .position(|frame| frame.id.as_str() == id.as_str())
+                .map_or(0, |at| at + 1),
             Replay::Last(_) => 0,
         };
+
         let is_relevant = |frame: &&Arc<Frame>| {
-            let is_theirs = |workers| frame.published.elapsed() < WORKER_REPLAY_WINDOW && frame.concerns(workers);
+            let is_theirs = |workers| {
+                frame.published.elapsed() < WORKER_REPLAY_WINDOW && frame.concerns(workers)
+            };
             workers.as_ref().is_none_or(is_theirs)
         };
-        let mut waiting: VecDeque<_> = ring.iter().skip(skip).filter(is_relevant).cloned().collect();
-        // Filter the events first, and only then keep the last `count`. Otherwise the events of a large drain on
-        // another node could displace all events that concern this client.
+        let mut waiting: VecDeque<_> = ring
+            .iter()
+            .skip(skip)
+            .filter(is_relevant)
+            .cloned()
+            .collect();
+
+        // Filter the events first, and only then keep the last `count`. Otherwise the events of a
+        // large drain on another node could displace all events that concern this client.
         if let Replay::Last(count) = replay {
             waiting.drain(..waiting.len().saturating_sub(count));
         }
+
         let new = self.sender.subscribe();
-        let client = Client { waiting, new, workers, feed: self.clone(), _permit: permit };
+        let client = Client {
+            waiting,
+            new,
+            workers,
+            feed: self.clone(),
+            _permit: permit,
+        };
         let events = stream::unfold(client, |mut client| async {
             let bytes = client.next().await?;
             Some((Ok(bytes), client))
         });
+
         // An initial comment makes proxies and clients see the start of the response immediately.
         let opening = Ok(Bytes::from_static(b": mtxfleet events\n\n"));
         Some(stream::once(std::future::ready(opening)).chain(events))
@@ -155,8 +182,8 @@ impl Client {
                 Some(frame) => frame,
                 None => match tokio::time::timeout_at(quiet, self.new.recv()).await {
                     Ok(Ok(frame)) => frame,
-                    // The client has fallen too far behind. That is the only possible error here: the channel cannot be
-                    // closed, because `self.feed` holds a sender.
+                    // The client has fallen too far behind. That is the only possible error here:
+                    // the channel cannot be closed, because `self.feed` holds a sender.
                     Ok(Err(_)) => {
                         self.feed.dropped.fetch_add(1, Ordering::Relaxed);
                         return None;
@@ -164,7 +191,10 @@ impl Client {
                     Err(_) => return Some(Bytes::from_static(b": keep-alive\n\n")),
                 },
             };
-            let Some(workers) = &self.workers else { return Some(frame.whole.clone()) };
+
+            let Some(workers) = &self.workers else {
+                return Some(frame.whole.clone());
+            };
             if let Some(theirs) = frame.for_workers(workers) {
                 return Some(theirs);
             }

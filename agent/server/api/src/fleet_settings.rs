@@ -1,5 +1,5 @@
-//! The `/v1/settings` routes. Operators use them to read and change the fleet settings, and agents use them to fetch
-//! versions that they lack.
+//! The `/v1/settings` routes. Operators use them to read and change the fleet settings, and agents
+//! use them to fetch versions that they lack.
 
 pub mod exchange;
 
@@ -28,16 +28,19 @@ use super::routes::AppState;
 /// The size limit for the settings text. It is enough for several thousand cameras and users.
 pub const MAX_TEXT_BYTES: usize = 1 << 20;
 
-/// The size limit for the request body. It is twice the limit for the settings text, because JSON escaping can double
-/// the text's size.
+/// The size limit for the request body. It is twice the limit for the settings text, because JSON
+/// escaping can double the text's size.
 const MAX_BODY_BYTES: usize = 2 * MAX_TEXT_BYTES;
 
-/// How long to wait for the reply to a settings change. It is long enough to wait out a stalled disk write and then
-/// reload the configuration.
+/// How long to wait for the reply to a settings change. It is long enough to wait out a stalled
+/// disk write and then reload the configuration.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(9);
 
 /// A request to change the fleet settings, with the channel for the reply.
-pub type SettingsRequest = (SettingsCommand, oneshot::Sender<Result<SettingsVersion, SettingsRefusal>>);
+pub type SettingsRequest = (
+    SettingsCommand,
+    oneshot::Sender<Result<SettingsVersion, SettingsRefusal>>,
+);
 
 /// The reason why a change was rejected. The settings are unchanged.
 #[derive(Debug)]
@@ -59,12 +62,12 @@ pub struct SettingsHandle {
     pub changes: mpsc::Sender<SettingsRequest>,
     /// The keys of the fleet settings that this node's own configuration file overrides.
     pub own: watch::Receiver<Vec<String>>,
-    /// The settings that are declared in this node's `settings.file`, if it has one. They override the replicated
-    /// settings.
+    /// The settings that are declared in this node's `settings.file`, if it has one. They override
+    /// the replicated settings.
     pub overlay: Option<Arc<dyn SettingsOverlay>>,
     pub key: ClusterKey,
-    /// The client for the local MediaMTX. Together with `authenticator`, it is used to list connected clients that lack
-    /// valid credentials.
+    /// The client for the local MediaMTX. Together with `authenticator`, it is used to list
+    /// connected clients that lack valid credentials.
     pub mediamtx: Arc<MediaMtx>,
     pub authenticator: Arc<Authenticator>,
     pub revocations: Arc<Revocations>,
@@ -86,13 +89,19 @@ pub(super) fn add_to(api: &mut Routes) {
         .returns::<SettingsView>()
         .fails_with(&[StatusCode::NOT_FOUND]);
     api.post("/v1/settings", change)
-        .summary("Changes the fleet settings on all nodes. Fails if they are invalid or were changed in the meantime.")
+        .summary(
+            "Changes the fleet settings on all nodes. Fails if they are invalid or were changed \
+             in the meantime.",
+        )
         .needs(RequiredAuth::Operator)
         .body::<SettingsCommand>()
         .returns::<SettingsVersion>()
         .fails_with(&[StatusCode::CONFLICT, StatusCode::UNPROCESSABLE_ENTITY]);
+
     api.get("/v1/settings/history", all_versions)
-        .summary("Lists the versions of the fleet settings, newest first, with author, time and reason.")
+        .summary(
+            "Lists the versions of the fleet settings, newest first, with author, time and reason.",
+        )
         .needs(RequiredAuth::Operator)
         .returns::<Vec<SettingsVersion>>();
     api.get("/v1/strangers", unauthenticated_clients)
@@ -100,11 +109,16 @@ pub(super) fn add_to(api: &mut Routes) {
         .needs(RequiredAuth::Operator)
         .returns::<Vec<UnauthenticatedClientView>>();
     api.get("/v1/unauthenticated-clients", unauthenticated_clients)
-        .summary("Lists the clients connected to this node that would be rejected if they reconnected.")
+        .summary(
+            "Lists the clients connected to this node that would be rejected if they reconnected.",
+        )
         .needs(RequiredAuth::Operator)
         .returns::<Vec<UnauthenticatedClientView>>();
     api.post(exchange::ADDRESS, versions)
-        .summary("Returns the settings versions that the calling agent lacks, encrypted with the cluster key.")
+        .summary(
+            "Returns the settings versions that the calling agent lacks, encrypted with the \
+             cluster key.",
+        )
         .needs(RequiredAuth::Agent)
         .body::<exchange::KnownVersions>()
         .returns_media("application/octet-stream");
@@ -118,20 +132,35 @@ async fn show(
     app: AppState,
     query: Result<Query<VersionQuery>, QueryRejection>,
 ) -> Result<Json<SettingsView>, ApiError> {
-    let Query(VersionQuery { version }) =
-        query.map_err(|_| ApiError::bad("invalid query: the only parameter is `version`, a number or a name"))?;
+    let Query(VersionQuery { version }) = query.map_err(|_| {
+        ApiError::bad("invalid query: the only parameter is `version`, a number or a name")
+    })?;
     let history = history(&app);
     let unknown = |name| {
-        ApiError::not_found(format!("version {name} does not exist; `mtxfleet settings history` lists all versions"))
+        ApiError::not_found(format!(
+            "version {name} does not exist; `mtxfleet settings history` lists all versions"
+        ))
     };
     let found = match &version {
         Some(name) => Some(history.find(name).ok_or_else(|| unknown(name))?),
         None => history.newest(),
     };
-    let text = found.map(|version| version.text.to_string()).unwrap_or_default();
-    let text = app.settings.overlay.as_ref().map(|overlay| overlay.apply(&text)).unwrap_or(text);
+    let text = found
+        .map(|version| version.text.to_string())
+        .unwrap_or_default();
+    let text = app
+        .settings
+        .overlay
+        .as_ref()
+        .map(|overlay| overlay.apply(&text))
+        .unwrap_or(text);
     let own = app.settings.own.borrow().clone();
-    Ok(Json(SettingsView { version: found.map(|version| history.view(version)), text, own }))
+
+    Ok(Json(SettingsView {
+        version: found.map(|version| history.view(version)),
+        text,
+        own,
+    }))
 }
 
 async fn change(
@@ -139,28 +168,51 @@ async fn change(
     JsonBody(order): JsonBody<SettingsCommand, MAX_BODY_BYTES>,
 ) -> Result<Json<SettingsVersion>, ApiError> {
     let help = "check GET /v1/settings/history to see whether the change took effect";
-    match send_and_wait(&app.settings.changes, |answer| (order, answer), REPLY_TIMEOUT, help).await? {
+    match send_and_wait(
+        &app.settings.changes,
+        |answer| (order, answer),
+        REPLY_TIMEOUT,
+        help,
+    )
+    .await?
+    {
         Ok(version) => Ok(Json(version)),
         Err(SettingsRefusal::Outdated(why)) => Err(ApiError::conflict(why.to_string())),
-        Err(SettingsRefusal::Invalid(why)) => Err(ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, why)),
+        Err(SettingsRefusal::Invalid(why)) => {
+            Err(ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, why))
+        }
     }
 }
 
 async fn all_versions(app: AppState) -> Json<Vec<SettingsVersion>> {
     let history = history(&app);
-    Json(history.versions().map(|version| history.view(version)).collect())
+    Json(
+        history
+            .versions()
+            .map(|version| history.view(version))
+            .collect(),
+    )
 }
 
-async fn unauthenticated_clients(app: AppState) -> Result<Json<Vec<UnauthenticatedClientView>>, ApiError> {
-    let here = super::unauthenticated::list(&app.settings.mediamtx, &app.settings.authenticator).await;
-    here.map(Json).map_err(|why| ApiError::unavailable(why.to_string()))
+async fn unauthenticated_clients(
+    app: AppState,
+) -> Result<Json<Vec<UnauthenticatedClientView>>, ApiError> {
+    let here =
+        super::unauthenticated::list(&app.settings.mediamtx, &app.settings.authenticator).await;
+    here.map(Json)
+        .map_err(|why| ApiError::unavailable(why.to_string()))
 }
 
 async fn versions(
     app: AppState,
     JsonBody(known): JsonBody<exchange::KnownVersions, MAX_BODY_BYTES>,
 ) -> Result<Vec<u8>, ApiError> {
-    let (history, key) = (history(&app), app.settings.key);
-    let sealed = tokio::task::spawn_blocking(move || exchange::encrypt_missing(&history, &known, &key)).await;
-    sealed.map_err(|_| busy())?.map_err(|error| ApiError::unavailable(format!("{error:#}")))
+    let history = history(&app);
+    let key = app.settings.key;
+    let sealed =
+        tokio::task::spawn_blocking(move || exchange::encrypt_missing(&history, &known, &key))
+            .await;
+    sealed
+        .map_err(|_| busy())?
+        .map_err(|error| ApiError::unavailable(format!("{error:#}")))
 }

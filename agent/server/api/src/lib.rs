@@ -1,5 +1,5 @@
-//! The agent's HTTP API, documented in `docs/ref/http-api.md`. It serves the node's state, metrics, events, recordings
-//! and the status page, and passes operators' commands to the event loop.
+//! The agent's HTTP API, documented in `docs/ref/http-api.md`. It serves the node's state, metrics,
+//! events, recordings and the status page, and passes operators' commands to the event loop.
 //!
 //! ```text
 //!  event loop -- watch<Arc<Snapshot>> ---> reads   (/readyz /metrics /v1/health /v1/node /v1/fleet /v1/streams /v1/drain
@@ -13,15 +13,16 @@
 //!             <- mpsc<ReloadRequest> ---- POST /v1/reload, to the configuration loader
 //!             <- mpsc<SettingsRequest> -- POST /v1/settings, to the fleet settings task
 //! ```
-//! Read requests never wait for the event loop. They are served from the latest snapshot, or from Redis, MediaMTX or
-//! the disk. Every client is subject to limits on connections, bytes and time.
+//! Read requests never wait for the event loop. They are served from the latest snapshot, or from
+//! Redis, MediaMTX or the disk. Every client is subject to limits on connections, bytes and time.
 //!
 //! The main modules are:
 //!
 //! - Server: `serve`, `certificate`, `auth`, `error` and `settings`.
 //! - Limits and caching: `client_limit`, `budget` and `cache`.
 //! - Routes and their documentation: `routes`, `api`, `openapi` and `reference`.
-//! - Handlers: `commands`, `access`, `balancers`, `workers`, `fleet_settings`, `recordings` and `page`.
+//! - Handlers: `commands`, `access`, `balancers`, `workers`, `fleet_settings`, `recordings` and
+//!   `page`.
 //! - Events: `events` and `feed`.
 //! - Metrics: `metrics`, `drains`, `amplification` and `former_metrics`.
 
@@ -75,9 +76,9 @@ use std::sync::Arc;
 use mtxfleet_node::drain::totals::Totals;
 use mtxfleet_registry::RecordsInRedis;
 use mtxfleet_wire::{
-    AvailabilityView, Control, ControlCommand, DecisionView, DrainCommand, DrainRefusal, DrainView, FleetView,
-    Forgotten, HealthView, Liveness, MemberView, NodeId, OrchestratorView, ReloadView, RenewalCommand, StreamName,
-    StreamReport, StreamView, UnixMillis, WorkerReport,
+    AvailabilityView, Control, ControlCommand, DecisionView, DrainCommand, DrainRefusal, DrainView,
+    FleetView, Forgotten, HealthView, Liveness, MemberView, NodeId, OrchestratorView, ReloadView,
+    RenewalCommand, StreamName, StreamReport, StreamView, UnixMillis, WorkerReport,
 };
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -90,7 +91,8 @@ pub struct HttpSettings {
     pub listen: SocketAddr,
     /// The certificate presented on `listen` to other fleet machines, which connect with TLS.
     pub identity: mtxfleet_tls::Identity,
-    /// An optional additional listener that serves the same API over TLS, for browsers and operators.
+    /// An optional additional listener that serves the same API over TLS, for browsers and
+    /// operators.
     pub tls: Option<(SocketAddr, CertificateFiles)>,
     pub keys: Keys,
     pub playback: PlaybackSettings,
@@ -103,7 +105,8 @@ pub struct HttpSettings {
     pub settings: SettingsHandle,
 }
 
-/// A request to reload the configuration. The reply is the result of the reload, or the errors in a rejected file.
+/// A request to reload the configuration. The reply is the result of the reload, or the errors in a
+/// rejected file.
 pub type ReloadRequest = oneshot::Sender<Result<ReloadView, String>>;
 
 /// The state that the API serves, as last published by the event loop.
@@ -112,8 +115,8 @@ pub struct Snapshot {
     pub node: MemberView,
     pub fleet: FleetView,
     pub health: HealthView,
-    /// The streams of all nodes, by node. The lists are shared, because copying them would cost more than handling most
-    /// events.
+    /// The streams of all nodes, by node. The lists are shared, because copying them would cost
+    /// more than handling most events.
     pub streams: Vec<(NodeId, Arc<[StreamReport]>)>,
     /// The current drain, or else the most recent one.
     pub drain: Option<DrainView>,
@@ -124,7 +127,8 @@ pub struct Snapshot {
     pub orchestrators: Vec<OrchestratorView>,
     /// The known scaling decisions for both roles, oldest first.
     pub decisions: Vec<Arc<DecisionView>>,
-    /// The number of scaling decisions that this agent has made since it started, by rule and outcome.
+    /// The number of scaling decisions that this agent has made since it started, by rule and
+    /// outcome.
     pub decided: Vec<(String, &'static str, u64)>,
     /// The availability statistics, which are recomputed once a minute.
     pub availability: Arc<AvailabilityView>,
@@ -138,10 +142,18 @@ impl Snapshot {
 
     fn streams_with_silent(&self, owned: bool) -> Vec<StreamView> {
         let views = |(node, streams): &(NodeId, Arc<[StreamReport]>)| {
-            let view = |stream: &StreamReport| StreamView { stream: stream.clone(), node: node.clone(), why: None };
+            let view = |stream: &StreamReport| StreamView {
+                stream: stream.clone(),
+                node: node.clone(),
+                why: None,
+            };
             streams.iter().map(view).collect::<Vec<_>>()
         };
-        unreachable_cameras::merge_into(self.streams.iter().flat_map(views).collect(), &self.fleet, owned)
+        unreachable_cameras::merge_into(
+            self.streams.iter().flat_map(views).collect(),
+            &self.fleet,
+            owned,
+        )
     }
 
     /// Returns the snapshot that is served until the event loop publishes its first one.
@@ -157,7 +169,12 @@ impl Snapshot {
                 cameras: None,
                 settings: None,
             },
-            fleet: FleetView { cluster: cluster.to_owned(), seen_by: node.clone(), at, members: Vec::new() },
+            fleet: FleetView {
+                cluster: cluster.to_owned(),
+                seen_by: node.clone(),
+                at,
+                members: Vec::new(),
+            },
             health: mtxfleet_node::problems::starting(cluster, node, at),
             streams: Vec::new(),
             drain: None,
@@ -171,7 +188,8 @@ impl Snapshot {
     }
 }
 
-/// A command for the event loop. If the reply takes longer than 5 s, the client gets a 503 response.
+/// A command for the event loop. If the reply takes longer than 5 s, the client gets a 503
+/// response.
 #[derive(Debug)]
 pub enum HttpRequest {
     Drain {
@@ -211,7 +229,8 @@ pub enum HttpRequest {
 pub struct HttpServer {
     address: SocketAddr,
     tls_address: Option<SocketAddr>,
-    /// The API's authentication state, through which the accepted tokens can be replaced while the server runs.
+    /// The API's authentication state, through which the accepted tokens can be replaced while the
+    /// server runs.
     pub auth: Arc<Auth>,
     /// The status records that workers publish.
     pub workers: WorkerRecords,
@@ -224,7 +243,8 @@ impl HttpServer {
     /// Binds the listeners and serves on the current tokio runtime.
     ///
     /// # Errors
-    /// Fails, without starting anything, if an address cannot be bound or the certificate cannot be loaded.
+    /// Fails, without starting anything, if an address cannot be bound or the certificate cannot be
+    /// loaded.
     pub async fn start(
         settings: HttpSettings,
         snapshot: watch::Receiver<Arc<Snapshot>>,
@@ -232,7 +252,15 @@ impl HttpServer {
         feed: EventFeed,
         metrics: Arc<Metrics>,
     ) -> std::io::Result<Self> {
-        Self::start_with(settings, snapshot, requests, feed, metrics, serve::Limits::default()).await
+        Self::start_with(
+            settings,
+            snapshot,
+            requests,
+            feed,
+            metrics,
+            serve::Limits::default(),
+        )
+        .await
     }
 
     async fn start_with(
@@ -252,18 +280,41 @@ impl HttpServer {
             }
             None => None,
         };
-        let tls_address = tls.as_ref().map(|(listener, _)| listener.local_addr()).transpose()?;
+        let tls_address = tls
+            .as_ref()
+            .map(|(listener, _)| listener.local_addr())
+            .transpose()?;
         let counts = Arc::new(serve::Counts::default());
+
         metrics.register_collector(serve::collector(Arc::clone(&counts), feed.clone()));
         let auth = Arc::new(auth::Auth::new(settings.keys));
         metrics.register_collector(auth.collector());
         let budget = budget::Budget::new(limits.response_budget);
-        let client = settings.playback.agent_login.client().build().map_err(std::io::Error::other)?;
-        let recordings = Arc::new(recordings::Recordings::new(settings.playback, budget.clone()));
-        let workers = WorkerRecords::new(settings.workers, snapshot.clone(), Arc::clone(&auth), client.clone());
+        let client = settings
+            .playback
+            .agent_login
+            .client()
+            .build()
+            .map_err(std::io::Error::other)?;
+        let recordings = Arc::new(recordings::Recordings::new(
+            settings.playback,
+            budget.clone(),
+        ));
+        let workers = WorkerRecords::new(
+            settings.workers,
+            snapshot.clone(),
+            Arc::clone(&auth),
+            client.clone(),
+        );
         let days = Days::default();
         let mut tasks = vec![tokio::spawn(days.clone().record(snapshot.clone()))];
-        tasks.push(tokio::spawn(days.drains.clone().record(snapshot.clone(), workers.clone(), client)));
+
+        tasks.push(tokio::spawn(days.drains.clone().record(
+            snapshot.clone(),
+            workers.clone(),
+            client,
+        )));
+
         let router = routes::router(routes::App {
             balancers: balancers::Balancers::default(),
             snapshot,
@@ -279,19 +330,36 @@ impl HttpServer {
             answers: cache::ResponseCache::new(budget),
             settings: settings.settings,
         });
+
         if let Some((listener, acceptor)) = tls {
             let run = serve::run(
                 listener,
-                serve::Tls { acceptor, is_required: true },
+                serve::Tls {
+                    acceptor,
+                    is_required: true,
+                },
                 router.clone(),
                 Arc::clone(&counts),
                 limits,
             );
             tasks.push(tokio::spawn(run));
         }
-        let tls = serve::Tls { acceptor: settings.identity.server().into(), is_required: false };
-        tasks.push(tokio::spawn(serve::run(listener, tls, router, counts, limits)));
-        Ok(Self { address, tls_address, auth, workers, days, tasks })
+
+        let tls = serve::Tls {
+            acceptor: settings.identity.server().into(),
+            is_required: false,
+        };
+        tasks.push(tokio::spawn(serve::run(
+            listener, tls, router, counts, limits,
+        )));
+        Ok(Self {
+            address,
+            tls_address,
+            auth,
+            workers,
+            days,
+            tasks,
+        })
     }
 
     /// Returns the bound address, including the assigned port if `listen` specified port 0.

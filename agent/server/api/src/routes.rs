@@ -11,8 +11,9 @@ use axum::response::Response;
 use axum::{Json, Router};
 use mtxfleet_state_dir::availability_file;
 use mtxfleet_wire::{
-    Control, ControlCommand, DecisionView, DrainCommand, DrainRefusal, DrainView, ForgetCommand, Forgotten, MemberView,
-    RecordingsView, ReloadView, Renewal, RenewalCommand, ReportedRecords, Role, WorkerReport, WorkersView,
+    Control, ControlCommand, DecisionView, DrainCommand, DrainRefusal, DrainView, ForgetCommand,
+    Forgotten, MemberView, RecordingsView, ReloadView, Renewal, RenewalCommand, ReportedRecords,
+    Role, WorkerReport, WorkersView,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -26,7 +27,8 @@ use super::error::{ApiError, NotReady, render_errors};
 use super::page::live::{Live, UpdateQuery};
 use super::recordings::{self, Recordings};
 use super::{
-    EventFeed, HttpRequest, Metrics, ReloadRequest, Snapshot, commands, events, fleet_settings, openapi, page,
+    EventFeed, HttpRequest, Metrics, ReloadRequest, Snapshot, commands, events, fleet_settings,
+    openapi, page,
 };
 use crate::fleet_settings::SettingsHandle;
 use crate::workers::WorkerRecords;
@@ -56,8 +58,12 @@ impl App {
 pub(super) type AppState = State<Arc<App>>;
 
 pub(super) fn router(app: App) -> Router {
-    let api = api().router(&app.auth).fallback(unknown).method_not_allowed_fallback(wrong_method);
-    api.layer(middleware::from_fn(render_errors)).with_state(Arc::new(app))
+    let api = api()
+        .router(&app.auth)
+        .fallback(unknown)
+        .method_not_allowed_fallback(wrong_method);
+    api.layer(middleware::from_fn(render_errors))
+        .with_state(Arc::new(app))
 }
 
 /// Declares all routes.
@@ -66,41 +72,47 @@ pub(super) fn api() -> Routes {
     api.get("/livez", livez)
         .summary("Checks that the agent is running.")
         .details(
-            "Returns `ok` while the process and its event loop are running, regardless of Redis, MediaMTX \
-             or other nodes. Restart the agent only if this check fails.",
+            "Returns `ok` while the process and its event loop are running, regardless of \
+             Redis, MediaMTX or other nodes. Restart the agent only if this check fails.",
         )
         .returns_media("text/plain");
     api.get("/readyz", readyz)
         .summary("Checks that the node accepts new sessions.")
         .returns::<Ready>()
         .error_fields::<NotReady>(StatusCode::SERVICE_UNAVAILABLE);
-    api.get("/metrics", metrics).summary("Returns metrics in the Prometheus text format.").returns_media("text/plain");
+    api.get("/metrics", metrics)
+        .summary("Returns metrics in the Prometheus text format.")
+        .returns_media("text/plain");
     api.get_from_snapshot("/v1/health", |now| now.health.clone())
         .summary("Returns the health of the fleet, with a remedy for each problem.")
         .details(
-            "The status is always 200, even if there are problems. `well` is false for the first few \
-             seconds after the agent starts, until it has discovered the other nodes.",
+            "The status is always 200, even if there are problems. `well` is false for the \
+             first few seconds after the agent starts, until it has discovered the other nodes.",
         );
-    api.get_from_snapshot("/v1/node", |now| now.node.clone()).summary("Returns this node.");
-    api.get_from_snapshot("/v1/fleet", |now| now.fleet.clone()).summary("Lists all nodes.");
-    api.get_from_snapshot("/v1/streams", Snapshot::stream_views).summary("Lists all streams on all nodes.");
+    api.get_from_snapshot("/v1/node", |now| now.node.clone())
+        .summary("Returns this node.");
+    api.get_from_snapshot("/v1/fleet", |now| now.fleet.clone())
+        .summary("Lists all nodes.");
+    api.get_from_snapshot("/v1/streams", Snapshot::stream_views)
+        .summary("Lists all streams on all nodes.");
     api.get("/v1/workers", workers)
         .summary("Lists the status records of AI workers and balancers.")
         .details(
-            "The records are gathered from all agents and Redis at most once per second, and the 2,000 most \
-             recent are returned. Once this agent has seen a worker's record change, `updated` is \
-             corrected to the agent's clock. Returns 503 if Redis cannot be read and no agent knows of any \
-             worker.",
+            "The records are gathered from all agents and Redis at most once per second, and \
+             the 2,000 most recent are returned. Once this agent has seen a worker's record \
+             change, `updated` is corrected to the agent's clock. Returns 503 if Redis cannot be \
+             read and no agent knows of any worker.",
         )
         .returns::<WorkersView>();
+
     api.get_from_snapshot("/v1/availability", |now| Arc::clone(&now.availability))
         .summary("Returns the availability of clusters, nodes and streams.");
     api.get(availability_file::ADDRESS, record)
         .summary("Returns this agent's stored availability history, for newly started agents.")
         .details(
-            "The history is at most one minute old, and its format may change between releases. A starting \
-             agent fetches it from the three longest-running agents to learn the hours at which each camera \
-             is usually online.",
+            "The history is at most one minute old, and its format may change between releases. \
+             A starting agent fetches it from the three longest-running agents to learn the \
+             hours at which each camera is usually online.",
         )
         .returns::<serde_json::Value>()
         .fails_with(&[StatusCode::NOT_FOUND]);
@@ -121,6 +133,7 @@ pub(super) fn api() -> Routes {
         .query::<events::EventsQuery>()
         .header("Last-Event-ID", "The ID of the last event received. The events after it are replayed first.")
         .returns_media("text/event-stream");
+
     api.get("/v1/drain", drain_view)
         .summary("Returns the current drain, or else the most recent one.")
         .returns::<DrainView>()
@@ -128,15 +141,16 @@ pub(super) fn api() -> Routes {
     api.post("/v1/drain", commands::drain)
         .summary("Starts or previews a drain of this node.")
         .details(
-            "Returns 202 once the drain has been admitted. With `dry_run`, returns 200 with a preview in \
-             `outlook`. A preview does not consult Redis, which may still reject the drain because of a \
-             concurrent one.",
+            "Returns 202 once the drain has been admitted. With `dry_run`, returns 200 with a \
+             preview in `outlook`. A preview does not consult Redis, which may still reject the \
+             drain because of a concurrent one.",
         )
         .needs(RequiredAuth::Operator)
         .optional_body::<DrainCommand>()
         .returns::<DrainView>()
         .returns_with_status::<DrainView>(StatusCode::ACCEPTED)
         .error_fields::<DrainRefusal>(StatusCode::CONFLICT);
+
     api.delete("/v1/drain", commands::undrain)
         .summary("Cancels the drain, or returns a drained node to service.")
         .needs(RequiredAuth::Operator)
@@ -149,38 +163,45 @@ pub(super) fn api() -> Routes {
         .details("The orchestrator keeps the last 200 decisions. Other agents know the last ten.")
         .query::<DecisionsQuery>()
         .returns::<Vec<DecisionView>>();
-    api.post("/v1/pause", |app, order| commands::control(app, order, true))
-        .summary("Pauses autoscaling for a role.")
-        .details(
-            "The orchestrator still records its decisions, but does not launch machines or start or cancel \
-             drains. Drains in progress continue. Any agent accepts this command. It spreads by gossip, and \
-             every agent stores it.",
-        )
-        .needs(RequiredAuth::Operator)
-        .body::<ControlCommand>()
-        .returns::<Control>();
-    api.post("/v1/resume", |app, order| commands::control(app, order, false))
-        .summary("Resumes autoscaling for a role.")
-        .needs(RequiredAuth::Operator)
-        .body::<ControlCommand>()
-        .returns::<Control>();
+    api.post("/v1/pause", |app, order| {
+        commands::control(app, order, true)
+    })
+    .summary("Pauses autoscaling for a role.")
+    .details(
+        "The orchestrator still records its decisions, but does not launch machines or \
+             start or cancel drains. Drains in progress continue. Any agent accepts this \
+             command. It spreads by gossip, and every agent stores it.",
+    )
+    .needs(RequiredAuth::Operator)
+    .body::<ControlCommand>()
+    .returns::<Control>();
+
+    api.post("/v1/resume", |app, order| {
+        commands::control(app, order, false)
+    })
+    .summary("Resumes autoscaling for a role.")
+    .needs(RequiredAuth::Operator)
+    .body::<ControlCommand>()
+    .returns::<Control>();
     api.post("/v1/renew", commands::renew)
         .summary("Replaces all machines of a role, one at a time.")
         .details(
-            "Only `begin` accepts `image`. With `image`, a machine is due for replacement while its \
-             `facts.image` in `/v1/fleet` is in `old_images`, the other images in use when the renewal \
-             started. Without `image`, it is due while its `load.joined_after` is less than `since`. \
-             Returns 409 if no machine was launched by a cloud driver, or none reports its image.",
+            "Only `begin` accepts `image`. With `image`, a machine is due for replacement while \
+             its `facts.image` in `/v1/fleet` is in `old_images`, the other images in use when \
+             the renewal started. Without `image`, it is due while its `load.joined_after` is \
+             less than `since`. Returns 409 if no machine was launched by a cloud driver, or \
+             none reports its image.",
         )
         .needs(RequiredAuth::Operator)
         .body::<RenewalCommand>()
         .returns::<Option<Renewal>>()
         .fails_with(&[StatusCode::CONFLICT]);
+
     api.post("/v1/protect", |app| commands::protect(app, true))
         .summary("Protects this node from being drained by autoscaling.")
         .details(
-            "The orchestrator does not replace a protected node either. If a plan has already drained the \
-             node, its instance is not terminated. An operator can still drain it.",
+            "The orchestrator does not replace a protected node either. If a plan has already \
+             drained the node, its instance is not terminated. An operator can still drain it.",
         )
         .needs(RequiredAuth::Operator)
         .returns::<MemberView>();
@@ -189,18 +210,23 @@ pub(super) fn api() -> Routes {
         .needs(RequiredAuth::Operator)
         .returns::<MemberView>();
     api.post("/v1/forget", commands::forget)
-        .summary("Stops this agent from reporting a decommissioned camera or load balancer as missing.")
+        .summary(
+            "Stops this agent from reporting a decommissioned camera or load balancer as missing.",
+        )
         .details(
-            "Each agent tracks missing cameras independently, so send this to all of them, as `mtxfleet \
-             forget` does. An agent that is down learns it from the others when it starts. Returns 409 \
-             while the camera is online.",
+            "Each agent tracks missing cameras independently, so send this to all of them, as \
+             `mtxfleet forget` does. An agent that is down learns it from the others when it \
+             starts. Returns 409 while the camera is online.",
         )
         .needs(RequiredAuth::Operator)
         .body::<ForgetCommand>()
         .returns::<Forgotten>()
         .fails_with(&[StatusCode::CONFLICT]);
+
     api.post("/v1/reload", commands::reload)
-        .summary("Reloads this node's configuration and applies the keys that can change at runtime.")
+        .summary(
+            "Reloads this node's configuration and applies the keys that can change at runtime.",
+        )
         .details("If the file is invalid, returns 409 with all of its errors and changes nothing.")
         .needs(RequiredAuth::Operator)
         .returns::<ReloadView>()
@@ -215,21 +241,27 @@ pub(super) fn api() -> Routes {
         .returns::<WorkersView>();
     api.post("/v1/worker-records", commands::worker_records)
         .summary("Accepts status records from balancers, and from workers that cannot reach Redis.")
-        .details("Workers send a record every 3 s. An agent keeps up to 5,000 records, each for one minute.")
+        .details(
+            "Workers send a record every 3 s. An agent keeps up to 5,000 records, each for one \
+             minute.",
+        )
         .needs(RequiredAuth::Worker)
         .body::<ReportedRecords>()
         .returns_with_status::<commands::Accepted>(StatusCode::ACCEPTED);
+
     api.get("/v1/recordings/{*stream}", recordings::list)
         .summary("Lists the recordings of a stream and the nodes that have them.")
         .details(
-            "Every live ingestion node is queried, even if it is out of service, because former owners keep \
-             their recordings. Without a time range, each node lists its newest 2,880 segments. Without \
-             `start`, the archive lists its last 30 days, with `archive` as the `node`. If the archive's \
-             list is truncated, `unanswered` gives the `start` for the next request.",
+            "Every live ingestion node is queried, even if it is out of service, because former \
+             owners keep their recordings. Without a time range, each node lists its newest \
+             2,880 segments. Without `start`, the archive lists its last 30 days, with `archive` \
+             as the `node`. If the archive's list is truncated, `unanswered` gives the `start` \
+             for the next request.",
         )
         .needs(RequiredAuth::Reader)
         .query::<recordings::ListQuery>()
         .returns::<RecordingsView>();
+
     api.get("/v1/playback/{*stream}", recordings::playback)
         .summary("Returns a recording as fragmented MP4, or the frame index of a segment.")
         .details(
@@ -250,7 +282,10 @@ pub(super) fn api() -> Routes {
         .returns_media("video/mp4")
         .returns::<serde_json::Value>()
         .fails_with(&[StatusCode::NOT_FOUND, StatusCode::BAD_GATEWAY]);
-    api.get(openapi::ADDRESS, document).summary("Returns the OpenAPI document.").returns::<serde_json::Value>();
+
+    api.get(openapi::ADDRESS, document)
+        .summary("Returns the OpenAPI document.")
+        .returns::<serde_json::Value>();
     api.get("/page.json", page_updates)
         .summary("Returns updates for the status page, in a private format.")
         .query::<UpdateQuery>()
@@ -275,29 +310,43 @@ struct Ready {
     ready: bool,
 }
 
-async fn page_updates(app: AppState, query: Result<Query<UpdateQuery>, QueryRejection>) -> Result<Response, ApiError> {
+async fn page_updates(
+    app: AppState,
+    query: Result<Query<UpdateQuery>, QueryRejection>,
+) -> Result<Response, ApiError> {
     let Query(params) = query.map_err(|_| {
-        ApiError::bad("invalid query: the parameters are `since`, from the previous response, and `all=1`")
+        ApiError::bad(
+            "invalid query: the parameters are `since`, from the previous response, and `all=1`",
+        )
     })?;
-    app.live.answer(app.snapshot.clone(), Some(&app.workers), &params).await.map(json)
+    app.live
+        .answer(app.snapshot.clone(), Some(&app.workers), &params)
+        .await
+        .map(json)
 }
 
 /// The liveness probe. It succeeds while the HTTP server and the event loop are running.
 async fn livez(app: AppState) -> Result<&'static str, ApiError> {
     if app.requests.is_closed() {
-        return Err(ApiError::unavailable("the agent's event loop has stopped: restart the agent"));
+        return Err(ApiError::unavailable(
+            "the agent's event loop has stopped: restart the agent",
+        ));
     }
     Ok("ok\n")
 }
 
 /// The readiness probe. It succeeds if this node accepts new sessions.
 async fn readyz(app: AppState) -> Result<Json<Ready>, ApiError> {
-    app.now().ready.as_ref().map_err(|reasons| ApiError::not_ready(reasons))?;
+    app.now()
+        .ready
+        .as_ref()
+        .map_err(|reasons| ApiError::not_ready(reasons))?;
     Ok(Json(Ready { ready: true }))
 }
 
 async fn metrics(app: AppState) -> Result<Response, ApiError> {
-    app.answers.metrics(&app.now(), |now| app.metrics.render(now))
+    app.answers
+        .metrics(&app.now(), |now| app.metrics.render(now))
 }
 
 async fn drain_view(app: AppState) -> Result<Response, ApiError> {
@@ -318,14 +367,32 @@ struct DecisionsQuery {
     last: Option<usize>,
 }
 
-async fn decisions(app: AppState, query: Result<Query<DecisionsQuery>, QueryRejection>) -> Result<Response, ApiError> {
-    let Query(query) = query
-        .map_err(|_| ApiError::bad("invalid query: `role` must be ingestion or distribution, and `last` a number"))?;
+async fn decisions(
+    app: AppState,
+    query: Result<Query<DecisionsQuery>, QueryRejection>,
+) -> Result<Response, ApiError> {
+    let Query(query) = query.map_err(|_| {
+        ApiError::bad(
+            "invalid query: `role` must be ingestion or distribution, and `last` a number",
+        )
+    })?;
     let now = app.now();
-    let of_role: Vec<_> = now.decisions.iter().filter(|view| query.role.is_none_or(|role| view.role == role)).collect();
+    let of_role: Vec<_> = now
+        .decisions
+        .iter()
+        .filter(|view| query.role.is_none_or(|role| view.role == role))
+        .collect();
     match query.last.filter(|last| *last < of_role.len()) {
-        Some(last) => app.answers.budget.write(&&of_role[of_role.len() - last..]).map(json),
-        None => app.answers.json(query.role.map_or("/v1/decisions", Role::as_str), &now, |_| of_role),
+        Some(last) => app
+            .answers
+            .budget
+            .write(&&of_role[of_role.len() - last..])
+            .map(json),
+        None => app.answers.json(
+            query.role.map_or("/v1/decisions", Role::as_str),
+            &now,
+            |_| of_role,
+        ),
     }
 }
 
@@ -341,25 +408,32 @@ async fn record(app: AppState) -> Result<Response, ApiError> {
 }
 
 async fn worker_records(app: AppState) -> Result<Response, ApiError> {
-    app.answers.json("/v1/worker-records", &app.now(), |_| app.workers.here())
+    app.answers
+        .json("/v1/worker-records", &app.now(), |_| app.workers.here())
 }
 
 async fn workers(app: AppState) -> Result<Response, ApiError> {
-    let found = app
-        .workers
-        .read()
-        .await
-        .map_err(|why| ApiError::unavailable(format!("cannot read worker records from Redis: {why}")))?;
+    let found = app.workers.read().await.map_err(|why| {
+        ApiError::unavailable(format!("cannot read worker records from Redis: {why}"))
+    })?;
     app.answers.workers(&found)
 }
 
 async fn unknown(request: Request) -> ApiError {
     static KNOWN_PATHS: LazyLock<String> = LazyLock::new(|| {
-        let mut paths: Vec<&str> = api().operations.iter().map(|operation| operation.path).collect();
+        let mut paths: Vec<&str> = api()
+            .operations
+            .iter()
+            .map(|operation| operation.path)
+            .collect();
         paths.dedup();
         paths.join(", ")
     });
-    ApiError::not_found(format!("{} does not exist. The available paths are {}", request.uri().path(), *KNOWN_PATHS))
+    ApiError::not_found(format!(
+        "{} does not exist. The available paths are {}",
+        request.uri().path(),
+        *KNOWN_PATHS
+    ))
 }
 
 async fn wrong_method(request: Request) -> ApiError {

@@ -1,4 +1,5 @@
-//! Accepts HTTP connections, with or without TLS, and enforces the limits on connection count and client speed.
+//! Accepts HTTP connections, with or without TLS, and enforces the limits on connection count and
+//! client speed.
 
 use std::net::IpAddr;
 use std::pin::Pin;
@@ -27,13 +28,13 @@ use super::metrics::Collector;
 /// The resource limits for HTTP clients.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Limits {
-    /// The maximum number of connections, including event streams. One address may use half of them. Further
-    /// connections get a 503 response.
+    /// The maximum number of connections, including event streams. One address may use half of
+    /// them. Further connections get a 503 response.
     pub connections: usize,
     /// The timeout for receiving request headers. It is also the idle timeout between requests.
     pub header_timeout: Duration,
-    /// The stall timeout. A client is disconnected if, within this time, it has read neither all pending data nor at
-    /// least [`MIN_PROGRESS_BYTES`].
+    /// The stall timeout. A client is disconnected if, within this time, it has read neither all
+    /// pending data nor at least [`MIN_PROGRESS_BYTES`].
     pub stall: Duration,
     /// The memory budget in bytes for large responses, shared by all clients.
     pub response_budget: usize,
@@ -50,7 +51,8 @@ impl Default for Limits {
     }
 }
 
-/// The minimum number of bytes that a slow client must read within each stall timeout. It corresponds to 35 kbit/s.
+/// The minimum number of bytes that a slow client must read within each stall timeout. It
+/// corresponds to 35 kbit/s.
 const MIN_PROGRESS_BYTES: usize = 64 * 1024;
 
 /// The size limit for request headers and read-ahead data.
@@ -58,7 +60,10 @@ const MAX_BUFFER_BYTES: usize = 32 * 1024;
 
 /// The response for clients over the connection limit. It is sent without reading a request.
 static TOO_MANY: LazyLock<Vec<u8>> = LazyLock::new(|| {
-    let body = ApiError::unavailable("too many connections in total or from your address, try again later").body(None);
+    let body = ApiError::unavailable(
+        "too many connections in total or from your address, try again later",
+    )
+    .body(None);
     let head = format!(
         "HTTP/1.1 503 Service Unavailable\r\ncontent-type: {PROBLEM}\r\nretry-after: 1\r\nconnection: close\r\n\
          content-length: {}\r\n\r\n",
@@ -81,13 +86,21 @@ pub(super) struct Tls {
     pub is_required: bool,
 }
 
-/// The content type of a TLS handshake record (RFC 8446, section 5.1). No HTTP request starts with this byte.
+/// The content type of a TLS handshake record (RFC 8446, section 5.1). No HTTP request starts with
+/// this byte.
 const TLS_HANDSHAKE: u8 = 22;
 
-pub(super) async fn run(listener: TcpListener, tls: Tls, router: Router, counts: Arc<Counts>, limits: Limits) {
+pub(super) async fn run(
+    listener: TcpListener,
+    tls: Tls,
+    router: Router,
+    counts: Arc<Counts>,
+    limits: Limits,
+) {
     let client_limit = ClientLimit::new(limits.connections);
     // Dropping the set closes all connections when this task is aborted.
     let mut connections = JoinSet::new();
+
     // This listener's current contribution to `counts.open`, which all listeners share.
     let mut counted = 0;
     loop {
@@ -107,25 +120,38 @@ pub(super) async fn run(listener: TcpListener, tls: Tls, router: Router, counts:
                     }
                 },
                 Err(error) => {
-                    // The process has probably run out of file descriptors. Pause so that some can be closed.
+                    // The process has probably run out of file descriptors. Pause so that some can
+                    // be closed.
                     tracing::warn!(%error, "cannot accept an HTTP connection");
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
             },
             Some(_) = connections.join_next() => {}
         }
+
         let open = connections.len();
         counts.open.fetch_add(open, Ordering::Relaxed);
-        counts.open.fetch_sub(std::mem::replace(&mut counted, open), Ordering::Relaxed);
+        counts
+            .open
+            .fetch_sub(std::mem::replace(&mut counted, open), Ordering::Relaxed);
     }
 }
 
-async fn serve(stream: TcpStream, (remote, _permit): (Remote, Permit), tls: Tls, router: Router, limits: Limits) {
+async fn serve(
+    stream: TcpStream,
+    (remote, _permit): (Remote, Permit),
+    tls: Tls,
+    router: Router,
+    limits: Limits,
+) {
     let mut first = [0];
-    let Ok(Ok(1)) = timeout(limits.header_timeout, stream.peek(&mut first)).await else { return };
+    let Ok(Ok(1)) = timeout(limits.header_timeout, stream.peek(&mut first)).await else {
+        return;
+    };
     if first != [TLS_HANDSHAKE] && !tls.is_required {
         connection(stream, remote, router, limits).await;
-    } else if let Ok(Ok(stream)) = timeout(limits.header_timeout, tls.acceptor.accept(stream)).await {
+    } else if let Ok(Ok(stream)) = timeout(limits.header_timeout, tls.acceptor.accept(stream)).await
+    {
         connection(stream, remote, router, limits).await;
     }
 }
@@ -145,13 +171,17 @@ where
     });
     let io = TokioIo::new(StallTimeout::new(stream, limits.stall));
     let mut builder = http1::Builder::new();
-    builder.timer(TokioTimer::new()).header_read_timeout(limits.header_timeout).max_buf_size(MAX_BUFFER_BYTES);
+    builder
+        .timer(TokioTimer::new())
+        .header_read_timeout(limits.header_timeout)
+        .max_buf_size(MAX_BUFFER_BYTES);
     if let Err(error) = builder.serve_connection(io, service).await {
         tracing::debug!(%error, "HTTP connection closed with an error");
     }
 }
 
-/// Wraps a connection and fails writes once the client has stalled for longer than [`Limits::stall`].
+/// Wraps a connection and fails writes once the client has stalled for longer than
+/// [`Limits::stall`].
 struct StallTimeout<S> {
     stream: S,
     limit: Duration,
@@ -163,10 +193,16 @@ struct StallTimeout<S> {
 
 impl<S> StallTimeout<S> {
     const fn new(stream: S, limit: Duration) -> Self {
-        Self { stream, limit, stalled: None, taken: 0 }
+        Self {
+            stream,
+            limit,
+            stalled: None,
+            taken: 0,
+        }
     }
 
-    /// Updates the stall timer after a write. `taken` returns the number of bytes written and the number offered.
+    /// Updates the stall timer after a write. `taken` returns the number of bytes written and the
+    /// number offered.
     fn watch<T>(
         &mut self,
         cx: &mut Context<'_>,
@@ -177,12 +213,16 @@ impl<S> StallTimeout<S> {
             let (taken, of) = done.as_ref().map_or((0, 0), taken);
             self.taken += taken;
             if taken == of || self.taken >= MIN_PROGRESS_BYTES {
-                (self.stalled, self.taken) = (None, 0);
+                self.stalled = None;
+                self.taken = 0;
                 return poll;
             }
         }
+
         let limit = self.limit;
-        let stalled = self.stalled.get_or_insert_with(|| Box::pin(tokio::time::sleep(limit)));
+        let stalled = self
+            .stalled
+            .get_or_insert_with(|| Box::pin(tokio::time::sleep(limit)));
         match stalled.as_mut().poll(cx) {
             Poll::Ready(()) => Poll::Ready(Err(std::io::ErrorKind::TimedOut.into())),
             Poll::Pending => poll,
@@ -191,13 +231,21 @@ impl<S> StallTimeout<S> {
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for StallTimeout<S> {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<std::io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<std::io::Result<()>> {
         Pin::new(&mut self.stream).poll_read(cx, buf)
     }
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for StallTimeout<S> {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<std::io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<std::io::Result<usize>> {
         let poll = Pin::new(&mut self.stream).poll_write(cx, buf);
         self.watch(cx, poll, |taken| (*taken, buf.len()))
     }
@@ -208,7 +256,9 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for StallTimeout<S> {
         bufs: &[std::io::IoSlice<'_>],
     ) -> Poll<std::io::Result<usize>> {
         let poll = Pin::new(&mut self.stream).poll_write_vectored(cx, bufs);
-        self.watch(cx, poll, |taken| (*taken, bufs.iter().map(|buf| buf.len()).sum()))
+        self.watch(cx, poll, |taken| {
+            (*taken, bufs.iter().map(|buf| buf.len()).sum())
+        })
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -265,7 +315,12 @@ mod tests {
             });
             let mut server = StallTimeout::new(server, Limits::default().stall);
             let answered = server.write_all(&vec![0; 4 * MIN_PROGRESS_BYTES]).await;
-            assert_eq!(answered.is_ok(), arrives, "{chunk_size} bytes every 14 s: {answered:?}");
+            assert_eq!(
+                answered.is_ok(),
+                arrives,
+                "{chunk_size} bytes every 14 s: {answered:?}"
+            );
+
             drop(server);
             reading.await.expect("no panic");
         }

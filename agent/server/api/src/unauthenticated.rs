@@ -1,4 +1,5 @@
-//! Finds the clients that are connected to this node's MediaMTX but would be rejected if they reconnected.
+//! Finds the clients that are connected to this node's MediaMTX but would be rejected if they
+//! reconnected.
 
 use mtxfleet_auth::{AuthRequest, Authenticator};
 use mtxfleet_config_reader::FLEET_USER;
@@ -22,24 +23,44 @@ pub async fn list(
         .collect())
 }
 
-fn without_credentials(session: ClientSession, authenticator: &Authenticator) -> Option<UnauthenticatedClientView> {
+fn without_credentials(
+    session: ClientSession,
+    authenticator: &Authenticator,
+) -> Option<UnauthenticatedClientView> {
     let publishes = session.state == SessionState::Publish;
-    // MediaMTX's session list does not show the `Authorization: Bearer` header. Assume that every HLS or WebRTC client
-    // may have sent a token in it.
-    let unlisted_token = matches!(session.protocol, Protocol::Hls | Protocol::WebRtc).then(|| "unlisted".to_owned());
+    // MediaMTX's session list does not show the `Authorization: Bearer` header. Assume that every
+    // HLS or WebRTC client may have sent a token in it.
+    let unlisted_token =
+        matches!(session.protocol, Protocol::Hls | Protocol::WebRtc).then(|| "unlisted".to_owned());
     let question = AuthRequest {
         ip: session.ip().map(|ip| ip.to_string()).unwrap_or_default(),
         user: split_ticket_user(&session.user).0.to_owned(),
-        token: session.parameter("token").or_else(|| session.parameter("jwt")).or(unlisted_token).unwrap_or_default(),
+        token: session
+            .parameter("token")
+            .or_else(|| session.parameter("jwt"))
+            .or(unlisted_token)
+            .unwrap_or_default(),
         action: if publishes { "publish" } else { "read" }.to_owned(),
         path: session.stream,
         ..AuthRequest::default()
     };
-    if session.state == SessionState::Idle || session.user == FLEET_USER || authenticator.knows(&question) {
+
+    if session.state == SessionState::Idle
+        || session.user == FLEET_USER
+        || authenticator.knows(&question)
+    {
         return None;
     }
-    let (protocol, address) = (session.protocol.to_string(), session.address);
-    Some(UnauthenticatedClientView { stream: question.path, publishes, protocol, address, user: question.user })
+
+    let protocol = session.protocol.to_string();
+    let address = session.address;
+    Some(UnauthenticatedClientView {
+        stream: question.path,
+        publishes,
+        protocol,
+        address,
+        user: question.user,
+    })
 }
 
 #[cfg(test)]
@@ -52,8 +73,14 @@ mod tests {
     #[test]
     fn client_with_a_token_is_reported_only_where_tokens_are_not_accepted() {
         mtxfleet_sys::tls::install_crypto();
-        let closed = Access { users: Vec::new(), ..Access::allow_all() };
-        let external = Access { http: Some("http://127.0.0.1:1/".parse().unwrap()), ..closed.clone() };
+        let closed = Access {
+            users: Vec::new(),
+            ..Access::allow_all()
+        };
+        let external = Access {
+            http: Some("http://127.0.0.1:1/".parse().unwrap()),
+            ..closed.clone()
+        };
         let [closed, external] =
             [closed, external].map(|access| Authenticator::new(Some(&access), Vec::new()).unwrap());
         let is_reported = |authenticator: &Authenticator, protocol, query: &str| {
@@ -69,9 +96,16 @@ mod tests {
             };
             without_credentials(session, authenticator).is_some()
         };
-        for (protocol, query) in [(Protocol::Rtsp, "worker=a&token=x"), (Protocol::Rtmp, "jwt=x"), (Protocol::Hls, "")]
-        {
-            assert!(!is_reported(&external, protocol, query) && is_reported(&closed, protocol, query), "{query}");
+
+        for (protocol, query) in [
+            (Protocol::Rtsp, "worker=a&token=x"),
+            (Protocol::Rtmp, "jwt=x"),
+            (Protocol::Hls, ""),
+        ] {
+            assert!(
+                !is_reported(&external, protocol, query) && is_reported(&closed, protocol, query),
+                "{query}"
+            );
         }
         assert!(is_reported(&external, Protocol::Rtsp, "worker=token"));
     }

@@ -1,5 +1,5 @@
-//! Keeps recordings in S3-compatible object storage, so that they outlive the machine that recorded them. Ingestion
-//! nodes upload finished segments, and any agent can play them back.
+//! Keeps recordings in S3-compatible object storage, so that they outlive the machine that recorded
+//! them. Ingestion nodes upload finished segments, and any agent can play them back.
 
 #[cfg(feature = "aws")]
 mod archive;

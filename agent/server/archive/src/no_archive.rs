@@ -1,5 +1,5 @@
-//! A stub for the `archive` module in builds without the `aws` feature. The archive needs the AWS crates to sign its
-//! requests.
+//! A stub for the `archive` module in builds without the `aws` feature. The archive needs the AWS
+//! crates to sign its requests.
 
 use std::io;
 use std::path::PathBuf;
@@ -35,8 +35,8 @@ impl Archive {
     /// Always fails, because this build has no archive support.
     pub fn new(_: &settings::Archive, _: Option<(Signer, String)>) -> anyhow::Result<Self> {
         anyhow::bail!(
-            "[archive] is configured, but this mtxfleet was built without archive support; rebuild it with \
-             cargo build --release --locked -p mtxfleet"
+            "[archive] is configured, but this mtxfleet was built without archive support; \
+             rebuild it with cargo build --release --locked -p mtxfleet"
         )
     }
 

@@ -1,8 +1,10 @@
-//! Compiles the regular expression of a permission with the meaning that it has in MediaMTX, which uses Go's syntax.
+//! Compiles the regular expression of a permission with the meaning that it has in MediaMTX, which
+//! uses Go's syntax.
 //!
-//! Rust's syntax is close to Go's, but each accepts expressions that the other refuses or reads differently, such as
-//! `\Qa\E`, `(?x)`, `a**` and `\<`. The expression is therefore translated piece by piece, and refused if any piece is
-//! unknown. The result is exact only for ASCII text, which stream names are.
+//! Rust's syntax is close to Go's, but each accepts expressions that the other refuses or reads
+//! differently, such as `\Qa\E`, `(?x)`, `a**` and `\<`. The expression is therefore translated
+//! piece by piece, and refused if any piece is unknown. The result is exact only for ASCII text,
+//! which stream names are.
 
 use regex_lite::Regex;
 
@@ -10,11 +12,12 @@ use regex_lite::Regex;
 const MAX_REPETITIONS: u32 = 1000;
 
 const POSIX_CLASSES: [&str; 14] = [
-    "alnum", "alpha", "ascii", "blank", "cntrl", "digit", "graph", "lower", "print", "punct", "space", "upper", "word",
-    "xdigit",
+    "alnum", "alpha", "ascii", "blank", "cntrl", "digit", "graph", "lower", "print", "punct",
+    "space", "upper", "word", "xdigit",
 ];
 
-/// Returns `None` if Go refuses the expression, or if it uses rare syntax such as octal escapes or Unicode scripts.
+/// Returns `None` if Go refuses the expression, or if it uses rare syntax such as octal escapes or
+/// Unicode scripts.
 pub(crate) fn compile(pattern: &str) -> Option<Regex> {
     Regex::new(&Translator { rest: pattern }.translate()?).ok()
 }
@@ -28,14 +31,20 @@ impl<'a> Translator<'a> {
         let mut output = String::new();
         // The largest product of repetition counts in each open group.
         let mut groups = vec![1];
+
         // The same for the previous piece, or `None` if that piece cannot be repeated.
         let mut operand: Option<u32> = None;
 
         while !self.rest.is_empty() {
             let start = self.rest;
             if let Some(count) = self.repetition() {
-                let total = operand.take()?.checked_mul(count.max(1)).filter(|total| *total <= MAX_REPETITIONS)?;
-                groups.iter_mut().for_each(|largest| *largest = total.max(*largest));
+                let total = operand
+                    .take()?
+                    .checked_mul(count.max(1))
+                    .filter(|total| *total <= MAX_REPETITIONS)?;
+                groups
+                    .iter_mut()
+                    .for_each(|largest| *largest = total.max(*largest));
                 output += self.since(start);
             } else if self.eat("(") {
                 let opening = self.group_opening()?;
@@ -56,13 +65,16 @@ impl<'a> Translator<'a> {
                 output += &atom;
             }
         }
+
         Some(output)
     }
 
-    /// Reads a repetition operator and returns its highest explicit count. A brace that starts none is a literal.
+    /// Reads a repetition operator and returns its highest explicit count. A brace that starts none
+    /// is a literal.
     fn repetition(&mut self) -> Option<u32> {
         let number = |text: &str| {
-            let is_plain = text == "0" || text.starts_with(|c| c != '0') && text.bytes().all(|c| c.is_ascii_digit());
+            let is_plain = text == "0"
+                || text.starts_with(|c| c != '0') && text.bytes().all(|c| c.is_ascii_digit());
             is_plain.then(|| text.parse().unwrap_or(u32::MAX))
         };
         let mut count = 1;
@@ -74,6 +86,7 @@ impl<'a> Translator<'a> {
             };
             self.rest = rest;
         }
+
         self.eat("?");
         Some(count)
     }
@@ -82,12 +95,14 @@ impl<'a> Translator<'a> {
     fn group_opening(&mut self) -> Option<String> {
         if self.eat_any(&["?P<", "?<"]).is_some() {
             let name = self.until(">")?;
-            let is_valid = !name.is_empty() && name.bytes().all(|c| c.is_ascii_alphanumeric() || c == b'_');
+            let is_valid =
+                !name.is_empty() && name.bytes().all(|c| c.is_ascii_alphanumeric() || c == b'_');
             return is_valid.then(|| "(?:".to_owned());
         }
         if !self.eat("?") {
             return Some("(?:".to_owned());
         }
+
         let start = self.rest;
         self.rest = start.trim_start_matches(['i', 'm', 's', 'U', '-']);
         self.eat_any(&[":", ")"])?;
@@ -98,7 +113,9 @@ impl<'a> Translator<'a> {
         if let Some(same) = self.eat_any(&[".", "^", "$", r"\A", r"\z", r"\b", r"\B"]) {
             Some(format!("(?:{same})"))
         } else if self.eat(r"\Q") {
-            let quoted = self.until(r"\E").unwrap_or_else(|| std::mem::take(&mut self.rest));
+            let quoted = self
+                .until(r"\E")
+                .unwrap_or_else(|| std::mem::take(&mut self.rest));
             quoted.chars().map(literal).collect()
         } else if self.eat("[") {
             self.bracketed_class()
@@ -117,7 +134,9 @@ impl<'a> Translator<'a> {
             if self.eat("[:") {
                 items += &format!(
                     "[:{}:]",
-                    self.until(":]").filter(|name| POSIX_CLASSES.contains(&name.strip_prefix('^').unwrap_or(name)))?
+                    self.until(":]").filter(
+                        |name| POSIX_CLASSES.contains(&name.strip_prefix('^').unwrap_or(name))
+                    )?
                 );
             } else if let Some(class) = self.escaped_class() {
                 items += class;
@@ -128,6 +147,7 @@ impl<'a> Translator<'a> {
                 }
             }
         }
+
         Some(format!("[{negation}{items}]"))
     }
 
@@ -137,7 +157,10 @@ impl<'a> Translator<'a> {
             .or_else(|| self.eat_any(&[r"\pL", r"\p{L}"]).and(Some("A-Za-z")))
             .or_else(|| self.eat_any(&[r"\p{Lu}"]).and(Some("A-Z")))
             .or_else(|| self.eat_any(&[r"\p{Ll}"]).and(Some("a-z")))
-            .or_else(|| self.eat_any(&[r"\pN", r"\p{N}", r"\p{Nd}"]).and(Some("0-9")))
+            .or_else(|| {
+                self.eat_any(&[r"\pN", r"\p{N}", r"\p{Nd}"])
+                    .and(Some("0-9"))
+            })
     }
 
     /// Reads one literal character, which may be escaped.
@@ -151,11 +174,17 @@ impl<'a> Translator<'a> {
             } else {
                 String::from_iter([self.next()?, self.next()?])
             };
-            let code = u32::from_str_radix(&digits, 16).ok().filter(|_| !digits.starts_with('+'))?;
+            let code = u32::from_str_radix(&digits, 16)
+                .ok()
+                .filter(|_| !digits.starts_with('+'))?;
             return literal(char::from_u32(code)?);
         }
+
         match self.next()? {
-            '\\' => literal(self.next().filter(|c| c.is_ascii() && !c.is_ascii_alphanumeric())?),
+            '\\' => literal(
+                self.next()
+                    .filter(|c| c.is_ascii() && !c.is_ascii_alphanumeric())?,
+            ),
             plain => literal(plain),
         }
     }
@@ -167,7 +196,10 @@ impl<'a> Translator<'a> {
     }
 
     fn eat(&mut self, prefix: &str) -> bool {
-        self.rest.strip_prefix(prefix).map(|rest| self.rest = rest).is_some()
+        self.rest
+            .strip_prefix(prefix)
+            .map(|rest| self.rest = rest)
+            .is_some()
     }
 
     fn eat_any(&mut self, prefixes: &[&'static str]) -> Option<&'static str> {
@@ -185,9 +217,11 @@ impl<'a> Translator<'a> {
     }
 }
 
-/// Escapes a character. The long s and the Kelvin sign are refused, because only Go folds them to ASCII letters.
+/// Escapes a character. The long s and the Kelvin sign are refused, because only Go folds them to
+/// ASCII letters.
 fn literal(character: char) -> Option<String> {
-    (!matches!(character, '\u{17f}' | '\u{212a}')).then(|| format!(r"\x{{{:x}}}", u32::from(character)))
+    (!matches!(character, '\u{17f}' | '\u{212a}'))
+        .then(|| format!(r"\x{{{:x}}}", u32::from(character)))
 }
 
 #[cfg(test)]
@@ -212,7 +246,16 @@ mod tests {
         ] {
             assert_eq!(matches(pattern), Some(true), "{pattern}");
         }
-        for pattern in [r"^cam", r"\Qcam.1", r"\<site", r"\b{start}site", r"m{01}", r"m{ 1 }", r"m{,1}"] {
+
+        for pattern in [
+            r"^cam",
+            r"\Qcam.1",
+            r"\<site",
+            r"\b{start}site",
+            r"m{01}",
+            r"m{ 1 }",
+            r"m{,1}",
+        ] {
             assert_eq!(matches(pattern), Some(false), "{pattern}");
         }
     }

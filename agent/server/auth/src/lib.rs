@@ -1,6 +1,6 @@
-//! Decides who may publish, watch and play recordings. MediaMTX supports only one authentication method at a time, so
-//! it delegates to this crate when an authentication server or JSON Web Tokens are configured. The agent's playback API
-//! uses it too.
+//! Decides who may publish, watch and play recordings. MediaMTX supports only one authentication
+//! method at a time, so it delegates to this crate when an authentication server or JSON Web Tokens
+//! are configured. The agent's playback API uses it too.
 //!
 //! ```text
 //!  MediaMTX (HTTP authentication) --POST--> Authenticator: 1. the fleet's internal credentials
@@ -8,8 +8,9 @@
 //!  GET /v1/playback (user credentials) ----------+         3. JSON Web Tokens
 //!                                                          4. access.http (request is forwarded)
 //! ```
-//! MediaMTX rejects every client while no process answers its requests. The agent and `mtxfleet auth-fallback` therefore both
-//! listen on `access.auth_listen` with `SO_REUSEPORT`, and Linux passes each connection to one of them.
+//! MediaMTX rejects every client while no process answers its requests. The agent and
+//! `mtxfleet auth-fallback` therefore both listen on `access.auth_listen` with `SO_REUSEPORT`, and
+//! Linux passes each connection to one of them.
 
 #[doc(hidden)]
 pub mod fuzzing;
@@ -47,23 +48,24 @@ pub use mediamtx_config::Network;
 pub use server::AuthListener;
 pub use settings::{Access, JwtSettings};
 
-/// The timeout for upstream requests. It is below MediaMTX's default `readTimeout` of 10 s for the whole
-/// authentication.
+/// The timeout for upstream requests. It is below MediaMTX's default `readTimeout` of 10 s for the
+/// whole authentication.
 const AUTH_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// How long a failure of the authentication server stays in the health summary. Rejected clients retry sooner than
-/// this, and each retry either renews or clears the report.
+/// How long a failure of the authentication server stays in the health summary. Rejected clients
+/// retry sooner than this, and each retry either renews or clears the report.
 const FAILURE_REPORT_DURATION: Duration = Duration::from_secs(300);
 
-/// The maximum number of concurrent password checks for MediaMTX. Each takes a few milliseconds of CPU time and 4 MiB.
+/// The maximum number of concurrent password checks for MediaMTX. Each takes a few milliseconds of
+/// CPU time and 4 MiB.
 const MAX_CONCURRENT_CHECKS: usize = 4;
 
-/// The maximum number of concurrent password checks for the agent's playback API. The limit is separate so that these
-/// checks cannot delay those for MediaMTX.
+/// The maximum number of concurrent password checks for the agent's playback API. The limit is
+/// separate so that these checks cannot delay those for MediaMTX.
 const MAX_CONCURRENT_LOCAL_CHECKS: usize = 2;
 
-/// The request that MediaMTX sends to an HTTP authentication server (see "Authentication" in its documentation).
-/// Unknown fields are preserved for forwarding.
+/// The request that MediaMTX sends to an HTTP authentication server (see "Authentication" in its
+/// documentation). Unknown fields are preserved for forwarding.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct AuthRequest {
     #[serde(default)]
@@ -120,18 +122,23 @@ struct Counts {
 }
 
 impl Authenticator {
-    /// Creates an authenticator. `access` is `None` if there is no `[access]` section. `fleet` lists the internal
-    /// credentials that the fleet's nodes may use.
+    /// Creates an authenticator. `access` is `None` if there is no `[access]` section. `fleet`
+    /// lists the internal credentials that the fleet's nodes may use.
     ///
     /// # Errors
     ///
     /// Fails if an HTTP client cannot be created.
     pub fn new(access: Option<&Access>, fleet: Vec<Credentials>) -> reqwest::Result<Self> {
         let builder = || reqwest::Client::builder().timeout(AUTH_TIMEOUT);
-        // Do not follow redirects, because a sign-in page returns 200 and would count as success. Bypass proxies, which
-        // must not see passwords.
-        let client = builder().no_proxy().redirect(reqwest::redirect::Policy::none()).build()?;
-        // Password hashing must not use every core. Leave one for video, even during a flood of wrong passwords.
+        // Do not follow redirects, because a sign-in page returns 200 and would count as success.
+        // Bypass proxies, which must not see passwords.
+        let client = builder()
+            .no_proxy()
+            .redirect(reqwest::redirect::Policy::none())
+            .build()?;
+
+        // Password hashing must not use every core. Leave one for video, even during a flood of
+        // wrong passwords.
         let spare_cores = std::thread::available_parallelism().map_or(1, |cores| cores.get() - 1);
         let authenticator = Self {
             rules: RwLock::default(),
@@ -143,25 +150,39 @@ impl Authenticator {
             refusals: Mutex::default(),
             began: Instant::now(),
         };
+
         authenticator.reconfigure(access, fleet);
         Ok(authenticator)
     }
 
-    /// Replaces the users and the fleet credentials. Without an `[access]` section, every client is accepted.
+    /// Replaces the users and the fleet credentials. Without an `[access]` section, every client is
+    /// accepted.
     pub fn reconfigure(&self, access: Option<&Access>, fleet: Vec<Credentials>) {
-        let (has_access_section, open, before) = (access.is_some(), Access::allow_all(), self.rules());
+        let has_access_section = access.is_some();
+        let open = Access::allow_all();
+        let before = self.rules();
         let access = access.unwrap_or(&open);
+
         // Keep the cached keys, so that tokens stay valid while the key server is down.
         let tokens = access.tokens.clone().map(|tokens| match &before.tokens {
             Some(same) if same.0 == tokens => same.clone(),
-            _ => (tokens.clone(), Arc::new(jwt::TokenVerifier::new(tokens, self.jwks.clone()))),
+            _ => (
+                tokens.clone(),
+                Arc::new(jwt::TokenVerifier::new(tokens, self.jwks.clone())),
+            ),
         });
         let http = access.http.clone().map(|url| match &before.http {
             Some(same) if same.0 == url => same.clone(),
             _ => (url, Arc::default()),
         });
-        let rules =
-            Rules { fleet, users: access.users.iter().map(User::from).collect(), has_access_section, tokens, http };
+        let rules = Rules {
+            fleet,
+            users: access.users.iter().map(User::from).collect(),
+            has_access_section,
+            tokens,
+            http,
+        };
+
         *self.rules.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(rules);
     }
 
@@ -169,11 +190,11 @@ impl Authenticator {
         Arc::clone(&self.rules.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Returns true if the request's user would still be allowed once authentication is required. The password is not
-    /// checked.
+    /// Returns true if the request's user would still be allowed once authentication is required.
+    /// The password is not checked.
     ///
-    /// If an authentication server or JSON Web Tokens are configured, the user cannot be looked up here. Any request
-    /// with a user name or a token then returns true.
+    /// If an authentication server or JSON Web Tokens are configured, the user cannot be looked up
+    /// here. Any request with a user name or a token then returns true.
     pub fn knows(&self, request: &AuthRequest) -> bool {
         let rules = self.rules();
         let has_credentials = !request.user.is_empty() || !request.token.is_empty();
@@ -182,15 +203,18 @@ impl Authenticator {
     }
 
     fn has_user(&self, request: &AuthRequest) -> bool {
-        self.rules().users.iter().any(|user| !user.is_anonymous() && user.may(request))
+        self.rules()
+            .users
+            .iter()
+            .any(|user| !user.is_anonymous() && user.may(request))
     }
 
     pub fn allows_anonymous(&self) -> bool {
         self.rules().users.iter().any(User::is_anonymous)
     }
 
-    /// Returns true if an `[access]` section exists. Without that section, anyone may watch live streams, but that does
-    /// not grant access to recordings.
+    /// Returns true if an `[access]` section exists. Without that section, anyone may watch live
+    /// streams, but that does not grant access to recordings.
     pub fn has_access_section(&self) -> bool {
         self.rules().has_access_section
     }
@@ -200,30 +224,55 @@ impl Authenticator {
         self.answer(request, false).await
     }
 
-    /// Returns whether to allow a client of the agent's playback API. The response time does not reveal whether the
-    /// user exists.
+    /// Returns whether to allow a client of the agent's playback API. The response time does not
+    /// reveal whether the user exists.
     pub async fn allows_local(&self, request: &AuthRequest) -> bool {
         self.answer(request, true).await
     }
 
     async fn answer(&self, request: &AuthRequest, is_local: bool) -> bool {
-        // Only the agent may use MediaMTX's API and metrics, even if the authentication server would allow others.
+        // Only the agent may use MediaMTX's API and metrics, even if the authentication server
+        // would allow others.
         if !matches!(request.action.as_str(), "publish" | "read" | "playback") {
             return self.is_member(request);
         }
+
         let allows = self.is_member(request)
             || self.is_user(request, is_local).await
             || self.has_token(request).await
             || self.ask_auth_server(request).await;
-        let count = if allows { &self.counts.allowed } else { &self.counts.refused };
+        let count = if allows {
+            &self.counts.allowed
+        } else {
+            &self.counts.refused
+        };
         count.fetch_add(1, Ordering::Relaxed);
         if !is_local {
-            let AuthRequest { ip: address, action, path: stream, user, .. } = request;
-            let wrong =
-                (!allows).then(|| if self.has_user(request) { "with a wrong password" } else { "without permission" });
-            let attempt = Attempt { address, publishes: action == "publish", stream, user };
-            self.refusals().record(Mono(self.began.elapsed()), attempt, wrong);
+            let AuthRequest {
+                ip: address,
+                action,
+                path: stream,
+                user,
+                ..
+            } = request;
+            let wrong = (!allows).then(|| {
+                if self.has_user(request) {
+                    "with a wrong password"
+                } else {
+                    "without permission"
+                }
+            });
+
+            let attempt = Attempt {
+                address,
+                publishes: action == "publish",
+                stream,
+                user,
+            };
+            self.refusals()
+                .record(Mono(self.began.elapsed()), attempt, wrong);
         }
+
         allows
     }
 
@@ -231,10 +280,14 @@ impl Authenticator {
         self.refusals.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Checks the fleet's internal credentials. Any node may read streams, but only the local agent may use the API,
-    /// metrics and playback.
+    /// Checks the fleet's internal credentials. Any node may read streams, but only the local agent
+    /// may use the API, metrics and playback.
     fn is_member(&self, request: &AuthRequest) -> bool {
-        let is_local = || request.address().is_some_and(|address| address.to_canonical().is_loopback());
+        let is_local = || {
+            request
+                .address()
+                .is_some_and(|address| address.to_canonical().is_loopback())
+        };
         let may = match request.action.as_str() {
             "read" => true,
             "api" | "metrics" | "playback" => is_local(),
@@ -242,29 +295,51 @@ impl Authenticator {
         };
         let is = |member: &Credentials| {
             member.user == request.user
-                && password::constant_time_eq(member.password.as_bytes(), request.password.as_bytes())
+                && password::constant_time_eq(
+                    member.password.as_bytes(),
+                    request.password.as_bytes(),
+                )
         };
+
         may && self.rules().fleet.iter().any(is)
     }
 
     async fn is_user(&self, request: &AuthRequest, is_local: bool) -> bool {
         let Rules { users, .. } = &*self.rules();
-        let verifier = if is_local { &self.recordings_verifier } else { &self.verifier };
+        let verifier = if is_local {
+            &self.recordings_verifier
+        } else {
+            &self.verifier
+        };
         let permitted = users.iter().filter(|user| user.may(request));
+
         // If a matching user entry has no password, admit the client immediately.
 
-        let Some(hashes) = permitted.map(|user| user.password.clone()).collect::<Option<Vec<_>>>() else { return true };
+        let Some(hashes) = permitted
+            .map(|user| user.password.clone())
+            .collect::<Option<Vec<_>>>()
+        else {
+            return true;
+        };
+
         if hashes.is_empty() && is_local && !request.password.is_empty() {
             // Hash anyway, so that the response time does not reveal which user names exist.
             let any = users.iter().find_map(|user| user.password.clone());
-            verifier.matching(Vec::from_iter(any), &request.password).await;
+            verifier
+                .matching(Vec::from_iter(any), &request.password)
+                .await;
         }
-        !verifier.matching(hashes, &request.password).await.is_empty()
+
+        !verifier
+            .matching(hashes, &request.password)
+            .await
+            .is_empty()
     }
-    /// Exchanges a user's password for a [`ticket`], which is a substitute credential that MediaMTX can verify cheaply.
+    /// Exchanges a user's password for a [`ticket`], which is a substitute credential that MediaMTX
+    /// can verify cheaply.
     ///
-    /// A wrong password gets a ticket that MediaMTX refuses. Returns `None` if no ticket can stand in for these
-    /// credentials. The client's own credentials must then be sent to MediaMTX.
+    /// A wrong password gets a ticket that MediaMTX refuses. Returns `None` if no ticket can stand
+    /// in for these credentials. The client's own credentials must then be sent to MediaMTX.
     pub async fn ticket(
         &self,
         key: &ClusterKey,
@@ -277,8 +352,9 @@ impl Authenticator {
         match &self.verifier.matching(hashes, password).await[..] {
             [] => Some(refused),
             [hash] => Some(ticket::issue(key, user, hash)),
-            // The password matches several of the user's entries, each hashed with a different salt. Issue no ticket
-            // (substitute credential), because it would carry the permissions of only one entry.
+            // The password matches several of the user's entries, each hashed with a different
+            // salt. Issue no ticket (substitute credential), because it would carry the permissions
+            // of only one entry.
             _ => None,
         }
     }
@@ -291,16 +367,28 @@ impl Authenticator {
     }
 
     async fn ask_auth_server(&self, request: &AuthRequest) -> bool {
-        let Some((http, last_error)) = self.rules().http.clone() else { return false };
-        let Ok(body) = serde_json::to_vec(request) else { return false };
-        let answer = self.client.post(http).header(CONTENT_TYPE, "application/json").body(body).send().await;
+        let Some((http, last_error)) = self.rules().http.clone() else {
+            return false;
+        };
+        let Ok(body) = serde_json::to_vec(request) else {
+            return false;
+        };
+
+        let answer = self
+            .client
+            .post(http)
+            .header(CONTENT_TYPE, "application/json")
+            .body(body)
+            .send()
+            .await;
         let answer = answer.and_then(|answer| match answer.status() {
             // These statuses come from a proxy that cannot reach the authentication server.
-            StatusCode::BAD_GATEWAY | StatusCode::SERVICE_UNAVAILABLE | StatusCode::GATEWAY_TIMEOUT => {
-                answer.error_for_status()
-            }
+            StatusCode::BAD_GATEWAY
+            | StatusCode::SERVICE_UNAVAILABLE
+            | StatusCode::GATEWAY_TIMEOUT => answer.error_for_status(),
             _ => Ok(answer),
         });
+
         match answer {
             Ok(answer) => {
                 last_error.note(None);
@@ -312,7 +400,8 @@ impl Authenticator {
                 let error = mtxfleet_wire::with_causes(&error.without_url());
                 tracing::warn!(
                     error,
-                    "the authentication server (access.http) is not responding, so its users are rejected"
+                    "the authentication server (access.http) is not responding, so its users \
+                     are rejected"
                 );
                 last_error.note(Some(error));
                 false
@@ -320,21 +409,33 @@ impl Authenticator {
         }
     }
 
-    /// Returns a callback that reports problems for the health summary: an unreachable authentication or key server,
-    /// and clients that are rejected repeatedly.
+    /// Returns a callback that reports problems for the health summary: an unreachable
+    /// authentication or key server, and clients that are rejected repeatedly.
     pub fn finder(self: &Arc<Self>, node: NodeId) -> Finder {
         let authenticator = Arc::clone(self);
         Box::new(move || {
             let Rules { http, tokens, .. } = &*authenticator.rules();
-            let of_http = http.as_ref().and_then(|(_, last_error)| last_error.recent(FAILURE_REPORT_DURATION));
-            let of_tokens = tokens.as_ref().and_then(|(_, tokens)| tokens.last_error.recent(FAILURE_REPORT_DURATION));
+            let of_http = http
+                .as_ref()
+                .and_then(|(_, last_error)| last_error.recent(FAILURE_REPORT_DURATION));
+            let of_tokens = tokens
+                .as_ref()
+                .and_then(|(_, tokens)| tokens.last_error.recent(FAILURE_REPORT_DURATION));
             let failures = [("http", of_http), ("jwks", of_tokens)];
-            let reasons = failures.into_iter().filter_map(|(key, why)| Some(format!("access.{key}: {}", why?)));
+            let reasons = failures
+                .into_iter()
+                .filter_map(|(key, why)| Some(format!("access.{key}: {}", why?)));
             let failures = kinds::LOGIN_SERVER_AWAY.found_for(&node, reasons);
-            let refused = authenticator.refusals().repeated(Mono(authenticator.began.elapsed())).into_iter();
+            let refused = authenticator
+                .refusals()
+                .repeated(Mono(authenticator.began.elapsed()))
+                .into_iter();
+
             failures
                 .into_iter()
-                .chain(refused.map(|refusal| kinds::LOGIN_REFUSED.found(refusal.stream, refusal.why)))
+                .chain(
+                    refused.map(|refusal| kinds::LOGIN_REFUSED.found(refusal.stream, refusal.why)),
+                )
                 .collect()
         })
     }
@@ -343,7 +444,11 @@ impl Authenticator {
     pub fn collector(self: &Arc<Self>) -> Collector {
         let authenticator = Arc::clone(self);
         Box::new(move || {
-            let Counts { allowed, refused, unanswered } = &authenticator.counts;
+            let Counts {
+                allowed,
+                refused,
+                unanswered,
+            } = &authenticator.counts;
             let value = |count: &AtomicU64| count.load(Ordering::Relaxed) as f64;
             vec![
                 ANSWERS.labelled(&[("answer", "allowed")], value(allowed)),
@@ -357,9 +462,9 @@ impl Authenticator {
 metrics! {
     METRICS;
     counter ANSWERS = "mtxfleet_auth_requests_total",
-        "Authentication requests that this agent decided. Some rejections are normal: RTSP clients first try without \
-         credentials, and so does a balancer that opens streams for HLS viewers every 30 s during a drain. Labels: \
-         `answer` (`allowed`, `refused`).";
+        "Authentication requests that this agent decided. Some rejections are normal: RTSP \
+         clients first try without credentials, and so does a balancer that opens streams for \
+         HLS viewers every 30 s during a drain. Labels: `answer` (`allowed`, `refused`).";
     counter UNANSWERED = "mtxfleet_auth_server_failures_total", "Requests rejected because the authentication server (`access.http`) did not respond.";
 }
 

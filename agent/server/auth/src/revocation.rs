@@ -1,9 +1,11 @@
-//! Decides which open sessions have lost their access. The same rule applies at MediaMTX and at balancers.
+//! Decides which open sessions have lost their access. The same rule applies at MediaMTX and at
+//! balancers.
 //!
-//! A grant is one permission of one `[[access.user]]` entry. MediaMTX lists a session's user name but not its password,
-//! so the [`Ledger`] remembers the grants that were withdrawn. A session is revoked if a withdrawn grant may have
-//! admitted it, and no current grant is known to admit it. Clients that were admitted by a token or an authentication
-//! server match no grant, and stay connected.
+//! A grant is one permission of one `[[access.user]]` entry. MediaMTX lists a session's user name
+//! but not its password, so the [`Ledger`] remembers the grants that were withdrawn. A session is
+//! revoked if a withdrawn grant may have admitted it, and no current grant is known to admit it.
+//! Clients that were admitted by a token or an authentication server match no grant, and stay
+//! connected.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::net::IpAddr;
@@ -19,19 +21,22 @@ use super::Access;
 use super::rules::path_matches;
 use super::ticket::password_tag;
 
-/// How long to wait for the new users to reach MediaMTX's configuration file. Revoked sessions are normally ended only
-/// once MediaMTX refuses the old credentials, so that clients cannot reconnect. After this time they are ended anyway.
+/// How long to wait for the new users to reach MediaMTX's configuration file. Revoked sessions are
+/// normally ended only once MediaMTX refuses the old credentials, so that clients cannot reconnect.
+/// After this time they are ended anyway.
 const MAX_APPLY_WAIT: Duration = Duration::from_secs(3);
 
-/// How much longer a node waits before it ends a revoked session that may belong to a balancer. In that time the
-/// balancer disconnects the revoked client itself, and switches a shared stream to another viewer's credentials.
+/// How much longer a node waits before it ends a revoked session that may belong to a balancer. In
+/// that time the balancer disconnects the revoked client itself, and switches a shared stream to
+/// another viewer's credentials.
 pub const BALANCER_HEAD_START: Duration = Duration::from_millis(2500);
 
-/// How much longer than this node the other nodes and `mtxfleet auth-fallback` may still accept withdrawn credentials.
+/// How much longer than this node the other nodes and `mtxfleet auth-fallback` may still accept
+/// withdrawn credentials.
 const PROPAGATION_MARGIN: Duration = Duration::from_secs(10);
 
-/// How long the agent remembers that a user's permission was withdrawn. A balancer that reaches no agent for less than
-/// this time still learns of it afterwards.
+/// How long the agent remembers that a user's permission was withdrawn. A balancer that reaches no
+/// agent for less than this time still learns of it afterwards.
 const RETENTION: Duration = Duration::from_secs(24 * 3600);
 
 const MAX_WITHDRAWN: usize = 10_000;
@@ -40,8 +45,8 @@ const MAX_ENDED: usize = 10_000;
 /// One permission of one `[[access.user]]` entry.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct Grant {
-    /// The user's name, and a short tag that identifies which of the user's passwords this permission belongs to.
-    /// `None` if clients are admitted by their address alone.
+    /// The user's name, and a short tag that identifies which of the user's passwords this
+    /// permission belongs to. `None` if clients are admitted by their address alone.
     user: Option<(String, String)>,
     networks: Vec<String>,
     action: String,
@@ -53,7 +58,8 @@ impl Grant {
     fn all_in(access: &Access) -> impl Iterator<Item = Self> {
         access.users.iter().flat_map(|user| {
             user.permissions.iter().map(|permission| Self {
-                user: (!user.password.is_empty()).then(|| (user.user.clone(), password_tag(&user.password))),
+                user: (!user.password.is_empty())
+                    .then(|| (user.user.clone(), password_tag(&user.password))),
                 networks: user.ips.clone(),
                 action: permission.action.name().to_owned(),
                 path: permission.path.clone(),
@@ -61,7 +67,8 @@ impl Grant {
         })
     }
 
-    /// Returns whether this permission admits any client to any stream, as in a fleet without authentication.
+    /// Returns whether this permission admits any client to any stream, as in a fleet without
+    /// authentication.
     ///
     /// `mtxfleet require-auth` withdraws such permissions without disconnecting anyone.
     const fn is_open_access(&self) -> bool {
@@ -70,13 +77,18 @@ impl Grant {
 
     /// Returns whether this permission may have admitted the session.
     ///
-    /// The session's password is known only if a balancer replaced it with a ticket (a substitute credential). Any
-    /// other session is assumed to have used the password of this permission.
+    /// The session's password is known only if a balancer replaced it with a ticket (a substitute
+    /// credential). Any other session is assumed to have used the password of this permission.
     fn may_admit(&self, session: &Session<'_>) -> bool {
         let (name, tag) = split_ticket_user(session.user);
-        let is_in =
-            |address| self.networks.iter().any(|text| text.parse().is_ok_and(|net: Network| net.contains(address)));
-        self.user.as_ref().is_none_or(|user| user.0 == name && tag.is_none_or(|tag| user.1 == tag))
+        let is_in = |address| {
+            self.networks
+                .iter()
+                .any(|text| text.parse().is_ok_and(|net: Network| net.contains(address)))
+        };
+        self.user
+            .as_ref()
+            .is_none_or(|user| user.0 == name && tag.is_none_or(|tag| user.1 == tag))
             && self.action == if session.publishes { "publish" } else { "read" }
             && (self.networks.is_empty() || session.address.is_some_and(is_in))
             && path_matches(&self.path, session.stream)
@@ -87,13 +99,14 @@ impl Grant {
 struct Withdrawal {
     grant: Grant,
     noticed: UnixMillis,
-    /// When this node's MediaMTX stopped admitting clients under the withdrawn permission. `None` while it still admits
-    /// them.
+    /// When this node's MediaMTX stopped admitting clients under the withdrawn permission. `None`
+    /// while it still admits them.
     applied: Option<UnixMillis>,
 }
 
 impl Withdrawal {
-    /// Returns the time from which sessions that relied on the withdrawn permission are disconnected.
+    /// Returns the time from which sessions that relied on the withdrawn permission are
+    /// disconnected.
     fn due(&self) -> UnixMillis {
         let latest = after(self.noticed, MAX_APPLY_WAIT);
         self.applied.map_or(latest, |applied| applied.min(latest))
@@ -103,8 +116,8 @@ impl Withdrawal {
 /// An open session.
 #[derive(Debug, Clone, Copy)]
 pub struct Session<'a> {
-    /// The user name that MediaMTX accepted. For a client of a balancer, this may be the user name of a ticket (a
-    /// substitute credential).
+    /// The user name that MediaMTX accepted. For a client of a balancer, this may be the user name
+    /// of a ticket (a substitute credential).
     pub user: &'a str,
     pub address: Option<IpAddr>,
     pub publishes: bool,
@@ -112,8 +125,9 @@ pub struct Session<'a> {
     pub started: UnixMillis,
 }
 
-/// Tracks the permissions (grants) that users currently have and those that were recently withdrawn. The agent saves
-/// the ledger to disk, so it also notices a change that was made while it was restarting.
+/// Tracks the permissions (grants) that users currently have and those that were recently
+/// withdrawn. The agent saves the ledger to disk, so it also notices a change that was made while
+/// it was restarting.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ledger {
     granted: BTreeSet<Grant>,
@@ -122,17 +136,28 @@ pub struct Ledger {
 }
 
 impl Ledger {
-    /// Compares `access` with the previous permissions and records those that were withdrawn. `access` is `None` if the
-    /// fleet requires no authentication.
+    /// Compares `access` with the previous permissions and records those that were withdrawn.
+    /// `access` is `None` if the fleet requires no authentication.
     pub fn update(&mut self, access: Option<&Access>, now: UnixMillis) {
         if access.is_some_and(|access| access.is_provisional) {
             return;
         }
-        let granted: BTreeSet<Grant> = Grant::all_in(access.unwrap_or(&Access::allow_all())).collect();
-        self.withdrawn.retain(|old| !granted.contains(&old.grant) && now.since(old.noticed) < RETENTION);
-        let withdrawn = self.granted.difference(&granted).filter(|grant| !grant.is_open_access());
-        self.withdrawn.extend(withdrawn.map(|grant| Withdrawal { grant: grant.clone(), noticed: now, applied: None }));
-        self.withdrawn.drain(..self.withdrawn.len().saturating_sub(MAX_WITHDRAWN));
+        let granted: BTreeSet<Grant> =
+            Grant::all_in(access.unwrap_or(&Access::allow_all())).collect();
+        self.withdrawn
+            .retain(|old| !granted.contains(&old.grant) && now.since(old.noticed) < RETENTION);
+
+        let withdrawn = self
+            .granted
+            .difference(&granted)
+            .filter(|grant| !grant.is_open_access());
+        self.withdrawn.extend(withdrawn.map(|grant| Withdrawal {
+            grant: grant.clone(),
+            noticed: now,
+            applied: None,
+        }));
+        self.withdrawn
+            .drain(..self.withdrawn.len().saturating_sub(MAX_WITHDRAWN));
         self.granted = granted;
     }
 
@@ -143,38 +168,69 @@ impl Ledger {
         }
     }
 
-    /// Returns a revision number that tells balancers when to check their sessions again. It is zero if no permission
-    /// was withdrawn.
+    /// Returns a revision number that tells balancers when to check their sessions again. It is
+    /// zero if no permission was withdrawn.
     ///
-    /// The number keeps changing for as long as [`Self::is_revoked`] may find more revoked sessions.
+    /// The number keeps changing for as long as [`Self::is_revoked`] may find more revoked
+    /// sessions.
     pub fn revision(&self, now: UnixMillis) -> u64 {
-        let settled =
-            |withdrawal: &Withdrawal| withdrawal.applied.map_or(now, |at| after(at, PROPAGATION_MARGIN).min(now));
-        self.withdrawn.iter().map(settled).max().map_or(0, |at| at.0)
+        let settled = |withdrawal: &Withdrawal| {
+            withdrawal
+                .applied
+                .map_or(now, |at| after(at, PROPAGATION_MARGIN).min(now))
+        };
+        self.withdrawn
+            .iter()
+            .map(settled)
+            .max()
+            .map_or(0, |at| at.0)
     }
 
-    /// Returns whether the session has lost its permission and must be disconnected. `delay` postpones the effect of
-    /// each withdrawn permission.
+    /// Returns whether the session has lost its permission and must be disconnected. `delay`
+    /// postpones the effect of each withdrawn permission.
     pub fn is_revoked(&self, session: &Session<'_>, now: UnixMillis, delay: Duration) -> bool {
         if session.user == FLEET_USER {
             return false;
         }
         let has_ticket = split_ticket_user(session.user).1.is_some();
-        let mut due = self.withdrawn.iter().filter(|withdrawal| after(withdrawal.due(), delay) <= now);
-        due.any(|Withdrawal { grant: old, applied, .. }| {
-            if !old.may_admit(session) {
-                return false;
-            }
-            let current: Vec<&Grant> = self.granted.iter().filter(|grant| grant.may_admit(session)).collect();
-            if current.iter().any(|grant| has_ticket || grant.user.is_none() || grant.user == old.user) {
-                return false;
-            }
-            // If the user still has another valid password, only the session's start time tells which password it used.
-            // No margin is added in that case.
-            let margin = if current.is_empty() { PROPAGATION_MARGIN } else { Duration::ZERO };
-            // A start in the future means that the clock was set back.
-            session.started > now || applied.is_none_or(|applied| session.started <= after(applied, margin))
-        })
+        let mut due = self
+            .withdrawn
+            .iter()
+            .filter(|withdrawal| after(withdrawal.due(), delay) <= now);
+        due.any(
+            |Withdrawal {
+                 grant: old,
+                 applied,
+                 ..
+             }| {
+                if !old.may_admit(session) {
+                    return false;
+                }
+                let current: Vec<&Grant> = self
+                    .granted
+                    .iter()
+                    .filter(|grant| grant.may_admit(session))
+                    .collect();
+                if current
+                    .iter()
+                    .any(|grant| has_ticket || grant.user.is_none() || grant.user == old.user)
+                {
+                    return false;
+                }
+
+                // If the user still has another valid password, only the session's start time tells
+                // which password it used. No margin is added in that case.
+                let margin = if current.is_empty() {
+                    PROPAGATION_MARGIN
+                } else {
+                    Duration::ZERO
+                };
+
+                // A start in the future means that the clock was set back.
+                session.started > now
+                    || applied.is_none_or(|applied| session.started <= after(applied, margin))
+            },
+        )
     }
 }
 
@@ -182,8 +238,8 @@ const fn after(at: UnixMillis, duration: Duration) -> UnixMillis {
     UnixMillis(at.0.saturating_add(duration.as_millis() as u64))
 }
 
-/// The record of withdrawn permissions and of the sessions that were disconnected as a result. The task that
-/// disconnects sessions shares it with the HTTP API.
+/// The record of withdrawn permissions and of the sessions that were disconnected as a result. The
+/// task that disconnects sessions shares it with the HTTP API.
 #[derive(Debug, Default)]
 pub struct Revocations {
     ledger: Mutex<Ledger>,
@@ -210,8 +266,8 @@ impl Revocations {
         ended.push_back(session);
     }
 
-    /// Records a completed check of MediaMTX's sessions. Every session that was already revoked at `began`, the start
-    /// of the check, has now been ended.
+    /// Records a completed check of MediaMTX's sessions. Every session that was already revoked at
+    /// `began`, the start of the check, has now been ended.
     pub fn record_check(&self, began: UnixMillis) {
         self.progress().checked = began;
     }
@@ -219,8 +275,13 @@ impl Revocations {
     pub fn view(&self, now: UnixMillis) -> RevocationsView {
         let last_due = self.ledger().withdrawn.iter().map(Withdrawal::due).max();
         let progress = self.progress();
-        let in_progress = last_due.is_some_and(|due| progress.checked < after(due, BALANCER_HEAD_START));
-        RevocationsView { at: now, in_progress, ended: progress.ended.iter().cloned().collect() }
+        let in_progress =
+            last_due.is_some_and(|due| progress.checked < after(due, BALANCER_HEAD_START));
+        RevocationsView {
+            at: now,
+            in_progress,
+            ended: progress.ended.iter().cloned().collect(),
+        }
     }
 
     fn progress(&self) -> MutexGuard<'_, Progress> {

@@ -1,4 +1,5 @@
-//! Matches users and permissions the same way as MediaMTX does (`internal/auth/manager.go`, v1.20.1).
+//! Matches users and permissions the same way as MediaMTX does (`internal/auth/manager.go`,
+//! v1.20.1).
 
 use std::net::IpAddr;
 
@@ -20,7 +21,8 @@ impl Permission {
         self.action == request.action && (!has_path || path_matches(&self.path, &request.path))
     }
 }
-/// Whether the path of a permission covers a stream. An empty path covers all streams, and `~` starts a regular expression.
+/// Whether the path of a permission covers a stream. An empty path covers all streams, and `~`
+/// starts a regular expression.
 pub(super) fn path_matches(path: &str, stream: &str) -> bool {
     match path.strip_prefix('~') {
         Some(pattern) => go_regex::compile(pattern).is_some_and(|regex| regex.is_match(stream)),
@@ -50,7 +52,11 @@ impl From<&mediamtx_config::User> for User {
             networks: user
                 .ips
                 .iter()
-                .map(|network| network.parse().expect("the configuration validated this network"))
+                .map(|network| {
+                    network
+                        .parse()
+                        .expect("the configuration validated this network")
+                })
                 .collect(),
             permissions: user.permissions.iter().map(permission).collect(),
         }
@@ -63,11 +69,19 @@ impl User {
         self.password.is_none() && self.networks.is_empty()
     }
 
-    /// Returns true if the request's user name, address and action match. The password is not checked.
+    /// Returns true if the request's user name, address and action match. The password is not
+    /// checked.
     pub(super) fn may(&self, request: &AuthRequest) -> bool {
-        let is_in_network = |address: IpAddr| self.networks.iter().any(|network| network.contains(address));
+        let is_in_network = |address: IpAddr| {
+            self.networks
+                .iter()
+                .any(|network| network.contains(address))
+        };
         (self.password.is_none() || self.name == request.user)
             && (self.networks.is_empty() || request.address().is_some_and(is_in_network))
-            && self.permissions.iter().any(|permission| permission.allows(request))
+            && self
+                .permissions
+                .iter()
+                .any(|permission| permission.allows(request))
     }
 }

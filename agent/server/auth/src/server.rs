@@ -1,4 +1,5 @@
-//! The HTTP server that receives MediaMTX's authentication requests and passes them to the [`Authenticator`].
+//! The HTTP server that receives MediaMTX's authentication requests and passes them to the
+//! [`Authenticator`].
 
 use std::io;
 use std::net::SocketAddr;
@@ -28,20 +29,27 @@ pub struct AuthListener {
 }
 
 impl AuthListener {
-    /// Starts listening. Several processes of the same user can share the address, and each connection goes to one of
-    /// them.
+    /// Starts listening. Several processes of the same user can share the address, and each
+    /// connection goes to one of them.
     ///
     /// # Errors
     /// Fails if the address cannot be bound, for example because another user's process has it.
     pub async fn start(listen: SocketAddr, authenticator: Arc<Authenticator>) -> io::Result<Self> {
         let is_shared = listen.port() != 0 && TcpStream::connect(listen).await.is_ok();
-        let socket = if listen.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+        let socket = if listen.is_ipv4() {
+            TcpSocket::new_v4()?
+        } else {
+            TcpSocket::new_v6()?
+        };
         socket.set_reuseaddr(true)?;
         socket.set_reuseport(true)?;
         socket.bind(listen)?;
+
         let listener = socket.listen(BACKLOG)?;
         let address = listener.local_addr()?;
-        let router = Router::new().fallback(post(answer)).with_state(authenticator);
+        let router = Router::new()
+            .fallback(post(answer))
+            .with_state(authenticator);
         let (shutdown, left) = oneshot::channel::<()>();
         let left = async {
             // An error means that the sender was dropped, which also signals shutdown.
@@ -51,12 +59,20 @@ impl AuthListener {
         let task = tokio::spawn(async {
             let _never_fails = serving.await;
         });
-        Ok(Self { address, is_shared, shutdown, task })
+
+        Ok(Self {
+            address,
+            is_shared,
+            shutdown,
+            task,
+        })
     }
 
     /// Stops accepting requests and finishes those in progress.
     pub async fn shutdown(self) {
-        let Self { shutdown, mut task, .. } = self;
+        let Self {
+            shutdown, mut task, ..
+        } = self;
         drop(shutdown);
         if tokio::time::timeout(AUTH_TIMEOUT, &mut task).await.is_err() {
             task.abort();
@@ -68,7 +84,15 @@ impl AuthListener {
     }
 }
 
-/// Returns only a status. MediaMTX challenges a client that sent no credentials regardless of the response body.
-async fn answer(State(authenticator): State<Arc<Authenticator>>, Json(request): Json<AuthRequest>) -> StatusCode {
-    if authenticator.allows(&request).await { StatusCode::OK } else { StatusCode::UNAUTHORIZED }
+/// Returns only a status. MediaMTX challenges a client that sent no credentials regardless of the
+/// response body.
+async fn answer(
+    State(authenticator): State<Arc<Authenticator>>,
+    Json(request): Json<AuthRequest>,
+) -> StatusCode {
+    if authenticator.allows(&request).await {
+        StatusCode::OK
+    } else {
+        StatusCode::UNAUTHORIZED
+    }
 }

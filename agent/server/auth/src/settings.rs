@@ -1,9 +1,10 @@
-//! Reads the `[access]` section, which says who may publish, watch and play recordings. Without it, anyone who can
-//! reach the ports may publish and watch.
+//! Reads the `[access]` section, which says who may publish, watch and play recordings. Without it,
+//! anyone who can reach the ports may publish and watch.
 //!
-//! If the section lists only users, they are written to MediaMTX's configuration, and MediaMTX authenticates them
-//! without the agent. MediaMTX supports only one authentication method at a time. If the section also has an
-//! authentication server or tokens, MediaMTX therefore asks the agent's `Authenticator` about every client.
+//! If the section lists only users, they are written to MediaMTX's configuration, and MediaMTX
+//! authenticates them without the agent. MediaMTX supports only one authentication method at a
+//! time. If the section also has an authentication server or tokens, MediaMTX therefore asks the
+//! agent's `Authenticator` about every client.
 
 use std::net::SocketAddr;
 
@@ -28,12 +29,13 @@ pub struct Access {
     pub tokens: Option<JwtSettings>,
     pub auth_listen: SocketAddr,
     pub balancers: Vec<Network>,
-    /// Additional web origins whose pages may play streams. If this is unset, a fleet in strict mode allows no other
-    /// origins, and any other fleet allows all origins.
+    /// Additional web origins whose pages may play streams. If this is unset, a fleet in strict
+    /// mode allows no other origins, and any other fleet allows all origins.
     pub origins: Option<Vec<String>>,
     /// The time at which the next password expires.
     pub next_expiry: Option<UnixMillis>,
-    /// True if the node has not received the fleet settings yet. It admits no client until it has them.
+    /// True if the node has not received the fleet settings yet. It admits no client until it has
+    /// them.
     pub is_provisional: bool,
 }
 
@@ -52,7 +54,8 @@ impl Access {
         let users = vec![User::anyone([Action::Publish, Action::Read])];
         // This address is unused, because MediaMTX applies these rules itself.
         let auth_listen = ([127, 0, 0, 1], 0).into();
-        let (balancers, is_provisional) = (Vec::new(), false);
+        let balancers = Vec::new();
+        let is_provisional = false;
         Self {
             users,
             http: None,
@@ -67,33 +70,53 @@ impl Access {
 
     /// Returns rules that reject every client.
     pub fn deny_all() -> Self {
-        Self { users: Vec::new(), is_provisional: true, ..Self::allow_all() }
+        Self {
+            users: Vec::new(),
+            is_provisional: true,
+            ..Self::allow_all()
+        }
     }
 
-    /// Returns true if an authentication server or tokens are configured, so that MediaMTX must ask the agent.
+    /// Returns true if an authentication server or tokens are configured, so that MediaMTX must ask
+    /// the agent.
     pub const fn needs_http_auth(&self) -> bool {
         self.http.is_some() || self.tokens.is_some()
     }
 
     /// Returns true if a user without a name and without networks may perform the action.
     pub fn allows_anonymous(&self, action: Action) -> bool {
-        let may = |user: &User| user.permissions.iter().any(|permission| permission.action == action);
-        self.users.iter().any(|user| user.user == "any" && user.ips.is_empty() && may(user))
+        let may = |user: &User| {
+            user.permissions
+                .iter()
+                .any(|permission| permission.action == action)
+        };
+        self.users
+            .iter()
+            .any(|user| user.user == "any" && user.ips.is_empty() && may(user))
     }
 
     /// Returns the source networks of all users, excluding the load balancers' addresses.
     pub fn networks(&self) -> impl Iterator<Item = Network> {
-        self.users.iter().flat_map(|user| &user.ips).filter_map(|network| network.parse().ok())
+        self.users
+            .iter()
+            .flat_map(|user| &user.ips)
+            .filter_map(|network| network.parse().ok())
     }
 
-    /// Returns MediaMTX's authentication settings for a node of this role. Distribution nodes allow no publishing.
+    /// Returns MediaMTX's authentication settings for a node of this role. Distribution nodes allow
+    /// no publishing.
     pub fn auth(&self, role: Role) -> Auth {
         if self.needs_http_auth() {
-            return Auth::Agent { address: self.auth_listen };
+            return Auth::Agent {
+                address: self.auth_listen,
+            };
         }
+
         let mut users = self.users.clone();
         for user in &mut users {
-            user.permissions.retain(|permission| role == Role::Ingestion || permission.action != Action::Publish);
+            user.permissions.retain(|permission| {
+                role == Role::Ingestion || permission.action != Action::Publish
+            });
         }
         users.retain(|user| !user.permissions.is_empty());
         Auth::Internal { users }
@@ -102,109 +125,162 @@ impl Access {
     /// Returns what unauthenticated clients may do on a node of this role.
     pub fn open(&self, role: Role) -> AnonymousAccess {
         let publish = role == Role::Ingestion && self.allows_anonymous(Action::Publish);
-        AnonymousAccess { publish, watch: self.allows_anonymous(Action::Read) }
+        AnonymousAccess {
+            publish,
+            watch: self.allows_anonymous(Action::Read),
+        }
     }
 }
 
 /// Reads `[access]`. Returns `None` if the section is absent.
 pub fn access(section: &Section<'_>, is_strict: bool) -> Option<Access> {
     section.about(
-        "Authentication: who may publish, watch and play recordings. Without this section, [anyone who can \
-         reach the ports](../operate/users.md) may publish and watch. Set the whole section either in the fleet \
-         settings or in a node's own file.",
+        "Authentication: who may publish, watch and play recordings. Without this section, \
+         [anyone who can reach the ports](../operate/users.md) may publish and watch. Set the \
+         whole section either in the fleet settings or in a node's own file.",
     );
+
     let http_url = |text: &str| match http_url(text)? {
-        url if is_strict && url.scheme() == "http" && !is_loopback(&url) => {
-            Err("must use https:// for another machine, because an attacker on the network could read \
+        url if is_strict && url.scheme() == "http" && !is_loopback(&url) => Err(
+            "must use https:// for another machine, because an attacker on the network could read \
              credentials or forge the response"
-                .to_owned())
-        }
+                .to_owned(),
+        ),
         url => Ok(url),
     };
     let origins = section
         .key(
             "origins",
-            "Web origins, in addition to the fleet's own, whose pages may play HLS and WebRTC. Use `*` for \
-             all. By default all origins are allowed, or none if the fleet is `strict`.",
+            "Web origins, in addition to the fleet's own, whose pages may play HLS and WebRTC. \
+             Use `*` for all. By default all origins are allowed, or none if the fleet is \
+             `strict`.",
         )
         .list(&["https://app.example"], origin);
+
     let balancers = section
         .key(
             "balancers",
             "Addresses of load balancers that [forward their clients' \
-             addresses](../operate/balancers.md#client-addresses). Required if any user has `networks`. Use \
-             `[]` if there are none.",
+             addresses](../operate/balancers.md#client-addresses). Required if any user has \
+             `networks`. Use `[]` if there are none.",
         )
         .list(&["10.0.0.3"], |text| text.parse::<Network>());
     let http = section
         .key(
             "http",
-            "URL of an [authentication server](../operate/users.md#external-authentication) that implements \
-             MediaMTX's HTTP authentication. It decides on clients that match no user in this section.",
+            "URL of an [authentication server](../operate/users.md#external-authentication) \
+             that implements MediaMTX's HTTP authentication. It decides on clients that match no \
+             user in this section.",
         )
         .optional("https://login.example/mediamtx", http_url);
+
     let jwks = section
         .key(
             "jwks",
-            "URL of the key set for verifying JSON Web Tokens (RS, PS, ES256, ES384, EdDSA). A removed key \
-             stays valid for up to 5 minutes. A new key is accepted within 2 s.",
+            "URL of the key set for verifying JSON Web Tokens (RS, PS, ES256, ES384, EdDSA). A \
+             removed key stays valid for up to 5 minutes. A new key is accepted within 2 s.",
         )
         .optional("https://id.example/jwks", http_url);
-    let issuer = section.key("jwt_issuer", "Required `iss` claim of tokens.").optional("https://id.example", text);
-    let audience = section.key("jwt_audience", "Required `aud` claim of tokens.").optional("mediamtx", text);
+    let issuer = section
+        .key("jwt_issuer", "Required `iss` claim of tokens.")
+        .optional("https://id.example", text);
+    let audience = section
+        .key("jwt_audience", "Required `aud` claim of tokens.")
+        .optional("mediamtx", text);
     let claim = section
-        .key("jwt_claim", "Name of the claim that lists a token's permissions, in MediaMTX's format.")
+        .key(
+            "jwt_claim",
+            "Name of the claim that lists a token's permissions, in MediaMTX's format.",
+        )
         .text("mediamtx_permissions", text);
     let auth_listen = section
         .key(
             "auth_listen",
-            "Loopback address on which the agent receives MediaMTX's authentication requests. Used only with `http` \
-     or `jwks`.",
+            "Loopback address on which the agent receives MediaMTX's authentication requests. \
+             Used only with `http` or `jwks`.",
         )
         .text("127.0.0.1:8710", |text| match socket(text)? {
             address if address.ip().is_loopback() => Ok(address),
-            _ => Err(format!("{text:?} is not on loopback, but passwords are sent to it; use 127.0.0.1 or [::1]")),
+            _ => Err(format!(
+                "{text:?} is not on loopback, but passwords are sent to it; use 127.0.0.1 or \
+                 [::1]"
+            )),
         });
+
     let open = section
         .key(
             "open",
-            "If `true`, anyone may publish and watch, so that you can hand out credentials before requiring \
-             them. If `false`, authentication is required even if there are no users.",
+            "If `true`, anyone may publish and watch, so that you can hand out credentials \
+             before requiring them. If `false`, authentication is required even if there are no \
+             users.",
         )
         .optional_flag();
     let tables = section.tables("user");
     let has_balancers_key = section.has("balancers");
-    let users: Vec<_> = tables.iter().filter_map(|table| user(table, &balancers, has_balancers_key)).collect();
+    let users: Vec<_> = tables
+        .iter()
+        .filter_map(|table| user(table, &balancers, has_balancers_key))
+        .collect();
+
     if !section.is_present() {
         return None;
     }
     if tables.is_empty() && !["http", "jwks", "open"].iter().any(|key| section.has(key)) {
         section.refuse(
             "user",
-            "no client could publish or watch; add [[access.user]] tables, http or jwks, or set open = false if \
-         this is intended",
+            "no client could publish or watch; add [[access.user]] tables, http or jwks, or set \
+             open = false if this is intended",
         );
     }
+
     let now = Clock::wall();
-    let next_expiry = users.iter().filter_map(|(_, until)| *until).filter(|until| *until > now).min();
-    let good = users.into_iter().filter(|(_, until)| until.is_none_or(|until| until > now));
+    let next_expiry = users
+        .iter()
+        .filter_map(|(_, until)| *until)
+        .filter(|until| *until > now)
+        .min();
+    let good = users
+        .into_iter()
+        .filter(|(_, until)| until.is_none_or(|until| until > now));
     let mut users: Vec<User> = good.map(|(user, _)| user).collect();
     if open == Some(true) {
         users.extend(Access::allow_all().users);
     }
+
     for key in ["jwt_issuer", "jwt_audience", "jwt_claim"] {
         if !section.has("jwks") && section.has(key) {
-            section.refuse(key, "has no effect without jwks; set jwks or remove this key");
+            section.refuse(
+                key,
+                "has no effect without jwks; set jwks or remove this key",
+            );
         }
     }
+
     let origins = section.has("origins").then_some(origins);
-    let tokens = jwks.map(|jwks| JwtSettings { jwks, issuer, audience, claim });
-    Some(Access { users, http, tokens, auth_listen, balancers, origins, next_expiry, is_provisional: false })
+    let tokens = jwks.map(|jwks| JwtSettings {
+        jwks,
+        issuer,
+        audience,
+        claim,
+    });
+    Some(Access {
+        users,
+        http,
+        tokens,
+        auth_listen,
+        balancers,
+        origins,
+        next_expiry,
+        is_provisional: false,
+    })
 }
 
 fn is_loopback(url: &Url) -> bool {
     let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
-    host == "localhost" || host.parse::<std::net::IpAddr>().is_ok_and(|address| address.is_loopback())
+    host == "localhost"
+        || host
+            .parse::<std::net::IpAddr>()
+            .is_ok_and(|address| address.is_loopback())
 }
 
 /// Parses an origin as browsers send it. MediaMTX also accepts a `*` wildcard in the host.
@@ -213,63 +289,105 @@ fn origin(text: &str) -> Result<String, String> {
         .iter()
         .find_map(|scheme| text.strip_prefix(scheme))
         .map(|site| site.trim_end_matches('/'));
-    if text == "*" || site.is_some_and(|site| !site.is_empty() && !site.contains(['/', '?', '#', ' '])) {
+    if text == "*"
+        || site.is_some_and(|site| !site.is_empty() && !site.contains(['/', '?', '#', ' ']))
+    {
         return Ok(text.trim_end_matches('/').to_owned());
     }
-    Err(format!("{text:?} is not an origin; use a form such as https://app.example without a path, or * for all"))
+
+    Err(format!(
+        "{text:?} is not an origin; use a form such as https://app.example without a path, or * \
+         for all"
+    ))
 }
 
-fn user(section: &Section<'_>, balancers: &[Network], has_balancers_key: bool) -> Option<(User, Option<UnixMillis>)> {
+fn user(
+    section: &Section<'_>,
+    balancers: &[Network],
+    has_balancers_key: bool,
+) -> Option<(User, Option<UnixMillis>)> {
     section.about(
-        "A user and its permissions. A client gets the permissions of every matching entry. In stream names, \
-     `*` matches any characters, including slashes.",
+        "A user and its permissions. A client gets the permissions of every matching entry. In \
+         stream names, `*` matches any characters, including slashes.",
     );
+
     let name = section
-        .key("name", "User name. Requires `password`. An entry without both matches any client from `networks`.")
+        .key(
+            "name",
+            "User name. Requires `password`. An entry without both matches any client from \
+             `networks`.",
+        )
         .optional("gate-camera", name);
     let password = section
         .key(
             "password",
-            "Password hash from `mtxfleet hash-password`, or a `sha256:` or `argon2:` hash in MediaMTX's format.",
+            "Password hash from `mtxfleet hash-password`, or a `sha256:` or `argon2:` hash in \
+             MediaMTX's format.",
         )
         .optional("argon2:$argon2id$...", password::check);
-    let until = section.key("until", "Expiry time. After it, this entry no longer allows new connections.").optional(
-        "2027-01-31T12:00:00Z",
-        |text| {
-            rfc3339::parse(text)
-                .ok_or_else(|| format!("{text:?} is not an RFC 3339 time; use for example \"2027-01-31T12:00:00Z\""))
-        },
-    );
+
+    let until = section
+        .key(
+            "until",
+            "Expiry time. After it, this entry no longer allows new connections.",
+        )
+        .optional("2027-01-31T12:00:00Z", |text| {
+            rfc3339::parse(text).ok_or_else(|| {
+                format!(
+                    "{text:?} is not an RFC 3339 time; use for example \"2027-01-31T12:00:00Z\""
+                )
+            })
+        });
+
     if until.is_some_and(|until| until <= Clock::wall()) {
-        // Record that the password has expired, so that a reload detects a change although the text of the file is the
-        // same.
+        // Record that the password has expired, so that a reload detects a change although the text
+        // of the file is the same.
         section.note("until", "over");
     }
+
     let networks = section
         .key(
             "networks",
-            "Networks from which this user may connect. An empty list allows all. The client's own address \
-             is checked, never that of a load balancer in `balancers`.",
+            "Networks from which this user may connect. An empty list allows all. The client's \
+             own address is checked, never that of a load balancer in `balancers`.",
         )
         .list(&["10.1.0.0/16"], |text| text.parse::<Network>());
-    let publish = section.key("publish", "Streams that this user may publish. In each list of streams, an entry that starts with `~` is a regular expression.").list(&["gate/*"], streams);
+    let publish = section.key("publish", "Streams that this user may publish. In each list of streams, an entry that starts with \
+         `~` is a regular expression.").list(&["gate/*"], streams);
     let watch = section
-        .key("watch", "Streams that this user may read. Workers and relays need this permission too.")
+        .key(
+            "watch",
+            "Streams that this user may read. Workers and relays need this permission too.",
+        )
         .list(&["*"], streams);
     let recordings = section
-        .key("recordings", "Streams whose recordings this user may play from `/v1/playback` on any agent.")
+        .key(
+            "recordings",
+            "Streams whose recordings this user may play from `/v1/playback` on any agent.",
+        )
         .list(&["*"], streams);
+
     if !section.are_valid(&["name", "password", "networks"]) {
         return None;
     }
-    let (here, other) = if name.is_some() { ("name", "password") } else { ("password", "name") };
+    let (here, other) = if name.is_some() {
+        ("name", "password")
+    } else {
+        ("password", "name")
+    };
     if name.is_some() != password.is_some() {
-        section
-            .refuse(here, format!("is set without {other}; set both, or neither to allow any client from `networks`"));
+        section.refuse(
+            here,
+            format!(
+                "is set without {other}; set both, or neither to allow any client from `networks`"
+            ),
+        );
         return None;
     }
+
     if !networks.is_empty() && !has_balancers_key {
-        // Clients behind a balancer appear to come from its address, whatever their real network is.
+        // Clients behind a balancer appear to come from its address, whatever their real network
+        // is.
         section.refuse(
             "networks",
             "a load balancer hides client addresses; list the balancers that forward them in \
@@ -277,21 +395,39 @@ fn user(section: &Section<'_>, balancers: &[Network], has_balancers_key: bool) -
         );
         return None;
     }
+
     let ips = without(&networks, balancers);
     if ips.is_empty() && !networks.is_empty() {
-        section.refuse("networks", "contains only load balancer addresses, so it can never match a client");
+        section.refuse(
+            "networks",
+            "contains only load balancer addresses, so it can never match a client",
+        );
         return None;
     }
-    let allowed = [(Action::Publish, publish), (Action::Read, watch), (Action::Playback, recordings)];
+
+    let allowed = [
+        (Action::Publish, publish),
+        (Action::Read, watch),
+        (Action::Playback, recordings),
+    ];
     let permissions: Vec<Permission> = allowed
         .into_iter()
-        .flat_map(|(action, paths)| paths.into_iter().map(move |path| Permission { action, path }))
+        .flat_map(|(action, paths)| {
+            paths
+                .into_iter()
+                .map(move |path| Permission { action, path })
+        })
         .collect();
+
     if permissions.is_empty() && section.are_valid(&["publish", "watch", "recordings"]) {
-        section
-            .refuse("watch", "this user has no permissions; set watch, publish or recordings, for example to [\"*\"]");
+        section.refuse(
+            "watch",
+            "this user has no permissions; set watch, publish or recordings, for example to \
+                 [\"*\"]",
+        );
         return None;
     }
+
     let user = User {
         user: name.unwrap_or_else(|| "any".to_owned()),
         password: password.unwrap_or_default(),
@@ -301,30 +437,40 @@ fn user(section: &Section<'_>, balancers: &[Network], has_balancers_key: bool) -
     Some((user, until))
 }
 
-/// Removes the balancers' addresses from `networks`. Otherwise a balancer that does not forward client addresses would
-/// get every client admitted under the balancer's own address.
+/// Removes the balancers' addresses from `networks`. Otherwise a balancer that does not forward
+/// client addresses would get every client admitted under the balancer's own address.
 fn without(networks: &[Network], balancers: &[Network]) -> Vec<Network> {
-    balancers.iter().fold(networks.to_vec(), |networks, balancer| {
-        networks.iter().flat_map(|network| network.without(balancer)).collect()
-    })
+    balancers
+        .iter()
+        .fold(networks.to_vec(), |networks, balancer| {
+            networks
+                .iter()
+                .flat_map(|network| network.without(balancer))
+                .collect()
+        })
 }
 
-/// Converts a stream pattern, in which `*` matches any characters, to MediaMTX's path syntax. A pattern that starts
-/// with `~` is a regular expression, as in MediaMTX.
+/// Converts a stream pattern, in which `*` matches any characters, to MediaMTX's path syntax. A
+/// pattern that starts with `~` is a regular expression, as in MediaMTX.
 ///
 /// # Errors
 /// Fails if the pattern is invalid.
 pub fn streams(pattern: &str) -> Result<String, String> {
     if let Some(regex) = pattern.strip_prefix('~') {
         let invalid = |error| format!("{pattern:?} is not a valid regular expression: {error}");
-        return regex_lite::Regex::new(regex).map(|_| pattern.to_owned()).map_err(invalid);
+        return regex_lite::Regex::new(regex)
+            .map(|_| pattern.to_owned())
+            .map_err(invalid);
     }
+
     let fits = |c: char| c.is_ascii_alphanumeric() || "_-./*".contains(c);
     if pattern.is_empty() || !pattern.chars().all(fits) {
         return Err(format!(
-            "{pattern:?} is not a stream pattern; use for example \"site/cam1\", \"site/*\", or \"*\" for all"
+            "{pattern:?} is not a stream pattern; use for example \"site/cam1\", \"site/*\", or \
+             \"*\" for all"
         ));
     }
+
     Ok(match pattern {
         "*" => String::new(),
         name if !name.contains('*') => name.to_owned(),
@@ -337,20 +483,25 @@ pub fn streams(pattern: &str) -> Result<String, String> {
 /// # Errors
 /// Fails if the name is reserved, or has a character that MediaMTX rejects.
 pub fn name(text: &str) -> Result<String, String> {
-    // Accept the same characters as MediaMTX (`conf/credential.go`), but reject names with a special meaning.
+    // Accept the same characters as MediaMTX (`conf/credential.go`), but reject names with a
+    // special meaning.
     let fits = |c: char| c.is_ascii_alphanumeric() || "!$()*+.;<=>[]^_-{}@#&".contains(c);
     match text {
         FLEET_USER | "any" => Err(format!("{text:?} is a reserved name; choose another")),
         text if !text.is_empty() && text.chars().all(fits) => Ok(text.to_owned()),
         _ => Err(format!(
-            "{text:?} is not a valid user name; allowed characters are A-Z a-z 0-9 and ! $ ( ) * + . ; < = \
-             > [ ] ^ _ - {{ }} @ # &"
+            "{text:?} is not a valid user name; allowed characters are A-Z a-z 0-9 and ! $ ( ) \
+             * + . ; < = > [ ] ^ _ - {{ }} @ # &"
         )),
     }
 }
 
 fn text(text: &str) -> Result<String, String> {
-    if text.is_empty() { Err("must not be empty".to_owned()) } else { Ok(text.to_owned()) }
+    if text.is_empty() {
+        Err("must not be empty".to_owned())
+    } else {
+        Ok(text.to_owned())
+    }
 }
 
 #[cfg(test)]

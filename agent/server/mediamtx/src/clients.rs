@@ -1,4 +1,5 @@
-//! Lists the clients that are connected to MediaMTX with their user names, and the users that MediaMTX would accept.
+//! Lists the clients that are connected to MediaMTX with their user names, and the users that
+//! MediaMTX would accept.
 
 use std::collections::HashSet;
 use std::net::{IpAddr, SocketAddr};
@@ -13,13 +14,17 @@ use super::client::Client;
 use super::listing::{self, PROTOCOLS};
 use super::{MediaMtx, disabled, security};
 
-/// How long MediaMTX's list of users is cached. When many clients connect together, MediaMTX's configuration is then
-/// read only once.
+/// How long MediaMTX's list of users is cached. When many clients connect together, MediaMTX's
+/// configuration is then read only once.
 const USERS_TTL: Duration = Duration::from_secs(1);
 
-/// A session of any protocol. It has no `Debug`, because the query can contain a password or a token.
+/// A session of any protocol. It has no `Debug`, because the query can contain a password or a
+/// token.
 #[derive(Clone)]
-#[expect(missing_debug_implementations, reason = "the query must not reach a log")]
+#[expect(
+    missing_debug_implementations,
+    reason = "the query must not reach a log"
+)]
 pub struct ClientSession {
     pub protocol: Protocol,
     pub id: String,
@@ -36,7 +41,10 @@ pub struct ClientSession {
 
 impl ClientSession {
     pub fn ip(&self) -> Option<IpAddr> {
-        self.address.parse::<SocketAddr>().ok().map(|address| address.ip().to_canonical())
+        self.address
+            .parse::<SocketAddr>()
+            .ok()
+            .map(|address| address.ip().to_canonical())
     }
 
     /// Returns the first value of a query parameter.
@@ -54,24 +62,28 @@ pub(super) struct KnownUsers {
 }
 
 impl MediaMtx {
-    /// Lists every MediaMTX session that has requested a stream, including sessions that other nodes opened.
+    /// Lists every MediaMTX session that has requested a stream, including sessions that other
+    /// nodes opened.
     ///
     /// # Errors
     ///
     /// Fails if the API is unreachable or its response is unexpected, like [`Self::sample`].
     pub async fn clients(&self) -> Result<Vec<ClientSession>, ServerProblem> {
         let list = async |client: &mut Client| {
-            let (mut all, mut unlisted) = (Vec::new(), Vec::new());
+            let mut all = Vec::new();
+            let mut unlisted = Vec::new();
             for protocol in PROTOCOLS {
                 match listing::clients(client, protocol).await? {
                     Some(sessions) => all.extend(sessions),
                     None => unlisted.push(protocol),
                 }
             }
+
             disabled::confirm(client, &unlisted).await?;
             all.retain(|session: &ClientSession| !session.stream.is_empty());
             Ok(all)
         };
+
         self.with_command_client(list).await
     }
 
@@ -79,10 +91,21 @@ impl MediaMtx {
     pub async fn has_user(&self, name: &str) -> bool {
         let mut known = self.known_users.lock().await;
         if known.read.is_none_or(|read| read.elapsed() >= USERS_TTL) {
-            let config = self.request(Method::GET, "/v3/config/global/get".to_owned(), "").await.ok().flatten();
-            let names = config.as_deref().and_then(security::internal_users).unwrap_or_default();
-            *known = KnownUsers { read: Some(Instant::now()), names };
+            let config = self
+                .request(Method::GET, "/v3/config/global/get".to_owned(), "")
+                .await
+                .ok()
+                .flatten();
+            let names = config
+                .as_deref()
+                .and_then(security::internal_users)
+                .unwrap_or_default();
+            *known = KnownUsers {
+                read: Some(Instant::now()),
+                names,
+            };
         }
+
         known.names.contains(name)
     }
 }

@@ -1,5 +1,5 @@
-//! Manages MediaMTX's configuration file. A new file is first validated by a second MediaMTX process, and then
-//! installed atomically.
+//! Manages MediaMTX's configuration file. A new file is first validated by a second MediaMTX
+//! process, and then installed atomically.
 
 mod replace;
 mod validate;
@@ -9,6 +9,7 @@ use std::time::Duration;
 pub use replace::{SECRET_MODE, back_up, replace, replace_and_reload};
 pub use validate::{Refusal, accepts, check_resources, redact_urls};
 
-/// How long to wait after changing the file. MediaMTX starts reading 10 ms after a change and ignores further changes
-/// for one second (`internal/confwatcher`, v1.20.1). A path added through the API before the reload would be lost.
+/// How long to wait after changing the file. MediaMTX starts reading 10 ms after a change and
+/// ignores further changes for one second (`internal/confwatcher`, v1.20.1). A path added through
+/// the API before the reload would be lost.
 pub const RELOAD_COOLDOWN: Duration = Duration::from_millis(1200);

@@ -1,12 +1,12 @@
-//! The agent's adapter for the local MediaMTX server. It polls the control API, disconnects sessions, manages the paths
-//! of pulled cameras, and keeps streams open ahead of a move.
+//! The agent's adapter for the local MediaMTX server. It polls the control API, disconnects
+//! sessions, manages the paths of pulled cameras, and keeps streams open ahead of a move.
 //!
-//! [`MediaMtx`] samples the server once per second. A sample is either complete or a [`ServerProblem`]. A partial
-//! listing is never used, because a session missing from it would look as if it had disconnected. [`Warmer`] keeps
-//! streams open by reading them.
+//! [`MediaMtx`] samples the server once per second. A sample is either complete or a
+//! [`ServerProblem`]. A partial listing is never used, because a session missing from it would look
+//! as if it had disconnected. [`Warmer`] keeps streams open by reading them.
 //!
-//! The API is documented at <https://mediamtx.org/docs/references/control-api>. Example responses from v1.20.1 are in
-//! `tests/`.
+//! The API is documented at <https://mediamtx.org/docs/references/control-api>. Example responses
+//! from v1.20.1 are in `tests/`.
 //!
 //! The main modules are:
 //!
@@ -51,7 +51,9 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
 use hyper::Method;
-use mtxfleet_node::server::sample::{FileStatus, OwnFile, PathSample, Protocol, ServerProblem, ServerSample};
+use mtxfleet_node::server::sample::{
+    FileStatus, OwnFile, PathSample, Protocol, ServerProblem, ServerSample,
+};
 use mtxfleet_sys::clock::Clock;
 use tokio::sync::{Mutex, watch};
 use url::Url;
@@ -72,17 +74,18 @@ use self::listing::PROTOCOLS;
 use self::paths_by_file::Marks;
 use mtxfleet_wire::Mono;
 
-/// How long to wait before requesting the session list of a disabled protocol (404) again. A new API connection, as
-/// after a restart of MediaMTX, resets this wait.
+/// How long to wait before requesting the session list of a disabled protocol (404) again. A new
+/// API connection, as after a restart of MediaMTX, resets this wait.
 const DISABLED_PROTOCOL_RETRY: Duration = Duration::from_secs(60);
 
-/// How often MediaMTX's configuration is read. Polling is necessary because MediaMTX reloads a changed file without
-/// closing API connections. The interval grows with the number of paths, because each adds 2 KiB to the response.
+/// How often MediaMTX's configuration is read. Polling is necessary because MediaMTX reloads a
+/// changed file without closing API connections. The interval grows with the number of paths,
+/// because each adds 2 KiB to the response.
 const CONFIG_POLL_INTERVAL: Duration = Duration::from_secs(5);
 const CONFIG_POLL_DELAY_PER_PATH: Duration = Duration::from_millis(50);
 
-/// For this long after an unexpected response, a timeout is reported as that unexpected response again. After this
-/// time, a timeout means that MediaMTX is unreachable.
+/// For this long after an unexpected response, a timeout is reported as that unexpected response
+/// again. After this time, a timeout means that MediaMTX is unreachable.
 const BAD_RESPONSE_MEMORY: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone)]
@@ -95,8 +98,8 @@ pub struct MediaMtxSettings {
     pub timeout: Duration,
 }
 
-/// A client for the control API of the local MediaMTX. It uses separate connections for polling and for commands, so
-/// that a command never waits for a listing.
+/// A client for the control API of the local MediaMTX. It uses separate connections for polling and
+/// for commands, so that a command never waits for a listing.
 #[derive(Debug)]
 pub struct MediaMtx {
     timeout: Duration,
@@ -105,15 +108,18 @@ pub struct MediaMtx {
     commands: Mutex<Client>,
     /// Held while camera paths or the configuration file are being changed.
     pub configuring: Mutex<()>,
-    /// Held after a change to the configuration file, for as long as MediaMTX would ignore another change.
+    /// Held after a change to the configuration file, for as long as MediaMTX would ignore another
+    /// change.
     pub reload_cooldown: Arc<Mutex<()>>,
     pub file_status: watch::Sender<FileStatus>,
-    /// The paths that the operator has removed from the configuration file. The end of a drain must not restore them.
+    /// The paths that the operator has removed from the configuration file. The end of a drain must
+    /// not restore them.
     pub dropped_paths: watch::Sender<BTreeSet<String>>,
-    /// Changes whenever the server responds on a new connection, which means that it may have restarted.
+    /// Changes whenever the server responds on a new connection, which means that it may have
+    /// restarted.
     starts: watch::Sender<u64>,
-    /// The paths in MediaMTX's configuration at the last poll, each with the setting value (its mark) that shows
-    /// whether an agent added it. Receivers are notified of changes.
+    /// The paths in MediaMTX's configuration at the last poll, each with the setting value (its
+    /// mark) that shows whether an agent added it. Receivers are notified of changes.
     marks: watch::Sender<Marks>,
     /// MediaMTX's RTSPS port if it accepts only TLS, or 0 if it accepts plain RTSP.
     pub tls_only_at: Arc<AtomicU16>,
@@ -125,8 +131,8 @@ struct Poller {
     client: Client,
     /// The sequence number of the connection that the last poll used.
     connection: u64,
-    /// For each of [`PROTOCOLS`], the time until which its session list is not requested, because the protocol is
-    /// disabled in MediaMTX.
+    /// For each of [`PROTOCOLS`], the time until which its session list is not requested, because
+    /// the protocol is disabled in MediaMTX.
     off_until: [Option<Mono>; PROTOCOLS.len()],
     /// The most recent session count for each protocol.
     counts: [usize; PROTOCOLS.len()],
@@ -173,7 +179,8 @@ impl MediaMtx {
         })
     }
 
-    /// Makes the next sample read the configuration again. Call this after the configuration file has changed.
+    /// Makes the next sample read the configuration again. Call this after the configuration file
+    /// has changed.
     pub async fn invalidate_configuration(&self) {
         self.poller.lock().await.configured_until = None;
     }
@@ -181,32 +188,45 @@ impl MediaMtx {
     /// Lists all paths, and all sessions of the enabled protocols.
     ///
     /// # Errors
-    /// Returns [`ServerProblem::Away`] if the connection fails or the sample times out. Returns [`ServerProblem::Odd`]
-    /// for an unexpected response, or for a timeout shortly after one. The next call starts from scratch.
+    /// Returns [`ServerProblem::Away`] if the connection fails or the sample times out. Returns
+    /// [`ServerProblem::Odd`] for an unexpected response, or for a timeout shortly after one. The
+    /// next call starts from scratch.
     pub async fn sample(&self, clock: &Clock) -> Result<ServerSample, ServerProblem> {
         let at = clock.mono();
         let poll = async {
             let mut poller = self.poller.lock().await;
             let seen = poller.poll(at).await;
-            poller.bad_response =
-                if let Err(ServerProblem::UnexpectedResponse(why)) = &seen { Some((at, why.clone())) } else { None };
+            poller.bad_response = if let Err(ServerProblem::UnexpectedResponse(why)) = &seen {
+                Some((at, why.clone()))
+            } else {
+                None
+            };
             if seen.is_ok() {
                 let connection = poller.connection;
-                self.starts.send_if_modified(|known| std::mem::replace(known, connection) != connection);
+                self.starts
+                    .send_if_modified(|known| std::mem::replace(known, connection) != connection);
             }
+
             seen
         };
+
         match tokio::time::timeout(self.timeout, poll).await {
             Ok(sample) => sample.map(|mut sample| {
-                self.tls_only_at.store(sample.own_file.tls_only_at.unwrap_or_default(), Ordering::Relaxed);
+                self.tls_only_at.store(
+                    sample.own_file.tls_only_at.unwrap_or_default(),
+                    Ordering::Relaxed,
+                );
+
                 let status = self.file_status.borrow();
                 if *status != FileStatus::default() {
-                    Arc::make_mut(&mut sample.own_file).status.clone_from(&status);
+                    Arc::make_mut(&mut sample.own_file)
+                        .status
+                        .clone_from(&status);
                 }
                 sample
             }),
-            // The request timed out. MediaMTX delays its response to wrong credentials by up to 4 s, and such a timeout
-            // must not be reported as MediaMTX being unreachable.
+            // The request timed out. MediaMTX delays its response to wrong credentials by up to
+            // 4 s, and such a timeout must not be reported as MediaMTX being unreachable.
             Err(_) => Err(match &self.poller.lock().await.bad_response {
                 Some((answered, why)) if at.since(*answered) < BAD_RESPONSE_MEMORY => {
                     ServerProblem::UnexpectedResponse(why.clone())
@@ -216,12 +236,15 @@ impl MediaMtx {
         }
     }
 
-    /// Returns whether any session count has changed since the last poll. This is much cheaper than a full sample.
-    /// Errors are ignored, because the next sample reports them.
+    /// Returns whether any session count has changed since the last poll. This is much cheaper than
+    /// a full sample. Errors are ignored, because the next sample reports them.
     pub async fn session_count_changed(&self, clock: &Clock) -> bool {
         let at = clock.mono();
-        let session_count_changed = async { self.poller.lock().await.session_count_changed(at).await };
-        tokio::time::timeout(self.timeout, session_count_changed).await.is_ok_and(|seen| seen.unwrap_or(false))
+        let session_count_changed =
+            async { self.poller.lock().await.session_count_changed(at).await };
+        tokio::time::timeout(self.timeout, session_count_changed)
+            .await
+            .is_ok_and(|seen| seen.unwrap_or(false))
     }
 
     /// Disconnects one session. It is not an error if the session no longer exists.
@@ -229,14 +252,21 @@ impl MediaMtx {
     /// # Errors
     /// The same as for [`Self::sample`]. The session may have been disconnected despite an error.
     pub async fn disconnect(&self, protocol: Protocol, session: &str) -> Result<(), ServerProblem> {
-        if session.is_empty() || !session.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-') {
-            return Err(ServerProblem::UnexpectedResponse(format!("{session:?} is not a valid session ID")));
+        if session.is_empty()
+            || !session
+                .bytes()
+                .all(|b| b.is_ascii_alphanumeric() || b == b'-')
+        {
+            return Err(ServerProblem::UnexpectedResponse(format!(
+                "{session:?} is not a valid session ID"
+            )));
         }
         let path = format!("/v3/{}/kick/{session}", listing::list(protocol));
         self.request(Method::POST, path, "").await.map(drop)
     }
 
-    /// Builds the error for a timeout. The timed-out request has been dropped together with its connection.
+    /// Builds the error for a timeout. The timed-out request has been dropped together with its
+    /// connection.
     fn timeout_error(&self) -> ServerProblem {
         ServerProblem::Unreachable(format!(
             "no complete response within {:?}{}",
@@ -255,17 +285,23 @@ impl Poller {
     async fn poll(&mut self, at: Mono) -> Result<ServerSample, ServerProblem> {
         let paths = listing::paths(&mut self.client).await?.ok_or_else(|| {
             ServerProblem::UnexpectedResponse(
-                "404 for /v3/paths/list: does mediamtx.api point at MediaMTX's control API?".to_owned(),
+                "404 for /v3/paths/list: does mediamtx.api point at MediaMTX's control API?"
+                    .to_owned(),
             )
         })?;
-        // Compare with the connection of the last poll, because a session count check may also have opened a new
-        // connection since then. A new connection may mean that MediaMTX has restarted.
+
+        // Compare with the connection of the last poll, because a session count check may also have
+        // opened a new connection since then. A new connection may mean that MediaMTX has
+        // restarted.
         let connection = self.client.connections();
         if std::mem::replace(&mut self.connection, connection) != connection {
             self.off_until = Default::default();
-            (self.configured_until, self.own_file) = (None, Arc::default());
+            self.configured_until = None;
+            self.own_file = Arc::default();
         }
-        let (mut sessions, mut unlisted) = (Vec::new(), Vec::new());
+
+        let mut sessions = Vec::new();
+        let mut unlisted = Vec::new();
         for protocol in PROTOCOLS {
             if self.off_until[protocol as usize].is_some_and(|until| at < until) {
                 continue;
@@ -278,34 +314,53 @@ impl Poller {
                 None => unlisted.push(protocol),
             }
         }
+
         disabled::confirm(&mut self.client, &unlisted).await?;
         for protocol in unlisted {
             self.off_until[protocol as usize] = Some(at + DISABLED_PROTOCOL_RETRY);
         }
+
         if self.configured_until.is_none_or(|until| at >= until) {
             self.read_configuration(at, &paths).await?;
         }
-        Ok(ServerSample { at, paths, sessions, own_file: Arc::clone(&self.own_file) })
+        Ok(ServerSample {
+            at,
+            paths,
+            sessions,
+            own_file: Arc::clone(&self.own_file),
+        })
     }
 
-    async fn read_configuration(&mut self, at: Mono, paths: &[PathSample]) -> Result<(), ServerProblem> {
+    async fn read_configuration(
+        &mut self,
+        at: Mono,
+        paths: &[PathSample],
+    ) -> Result<(), ServerProblem> {
         // A failure to read the global settings does not make the server unhealthy.
-        let mut file = security::read(&mut self.client, &mut self.certificate).await.unwrap_or_default();
+        let mut file = security::read(&mut self.client, &mut self.certificate)
+            .await
+            .unwrap_or_default();
         let marks = match listing::own_file(&mut self.client, &mut file).await {
             Err(ServerProblem::UnexpectedResponse(_)) => Marks::new(),
             read => read?,
         };
-        // Once MediaMTX has been seen to use a local time zone, remember that. In a zone such as London, winter
-        // timestamps look like UTC. Only a path created in summer then reveals the zone, and that path may disappear.
-        file.has_local_time |= self.own_file.has_local_time || paths.iter().any(|path| path.has_local_time);
+
+        // Once MediaMTX has been seen to use a local time zone, remember that. In a zone such as
+        // London, winter timestamps look like UTC. Only a path created in summer then reveals the
+        // zone, and that path may disappear.
+        file.has_local_time |=
+            self.own_file.has_local_time || paths.iter().any(|path| path.has_local_time);
+
         // Replace the `Arc` only on a change, so that consumers can compare pointers.
         if *self.own_file != file {
             self.own_file = Arc::new(file);
         }
         self.configured_until = Some(
-            at + (CONFIG_POLL_INTERVAL + CONFIG_POLL_DELAY_PER_PATH * marks.len() as u32).min(DISABLED_PROTOCOL_RETRY),
+            at + (CONFIG_POLL_INTERVAL + CONFIG_POLL_DELAY_PER_PATH * marks.len() as u32)
+                .min(DISABLED_PROTOCOL_RETRY),
         );
-        self.marks.send_if_modified(|known| std::mem::replace(known, marks) != *known);
+        self.marks
+            .send_if_modified(|known| std::mem::replace(known, marks) != *known);
         Ok(())
     }
 
@@ -315,7 +370,9 @@ impl Poller {
             if self.off_until[protocol as usize].is_some_and(|until| at < until) {
                 continue;
             }
-            let count = listing::count(&mut self.client, protocol).await?.unwrap_or(0);
+            let count = listing::count(&mut self.client, protocol)
+                .await?
+                .unwrap_or(0);
             changed |= std::mem::replace(&mut self.counts[protocol as usize], count) != count;
         }
         Ok(changed)

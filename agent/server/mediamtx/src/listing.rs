@@ -1,5 +1,5 @@
-//! Reads the paginated lists of MediaMTX's API: paths, sessions and configured paths. Only the fields that the agent
-//! needs are parsed.
+//! Reads the paginated lists of MediaMTX's API: paths, sessions and configured paths. Only the
+//! fields that the agent needs are parsed.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
@@ -19,9 +19,9 @@ use super::closing::is_added;
 use super::paths_by_file::Marks;
 use super::rfc3339;
 
-/// The page size for MediaMTX's list requests. It is large enough that most lists fit on one page, because a single
-/// page is a consistent snapshot, whereas items can shift between pages. MediaMTX accepts any page size
-/// (`internal/api/paginate.go`, v1.20.1).
+/// The page size for MediaMTX's list requests. It is large enough that most lists fit on one page,
+/// because a single page is a consistent snapshot, whereas items can shift between pages. MediaMTX
+/// accepts any page size (`internal/api/paginate.go`, v1.20.1).
 const ITEMS_PER_PAGE: usize = 10_000;
 
 /// A list with more pages than this is rejected.
@@ -66,35 +66,77 @@ pub(super) async fn sessions(
     client: &mut Client,
     protocol: Protocol,
 ) -> Result<Option<Vec<SessionSample>>, ServerProblem> {
-    read_all_pages(client, list(protocol), |body| parse_sessions(protocol, body), |session| &session.id).await
+    read_all_pages(
+        client,
+        list(protocol),
+        |body| parse_sessions(protocol, body),
+        |session| &session.id,
+    )
+    .await
 }
 
-/// Lists the sessions of one protocol, each with its user name and query string. Returns `None` if the protocol is
-/// disabled.
+/// Lists the sessions of one protocol, each with its user name and query string. Returns `None` if
+/// the protocol is disabled.
 pub(super) async fn clients(
     client: &mut Client,
     protocol: Protocol,
 ) -> Result<Option<Vec<ClientSession>>, ServerProblem> {
-    let session = |RawClient { id, created, state, path, query, user, remote_addr }| {
+    let session = |RawClient {
+                       id,
+                       created,
+                       state,
+                       path,
+                       query,
+                       user,
+                       remote_addr,
+                   }| {
         let state = match state.as_deref() {
             Some("idle") => SessionState::Idle,
             Some("publish") => SessionState::Publish,
             _ => SessionState::Read,
         };
         let created = rfc3339::parse(&created).unwrap_or_default();
-        Ok(ClientSession { protocol, id, created, state, stream: path, query, user, address: remote_addr })
+        Ok(ClientSession {
+            protocol,
+            id,
+            created,
+            state,
+            stream: path,
+            query,
+            user,
+            address: remote_addr,
+        })
     };
-    read_all_pages(client, list(protocol), |body| parse(body, session), |session| &session.id).await
+
+    read_all_pages(
+        client,
+        list(protocol),
+        |body| parse(body, session),
+        |session| &session.id,
+    )
+    .await
 }
 
-/// Returns the number of sessions by requesting a page with a single item. Returns `None` if the protocol is disabled.
-pub(super) async fn count(client: &mut Client, protocol: Protocol) -> Result<Option<usize>, ServerProblem> {
+/// Returns the number of sessions by requesting a page with a single item. Returns `None` if the
+/// protocol is disabled.
+pub(super) async fn count(
+    client: &mut Client,
+    protocol: Protocol,
+) -> Result<Option<usize>, ServerProblem> {
     let list = list(protocol);
-    let Some(body) = client.get(&format!("/v3/{list}/list?itemsPerPage=1&page=0")).await? else { return Ok(None) };
+    let Some(body) = client
+        .get(&format!("/v3/{list}/list?itemsPerPage=1&page=0"))
+        .await?
+    else {
+        return Ok(None);
+    };
+
     let page = serde_json::from_slice::<Page<Option<IgnoredAny>>>(body);
     Ok(Some(
         page.map_err(|error| {
-            ServerProblem::UnexpectedResponse(format!("cannot parse the item count of {list}: {error}"))
+            ServerProblem::UnexpectedResponse(format!(
+                "cannot parse the item count of {list}: {error}"
+            ))
         })?
         .item_count,
     ))
@@ -104,63 +146,111 @@ pub(super) async fn count(client: &mut Client, protocol: Protocol) -> Result<Opt
 pub(super) type PathSettings = serde_json::Map<String, serde_json::Value>;
 
 /// Lists every configured path with all of its settings.
-pub(super) async fn settings(client: &mut Client) -> Result<Vec<(String, PathSettings)>, ServerProblem> {
-    let named =
-        |path: PathSettings| Ok((path.get("name").and_then(|name| name.as_str()).unwrap_or_default().to_owned(), path));
-    Ok(read_all_pages(client, "config/paths", |body| parse(body, named), |(name, _)| name).await?.unwrap_or_default())
+pub(super) async fn settings(
+    client: &mut Client,
+) -> Result<Vec<(String, PathSettings)>, ServerProblem> {
+    let named = |path: PathSettings| {
+        Ok((
+            path.get("name")
+                .and_then(|name| name.as_str())
+                .unwrap_or_default()
+                .to_owned(),
+            path,
+        ))
+    };
+    Ok(read_all_pages(
+        client,
+        "config/paths",
+        |body| parse(body, named),
+        |(name, _)| name,
+    )
+    .await?
+    .unwrap_or_default())
 }
 
-/// Maps each path to its value of [`super::MARK_KEY`], the setting that identifies paths added by the agent.
+/// Maps each path to its value of [`super::MARK_KEY`], the setting that identifies paths added by
+/// the agent.
 ///
 /// Temporary paths that were added only to disconnect a publisher are excluded.
 pub(super) fn marks(paths: Vec<ConfiguredPath>) -> Marks {
-    paths.into_iter().filter(|path| !is_added(&path.range_start)).map(|path| (path.name, path.mark)).collect()
+    paths
+        .into_iter()
+        .filter(|path| !is_added(&path.range_start))
+        .map(|path| (path.name, path.mark))
+        .collect()
 }
 
 /// Lists every configured path. Returns `None` if the endpoint does not exist.
-pub(super) async fn configured(client: &mut Client) -> Result<Option<Vec<ConfiguredPath>>, ServerProblem> {
+pub(super) async fn configured(
+    client: &mut Client,
+) -> Result<Option<Vec<ConfiguredPath>>, ServerProblem> {
     read_all_pages(client, "config/paths", parse_configured, |path| &path.name).await
 }
 
-/// Fills `file` with the facts about MediaMTX's configuration that the fleet needs, and returns the configured paths.
-pub(super) async fn own_file(client: &mut Client, file: &mut OwnFile) -> Result<Marks, ServerProblem> {
+/// Fills `file` with the facts about MediaMTX's configuration that the fleet needs, and returns the
+/// configured paths.
+pub(super) async fn own_file(
+    client: &mut Client,
+    file: &mut OwnFile,
+) -> Result<Marks, ServerProblem> {
     let RawInfo { version, started } = match client.get("/v3/info").await? {
         Some(body) => serde_json::from_slice(body).unwrap_or_default(),
         // The endpoint was added in v1.15.2.
-        None => RawInfo { version: "v1.15.1 or older".to_owned(), ..RawInfo::default() },
+        None => RawInfo {
+            version: "v1.15.1 or older".to_owned(),
+            ..RawInfo::default()
+        },
     };
     let paths = configured(client).await?.unwrap_or_default();
-    (file.version, file.has_local_time) = (version, is_local(&started));
-    // On-demand paths are always the operator's own, because the agent never configures a camera from the inventory as
-    // on-demand.
-    file.on_demand = paths.iter().filter(|path| path.is_on_demand()).map(|path| path.name.clone()).collect();
+    file.version = version;
+    file.has_local_time = is_local(&started);
+
+    // On-demand paths are always the operator's own, because the agent never configures a camera
+    // from the inventory as on-demand.
+    file.on_demand = paths
+        .iter()
+        .filter(|path| path.is_on_demand())
+        .map(|path| path.name.clone())
+        .collect();
     file.has_passwords_in_paths = paths.iter().any(ConfiguredPath::has_passwords);
     file.retentions = retentions(&paths);
-    (file.accepts, file.recorded) = (takes(&paths), recorded(&paths));
-    let asks = paths.iter().find(|path| is_wildcard(&path.name) && !path.source_fingerprint.is_empty());
-    file.trusts = asks.map(|path| path.source_fingerprint.clone()).unwrap_or_default();
+    file.accepts = takes(&paths);
+    file.recorded = recorded(&paths);
+
+    let asks = paths
+        .iter()
+        .find(|path| is_wildcard(&path.name) && !path.source_fingerprint.is_empty());
+    file.trusts = asks
+        .map(|path| path.source_fingerprint.clone())
+        .unwrap_or_default();
     Ok(marks(paths))
 }
 
 fn retentions(paths: &[ConfiguredPath]) -> Retentions {
-    let (mut default, mut streams) = (None, BTreeMap::new());
+    let mut default = None;
+    let mut streams = BTreeMap::new();
     for path in paths.iter().filter(|path| path.record.is_some()) {
-        let Some(retention) = Retention::of_mediamtx(&path.record_delete_after) else { continue };
+        let Some(retention) = Retention::of_mediamtx(&path.record_delete_after) else {
+            continue;
+        };
         match overridden_stream(&path.name) {
-            // This path is a regular expression that overrides the recording settings of one stream. A path with the
-            // stream's exact name takes precedence over it.
+            // This path is a regular expression that overrides the recording settings of one
+            // stream. A path with the stream's exact name takes precedence over it.
             Some(stream) => _ = streams.entry(stream).or_insert(retention),
             None if is_wildcard(&path.name) => default = default.max(Some(retention)),
             None => _ = streams.insert(path.name.clone(), retention),
         }
     }
+
     streams.retain(|_, retention| Some(*retention) != default);
     Retentions { default, streams }
 }
 
 fn recorded(paths: &[ConfiguredPath]) -> Option<BTreeSet<String>> {
     let is_reported = paths.iter().any(|path| path.record.is_some());
-    let read = paths.iter().filter(|path| path.record == Some(true) && path.record_format != "mpegts");
+    let read = paths
+        .iter()
+        .filter(|path| path.record == Some(true) && path.record_format != "mpegts");
     is_reported.then(|| read.map(|path| path.record_path.clone()).collect())
 }
 
@@ -169,17 +259,26 @@ fn is_local(time: &str) -> bool {
     !time.is_empty() && !time.ends_with('Z')
 }
 
-/// Determines which kinds of stream the configuration accepts. A configuration without paths accepts none.
+/// Determines which kinds of stream the configuration accepts. A configuration without paths
+/// accepts none.
 fn takes(paths: &[ConfiguredPath]) -> Option<AcceptedSources> {
-    let sources: Vec<(&ConfiguredPath, &str)> =
-        paths.iter().map(|path| Some((path, path.source.as_deref()?))).collect::<Option<_>>()?;
-    let asks = sources.iter().filter(|(path, _)| is_wildcard(&path.name)).filter_map(|(_, source)| port(source));
+    let sources: Vec<(&ConfiguredPath, &str)> = paths
+        .iter()
+        .map(|path| Some((path, path.source.as_deref()?)))
+        .collect::<Option<_>>()?;
+    let asks = sources
+        .iter()
+        .filter(|(path, _)| is_wildcard(&path.name))
+        .filter_map(|(_, source)| port(source));
     let asks: BTreeSet<u16> = asks.collect();
-    Some(AcceptedSources { publishers: sources.iter().any(|(_, source)| *source == "publisher"), resolver_ports: asks })
+    Some(AcceptedSources {
+        publishers: sources.iter().any(|(_, source)| *source == "publisher"),
+        resolver_ports: asks,
+    })
 }
 
-/// Extracts the port from a source such as `rtsp://user:password@127.0.0.1:8700/$G1`. The source is a template, so it
-/// may not be a valid URL.
+/// Extracts the port from a source such as `rtsp://user:password@127.0.0.1:8700/$G1`. The source is
+/// a template, so it may not be a valid URL.
 fn port(source: &str) -> Option<u16> {
     let (_, rest) = source.split_once("://")?;
     let host = rest.split('/').next()?.rsplit('@').next()?;
@@ -203,26 +302,34 @@ async fn read_all_pages<T>(
     id: impl Fn(&T) -> &String,
 ) -> Result<Option<Vec<T>>, ServerProblem> {
     'again: for _ in 0..MAX_ATTEMPTS {
-        let Some(first) = read_page(client, list, 0, &parse).await? else { return Ok(None) };
+        let Some(first) = read_page(client, list, 0, &parse).await? else {
+            return Ok(None);
+        };
         if first.page_count > MAX_PAGES {
             return Err(ServerProblem::UnexpectedResponse(format!(
                 "MediaMTX has {} {list}, which is more than this agent supports",
                 first.item_count
             )));
         }
+
         let mut items = first.items;
         for number in 1..first.page_count {
             let page = read_page(client, list, number, &parse).await?;
-            let Some(page) = page.filter(|page| page.item_count == first.item_count) else { continue 'again };
+            let Some(page) = page.filter(|page| page.item_count == first.item_count) else {
+                continue 'again;
+            };
             items.extend(page.items);
         }
+
         if items.len() != first.item_count
-            || first.page_count > 1 && items.iter().map(&id).collect::<HashSet<_>>().len() != items.len()
+            || first.page_count > 1
+                && items.iter().map(&id).collect::<HashSet<_>>().len() != items.len()
         {
             continue;
         }
         return Ok(Some(items));
     }
+
     Err(ServerProblem::UnexpectedResponse(format!(
         "the list of {list} was inconsistent in each of {MAX_ATTEMPTS} attempts"
     )))
@@ -235,20 +342,32 @@ async fn read_page<T>(
     parse: impl Fn(&[u8]) -> Parsed<T>,
 ) -> Result<Option<Page<Vec<T>>>, ServerProblem> {
     let path = format!("/v3/{list}/list?itemsPerPage={ITEMS_PER_PAGE}&page={number}");
-    let Some(body) = client.get(&path).await? else { return Ok(None) };
+    let Some(body) = client.get(&path).await? else {
+        return Ok(None);
+    };
+
     parse(body).map(Some).map_err(|e| {
         ServerProblem::UnexpectedResponse(match e.classify() {
-            Category::Eof => format!("truncated JSON in the list of {list} ({} bytes)", body.len()),
+            Category::Eof => format!(
+                "truncated JSON in the list of {list} ({} bytes)",
+                body.len()
+            ),
             Category::Data => {
-                format!("unexpected format in the list of {list} ({e}); this agent was tested with MediaMTX 1.20")
+                format!(
+                    "unexpected format in the list of {list} ({e}); this agent was tested with \
+                     MediaMTX 1.20"
+                )
             }
-            Category::Syntax | Category::Io => format!("invalid JSON in the list of {list} ({e}): {}", excerpt(body)),
+            Category::Syntax | Category::Io => format!(
+                "invalid JSON in the list of {list} ({e}): {}",
+                excerpt(body)
+            ),
         })
     })
 }
 
-/// A path as listed by v1.20.1. `ready`, `readyTime`, `bytesReceived` and `bytesSent` are the field names in older
-/// versions.
+/// A path as listed by v1.20.1. `ready`, `readyTime`, `bytesReceived` and `bytesSent` are the field
+/// names in older versions.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct RawPath<'a> {
@@ -259,8 +378,8 @@ struct RawPath<'a> {
     available_time: Option<Cow<'a, str>>,
     #[serde(borrow)]
     ready_time: Option<Cow<'a, str>>,
-    /// With `alwaysAvailable`, a path serves a placeholder video while its camera is disconnected. It is then available
-    /// but not online.
+    /// With `alwaysAvailable`, a path serves a placeholder video while its camera is disconnected.
+    /// It is then available but not online.
     online: Option<bool>,
     #[serde(borrow)]
     online_time: Option<Cow<'a, str>>,
@@ -334,10 +453,11 @@ struct RawInfo {
 #[serde(rename_all = "camelCase")]
 pub(super) struct ConfiguredPath {
     pub(super) name: String,
-    /// The value of `rpiCameraTextOverlay`, a setting that RTSP sources ignore. The agent uses it to label the camera
-    /// paths that it has added.
+    /// The value of `rpiCameraTextOverlay`, a setting that RTSP sources ignore. The agent uses it
+    /// to label the camera paths that it has added.
     ///
-    /// The next field, `range_start`, is the setting that the agent changes to make MediaMTX close a path.
+    /// The next field, `range_start`, is the setting that the agent changes to make MediaMTX close
+    /// a path.
     #[serde(rename = "rpiCameraTextOverlay", default)]
     mark: String,
     #[serde(rename = "rtspRangeStart", default)]
@@ -386,13 +506,30 @@ pub(super) fn is_wildcard(path: &str) -> bool {
 }
 
 /// Parses a page and converts each of its items with `item`.
-fn parse<'a, R: Deserialize<'a>, T>(body: &'a [u8], item: impl FnMut(R) -> serde_json::Result<T>) -> Parsed<T> {
+fn parse<'a, R: Deserialize<'a>, T>(
+    body: &'a [u8],
+    item: impl FnMut(R) -> serde_json::Result<T>,
+) -> Parsed<T> {
     // Validating UTF-8 once for the whole body is faster than validating each string.
-    let text = std::str::from_utf8(body).map_err(<serde_json::Error as serde::de::Error>::custom)?;
+    let text =
+        std::str::from_utf8(body).map_err(<serde_json::Error as serde::de::Error>::custom)?;
+
     // Go serializes an empty slice as `null`.
-    let Page::<Option<Vec<R>>> { item_count, page_count, items } = serde_json::from_str(text)?;
-    let items = items.unwrap_or_default().into_iter().map(item).collect::<Result<_, _>>()?;
-    Ok(Page { item_count, page_count, items })
+    let Page::<Option<Vec<R>>> {
+        item_count,
+        page_count,
+        items,
+    } = serde_json::from_str(text)?;
+    let items = items
+        .unwrap_or_default()
+        .into_iter()
+        .map(item)
+        .collect::<Result<_, _>>()?;
+    Ok(Page {
+        item_count,
+        page_count,
+        items,
+    })
 }
 
 fn parse_configured(body: &[u8]) -> Parsed<ConfiguredPath> {
@@ -405,12 +542,21 @@ fn parse_paths(body: &[u8]) -> Parsed<PathSample> {
         let since = rfc3339::parse(&time);
         let online_since = path.online_time.and_then(|time| rfc3339::parse(&time));
         Ok(PathSample {
-            available: required(path.available.or(path.ready), "available", "ready")? && path.online != Some(false),
+            available: required(path.available.or(path.ready), "available", "ready")?
+                && path.online != Some(false),
             available_since: since.max(online_since),
             has_local_time: is_local(&time),
             source: path.source.map(|source| source.kind).unwrap_or_default(),
-            inbound_bytes: required(path.inbound_bytes.or(path.bytes_received), "inboundBytes", "bytesReceived")?,
-            outbound_bytes: required(path.outbound_bytes.or(path.bytes_sent), "outboundBytes", "bytesSent")?,
+            inbound_bytes: required(
+                path.inbound_bytes.or(path.bytes_received),
+                "inboundBytes",
+                "bytesReceived",
+            )?,
+            outbound_bytes: required(
+                path.outbound_bytes.or(path.bytes_sent),
+                "outboundBytes",
+                "bytesSent",
+            )?,
             readers: path.readers.map_or(0, |readers| readers.len() as u32),
             name: path.name,
         })
@@ -432,16 +578,28 @@ fn parse_sessions(protocol: Protocol, body: &[u8]) -> Parsed<SessionSample> {
             path: session.path,
             query: session.query,
             remote: session.remote_addr,
-            inbound_bytes: session.inbound_bytes.or(session.bytes_received).unwrap_or_default(),
-            outbound_bytes: required(session.outbound_bytes.or(session.bytes_sent), "outboundBytes", "bytesSent")?,
-            discarded_packets: session.packets_discarded.or(session.frames_discarded).unwrap_or_default(),
+            inbound_bytes: session
+                .inbound_bytes
+                .or(session.bytes_received)
+                .unwrap_or_default(),
+            outbound_bytes: required(
+                session.outbound_bytes.or(session.bytes_sent),
+                "outboundBytes",
+                "bytesSent",
+            )?,
+            discarded_packets: session
+                .packets_discarded
+                .or(session.frames_discarded)
+                .unwrap_or_default(),
         })
     })
 }
 
 /// Returns the value of a required field that has a current and a deprecated name.
 fn required<T>(value: Option<T>, name: &str, old_name: &str) -> serde_json::Result<T> {
-    value.ok_or_else(|| serde::de::Error::custom(format!("missing field `{name}` (formerly `{old_name}`)")))
+    value.ok_or_else(|| {
+        serde::de::Error::custom(format!("missing field `{name}` (formerly `{old_name}`)"))
+    })
 }
 
 #[cfg(test)]

@@ -1,8 +1,9 @@
 //! Changes many camera paths at once by rewriting MediaMTX's configuration file.
 //!
-//! For each path that is added, changed or deleted through the API, MediaMTX revalidates *all* paths (`Conf.Validate`
-//! in `internal/conf/conf.go`, v1.20.1). Adding 600 cameras that way keeps a core busy for 20 s, whereas a file is
-//! loaded in one pass. Any changes that remain afterwards are made through the API.
+//! For each path that is added, changed or deleted through the API, MediaMTX revalidates *all*
+//! paths (`Conf.Validate` in `internal/conf/conf.go`, v1.20.1). Adding 600 cameras that way keeps a
+//! core busy for 20 s, whereas a file is loaded in one pass. Any changes that remain afterwards are
+//! made through the API.
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::PathBuf;
@@ -21,29 +22,36 @@ use crate::file::{RELOAD_COOLDOWN, accepts, replace_and_reload};
 
 /// The cost above which rewriting MediaMTX's file is faster than using its API.
 ///
-/// The cost is the number of changed paths times the total number of paths, and one unit takes about 0.1 ms. This
-/// threshold is therefore half a second, which allows for validating the file with a second MediaMTX.
+/// The cost is the number of changed paths times the total number of paths, and one unit takes
+/// about 0.1 ms. This threshold is therefore half a second, which allows for validating the file
+/// with a second MediaMTX.
 const FILE_THRESHOLD: usize = 5_000;
 
-/// The estimated number of path validations above which a warning recommends setting `mediamtx.file`. That much work
-/// takes several seconds through MediaMTX's API.
+/// The estimated number of path validations above which a warning recommends setting
+/// `mediamtx.file`. That much work takes several seconds through MediaMTX's API.
 const WARNING_THRESHOLD: usize = 10 * FILE_THRESHOLD;
 
-/// The names of all settings that the agent gives a camera's path, except its ownership label [`MARK_KEY`]. See
-/// `Camera::path_settings`.
-const SETTINGS: [&str; 6] =
-    ["source", "sourceOnDemand", "rtspTransport", "sourceFingerprint", "useAbsoluteTimestamp", "record"];
+/// The names of all settings that the agent gives a camera's path, except its ownership label
+/// [`MARK_KEY`]. See `Camera::path_settings`.
+const SETTINGS: [&str; 6] = [
+    "source",
+    "sourceOnDemand",
+    "rtspTransport",
+    "sourceFingerprint",
+    "useAbsoluteTimestamp",
+    "record",
+];
 
-/// How long to wait for MediaMTX to reload its file. MediaMTX starts reloading 10 ms after a change, but takes longer
-/// on a busy machine.
+/// How long to wait for MediaMTX to reload its file. MediaMTX starts reloading 10 ms after a
+/// change, but takes longer on a busy machine.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(5);
-/// The time that is added to the reload timeout for each camera. Giving up too early is costly, because the cameras are
-/// then added one by one through the API.
+/// The time that is added to the reload timeout for each camera. Giving up too early is costly,
+/// because the cameras are then added one by one through the API.
 const RELOAD_TIMEOUT_PER_CAMERA: Duration = Duration::from_millis(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Maps every path in MediaMTX's configuration to its value of [`MARK_KEY`], the setting that shows whether the agent
-/// added the path.
+/// Maps every path in MediaMTX's configuration to its value of [`MARK_KEY`], the setting that shows
+/// whether the agent added the path.
 pub(super) type Marks = HashMap<String, String>;
 
 #[derive(Debug)]
@@ -56,14 +64,18 @@ pub struct PathsByFile {
 }
 
 impl PathsByFile {
-    /// Creates a writer for the camera paths in `file`, MediaMTX's configuration file. `program` is the MediaMTX
-    /// executable that validates each new version.
+    /// Creates a writer for the camera paths in `file`, MediaMTX's configuration file. `program` is
+    /// the MediaMTX executable that validates each new version.
     pub const fn new(file: PathBuf, program: String) -> Self {
-        Self { file, program, failed_text: None }
+        Self {
+            file,
+            program,
+            failed_text: None,
+        }
     }
 
-    /// Applies the requested camera paths through the file, if that is faster than the API. Returns MediaMTX's
-    /// resulting paths, or `None` if nothing was changed.
+    /// Applies the requested camera paths through the file, if that is faster than the API. Returns
+    /// MediaMTX's resulting paths, or `None` if nothing was changed.
     pub(super) async fn apply(
         &mut self,
         mediamtx: &MediaMtx,
@@ -74,61 +86,103 @@ impl PathsByFile {
         if !is_quicker(desired, present) {
             return None;
         }
+
         let done = async {
             let text = self.text(mediamtx, desired, present).await?;
             if self.failed_text.as_ref() == Some(&text) {
                 return Ok(None);
             }
+
             let done = self.write(mediamtx, desired, &text).await;
             self.failed_text = done.is_err().then_some(text);
             done.inspect(|_| {
-                tracing::info!(changes, "updated the paths of pulled cameras through MediaMTX's configuration file")
+                tracing::info!(
+                    changes,
+                    "updated the paths of pulled cameras through MediaMTX's configuration file"
+                )
             })
             .map(Some)
         };
+
         done.await.unwrap_or_else(|error: anyhow::Error| {
             let why = format!("{error:#}");
             tracing::warn!(
                 changes,
                 why,
-                "cannot use the configuration file, updating the paths of pulled cameras one at a time, which is slow"
+                "cannot use the configuration file, updating the paths of pulled cameras one at \
+                 a time, which is slow"
             );
             None
         })
     }
 
     /// Returns the current file with its cameras replaced by the requested ones.
-    async fn text(&self, mediamtx: &MediaMtx, desired: &DesiredPulls, present: &Marks) -> anyhow::Result<String> {
-        let old = tokio::fs::read_to_string(&self.file).await.context("cannot read MediaMTX's configuration file")?;
-        ensure!(Document::is_rendered(&old), "MediaMTX's configuration file was not generated by mtxfleet");
-        let mut document = Document::parse(&old).map_err(anyhow::Error::msg)?.without_marked(MARK_KEY, MARK);
-        // When MediaMTX reloads its file, it discards all changes made through the API. Every path that is not one of
-        // the agent's cameras must therefore already be in the file. A reload also restores the paths that a drain has
-        // removed, and the agent then removes them again.
-        let others: BTreeSet<&str> =
-            present.iter().filter(|(_, mark)| !mark.starts_with(MARK)).map(|(name, _)| name.as_str()).collect();
+    async fn text(
+        &self,
+        mediamtx: &MediaMtx,
+        desired: &DesiredPulls,
+        present: &Marks,
+    ) -> anyhow::Result<String> {
+        let old = tokio::fs::read_to_string(&self.file)
+            .await
+            .context("cannot read MediaMTX's configuration file")?;
+        ensure!(
+            Document::is_rendered(&old),
+            "MediaMTX's configuration file was not generated by mtxfleet"
+        );
+
+        let mut document = Document::parse(&old)
+            .map_err(anyhow::Error::msg)?
+            .without_marked(MARK_KEY, MARK);
+
+        // When MediaMTX reloads its file, it discards all changes made through the API. Every path
+        // that is not one of the agent's cameras must therefore already be in the file. A reload
+        // also restores the paths that a drain has removed, and the agent then removes them again.
+        let others: BTreeSet<&str> = present
+            .iter()
+            .filter(|(_, mark)| !mark.starts_with(MARK))
+            .map(|(name, _)| name.as_str())
+            .collect();
         let in_file: BTreeSet<&str> = document.paths().collect();
         let lost: Vec<&&str> = others.difference(&in_file).collect();
         ensure!(
             lost.is_empty(),
-            "MediaMTX has paths that are neither in its configuration file nor in the camera inventory: {lost:?}"
+            "MediaMTX has paths that are neither in its configuration file nor in the camera \
+             inventory: {lost:?}"
         );
-        // A restarted MediaMTX connects to every camera in the file. Do not add cameras that accept only one
-        // connection, because another node may be pulling them by the time of that restart.
-        let cameras =
-            desired.pull.iter().filter(|camera| !camera.single_connection || is_ours(present, camera.name.as_str()));
-        document.add_paths(cameras.map(|camera| camera_path(camera))).map_err(anyhow::Error::msg)?;
-        document.add_paths(mediamtx.kept(&desired.keep).await?).map_err(anyhow::Error::msg)?;
+
+        // A restarted MediaMTX connects to every camera in the file. Do not add cameras that accept
+        // only one connection, because another node may be pulling them by the time of that
+        // restart.
+        let cameras = desired
+            .pull
+            .iter()
+            .filter(|camera| !camera.single_connection || is_ours(present, camera.name.as_str()));
+        document
+            .add_paths(cameras.map(|camera| camera_path(camera)))
+            .map_err(anyhow::Error::msg)?;
+        document
+            .add_paths(mediamtx.kept(&desired.keep).await?)
+            .map_err(anyhow::Error::msg)?;
+
         let heading = old.lines().take_while(|line| line.starts_with('#'));
         Ok(heading.map(|line| format!("{line}\n")).collect::<String>() + &document.to_string())
     }
 
-    async fn write(&self, mediamtx: &MediaMtx, desired: &DesiredPulls, text: &str) -> anyhow::Result<Marks> {
+    async fn write(
+        &self,
+        mediamtx: &MediaMtx,
+        desired: &DesiredPulls,
+        text: &str,
+    ) -> anyhow::Result<Marks> {
         // Validate first, because MediaMTX exits if its file is invalid.
         accepts(&self.program, text).await?;
         let cooldown = Arc::clone(&mediamtx.reload_cooldown).lock_owned().await;
-        let (file, text) = (self.file.clone(), text.to_owned());
-        // Force a reload even if the content is unchanged, because the API may have changed the paths since.
+        let file = self.file.clone();
+        let text = text.to_owned();
+
+        // Force a reload even if the content is unchanged, because the API may have changed the
+        // paths since.
         tokio::task::spawn_blocking(move || replace_and_reload(&file, &text))
             .await?
             .context("cannot write MediaMTX's configuration file")?;
@@ -136,6 +190,7 @@ impl PathsByFile {
             tokio::time::sleep(RELOAD_COOLDOWN).await;
             drop(cooldown);
         });
+
         let has_read = async {
             loop {
                 tokio::time::sleep(POLL_INTERVAL).await;
@@ -149,24 +204,32 @@ impl PathsByFile {
         };
         let timeout = RELOAD_TIMEOUT + RELOAD_TIMEOUT_PER_CAMERA * desired.pull.len() as u32;
         let has_read = tokio::time::timeout(timeout, has_read).await;
-        has_read.with_context(|| format!("MediaMTX did not reload its configuration file within {timeout:?}"))
+
+        has_read.with_context(|| {
+            format!("MediaMTX did not reload its configuration file within {timeout:?}")
+        })
     }
 }
 
 impl MediaMtx {
     /// Returns the current path settings of each camera in `cameras` for which MediaMTX has a path.
     ///
-    /// These paths may have been added only through the API. If a new configuration file has the same settings for
-    /// them, MediaMTX keeps them open.
+    /// These paths may have been added only through the API. If a new configuration file has the
+    /// same settings for them, MediaMTX keeps them open.
     ///
     /// # Errors
     ///
     /// The same as for [`Self::sample`].
-    pub async fn kept(&self, cameras: &BTreeSet<StreamName>) -> Result<Vec<(String, String)>, ServerProblem> {
+    pub async fn kept(
+        &self,
+        cameras: &BTreeSet<StreamName>,
+    ) -> Result<Vec<(String, String)>, ServerProblem> {
         if cameras.is_empty() {
             return Ok(Vec::new());
         }
-        let all = self.with_command_client(async |client: &mut Client| listing::settings(client).await).await?;
+        let all = self
+            .with_command_client(async |client: &mut Client| listing::settings(client).await)
+            .await?;
         let cameras: BTreeSet<&str> = cameras.iter().map(StreamName::as_str).collect();
         let kept = all.into_iter().filter(|(name, path)| {
             let mark = path.get(MARK_KEY).and_then(serde_json::Value::as_str);
@@ -176,6 +239,7 @@ impl MediaMtx {
             path.retain(|key, _| key == MARK_KEY || SETTINGS.contains(&key.as_str()));
             (name, serde_json::Value::Object(path).to_string())
         };
+
         Ok(kept.map(as_added).collect())
     }
 }
@@ -190,7 +254,8 @@ pub(super) fn takes_long(desired: &DesiredPulls, present: &Marks) -> bool {
     work(desired, present) >= WARNING_THRESHOLD
 }
 
-/// Estimates how many path validations MediaMTX would perform if the changes were made through the API.
+/// Estimates how many path validations MediaMTX would perform if the changes were made through the
+/// API.
 fn work(desired: &DesiredPulls, present: &Marks) -> usize {
     changes(desired, present) * usize::midpoint(present.len(), desired.pull.len())
 }
@@ -202,13 +267,23 @@ fn is_ours(present: &Marks, name: &str) -> bool {
 /// Returns the number of paths that the new file would add, change or remove.
 fn changes(desired: &DesiredPulls, present: &Marks) -> usize {
     let pulled = desired.pull.iter().map(|camera| &camera.name);
-    let wanted: BTreeSet<&str> = pulled.chain(&desired.keep).map(StreamName::as_str).collect();
-    let gone = present.keys().filter(|name| is_ours(present, name) && !wanted.contains(name.as_str())).count();
-    let added = desired.pull.iter().filter(|camera| match present.get(camera.name.as_str()) {
-        None => !camera.single_connection,
-        // The operator's own paths are never changed.
-        Some(mark) => parse_mark(mark).is_some_and(|(hash, _)| hash != camera.hash),
-    });
+    let wanted: BTreeSet<&str> = pulled
+        .chain(&desired.keep)
+        .map(StreamName::as_str)
+        .collect();
+    let gone = present
+        .keys()
+        .filter(|name| is_ours(present, name) && !wanted.contains(name.as_str()))
+        .count();
+    let added = desired
+        .pull
+        .iter()
+        .filter(|camera| match present.get(camera.name.as_str()) {
+            None => !camera.single_connection,
+            // The operator's own paths are never changed.
+            Some(mark) => parse_mark(mark).is_some_and(|(hash, _)| hash != camera.hash),
+        });
+
     gone + added.count()
 }
 
@@ -224,35 +299,78 @@ mod tests {
     #[tokio::test]
     async fn camera_with_an_invalid_entry_is_kept_unchanged_in_the_file() {
         let what = "many cameras and one invalid inventory entry, on the real MediaMTX";
-        let Some(server) = RealServer::start(what, "paths:\n  all_others:\n").await else { return };
+        let Some(server) = RealServer::start(what, "paths:\n  all_others:\n").await else {
+            return;
+        };
+
         let api = format!("http://{}", server.api).parse().expect("a URL");
-        let settings = MediaMtxSettings { api, credentials: None, timeout: Duration::from_secs(10) };
+        let settings = MediaMtxSettings {
+            api,
+            credentials: None,
+            timeout: Duration::from_secs(10),
+        };
         let mediamtx = MediaMtx::new(settings).expect("valid");
         let entry = |n: usize| {
-            let more = format!("fingerprint = \"{}\"\nabsolute_timestamp = true\nrecord = false\n", "ab".repeat(32));
+            let more = format!(
+                "fingerprint = \"{}\"\nabsolute_timestamp = true\nrecord = false\n",
+                "ab".repeat(32)
+            );
             format!("[[camera]]\nname = \"cam{n}\"\nurl = \"rtsps://127.0.0.1:1/{n}\"\n{more}")
         };
+
         let inventory: String = (0..200).map(entry).collect();
-        let inventory = Inventory::parse(&inventory, "cameras.toml", &ClusterKey::new([7; 32])).expect("valid");
+        let inventory =
+            Inventory::parse(&inventory, "cameras.toml", &ClusterKey::new([7; 32])).expect("valid");
         let mut pull: Vec<_> = inventory.cameras.into_values().collect();
         let wrong = pull.remove(0);
+
         // This camera was added through the API, so it is not in the file.
         let (name, settings) = camera_path(&wrong);
-        mediamtx.put_path("add", &wrong.name, &settings).await.expect("a response");
-        wait_for("the path to be listed", async || mediamtx.marks().await.is_ok_and(|paths| paths.contains_key(&name)))
-            .await;
+        mediamtx
+            .put_path("add", &wrong.name, &settings)
+            .await
+            .expect("a response");
+        wait_for("the path to be listed", async || {
+            mediamtx
+                .marks()
+                .await
+                .is_ok_and(|paths| paths.contains_key(&name))
+        })
+        .await;
 
         let present = mediamtx.marks().await.expect("a response");
-        let desired = DesiredPulls { pull, keep: [wrong.name.clone()].into(), ..DesiredPulls::default() };
+        let desired = DesiredPulls {
+            pull,
+            keep: [wrong.name.clone()].into(),
+            ..DesiredPulls::default()
+        };
         assert!(is_quicker(&desired, &present));
+
         let folder = tempfile::tempdir().expect("create a temporary directory");
         let file = folder.path().join("mediamtx.yml");
-        std::fs::write(&file, "# Ingestion node of mtxfleet, rendered\npaths:\n  all_others:\n").expect("written");
-        let text = PathsByFile::new(file, String::new()).text(&mediamtx, &desired, &present).await.expect("a file");
-        let cameras = Document::parse(&text).expect("valid").marked(MARK_KEY, MARK);
+        std::fs::write(
+            &file,
+            "# Ingestion node of mtxfleet, rendered\npaths:\n  all_others:\n",
+        )
+        .expect("written");
+
+        let text = PathsByFile::new(file, String::new())
+            .text(&mediamtx, &desired, &present)
+            .await
+            .expect("a file");
+        let cameras = Document::parse(&text)
+            .expect("valid")
+            .marked(MARK_KEY, MARK);
         assert_eq!(cameras.len(), 200);
-        let (_, kept) = cameras.iter().find(|(camera, _)| *camera == name).expect("the camera should be in the file");
+
+        let (_, kept) = cameras
+            .iter()
+            .find(|(camera, _)| *camera == name)
+            .expect("the camera should be in the file");
         let [kept, before] = [kept, &settings].map(|text| Document::parse(text).expect("valid"));
-        assert!(kept.has_settings_of(&before), "MediaMTX would close the path, because {kept} differs from {before}");
+        assert!(
+            kept.has_settings_of(&before),
+            "MediaMTX would close the path, because {kept} differs from {before}"
+        );
     }
 }

@@ -16,19 +16,20 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How often the session counts are checked between full polls.
 const COUNT_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// For every this many paths, one regular poll is skipped between two polls. This saves CPU, because polling a thousand
-/// paths takes 10 ms of CPU time.
+/// For every this many paths, one regular poll is skipped between two polls. This saves CPU,
+/// because polling a thousand paths takes 10 ms of CPU time.
 const PATHS_PER_SKIPPED_POLL: usize = 200;
 const MAX_SKIPPED_POLLS: usize = 2;
-/// The maximum interval between polls. A node's metrics count as stale after 10 s, and three intervals must fit into
-/// that time.
+/// The maximum interval between polls. A node's metrics count as stale after 10 s, and three
+/// intervals must fit into that time.
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(3);
 
-/// Polls MediaMTX until the receiver of `samples` is dropped. Run this in its own task, so that a hung MediaMTX blocks
-/// nothing else.
+/// Polls MediaMTX until the receiver of `samples` is dropped. Run this in its own task, so that a
+/// hung MediaMTX blocks nothing else.
 ///
-/// While `check_counts` returns true, a change in the session counts triggers an immediate poll. Autoscaling depends on
-/// that quick reaction, and so do the viewers of a camera that has just disconnected.
+/// While `check_counts` returns true, a change in the session counts triggers an immediate poll.
+/// Autoscaling depends on that quick reaction, and so do the viewers of a camera that has just
+/// disconnected.
 pub async fn poll_server(
     mediamtx: Arc<MediaMtx>,
     clock: Clock,
@@ -38,9 +39,10 @@ pub async fn poll_server(
     samples: mpsc::Sender<Result<ServerSample, ServerProblem>>,
 ) {
     let mut starts = mediamtx.starts.subscribe();
-    // Another caller may already have polled MediaMTX, in which case its start was signalled before this subscription.
-    // Treat MediaMTX as newly started anyway.
+    // Another caller may already have polled MediaMTX, in which case its start was signalled before
+    // this subscription. Treat MediaMTX as newly started anyway.
     starts.mark_changed();
+
     loop {
         let every = match *pace.borrow_and_update() {
             Pace::Normal => every.min(MAX_POLL_INTERVAL),
@@ -48,6 +50,7 @@ pub async fn poll_server(
         };
         let mut interval = tokio::time::interval(every);
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         // Poll twice after a count change, because a new session takes a moment to start reading.
         let mut again = false;
         let mut polls_to_skip = 0;
@@ -69,13 +72,17 @@ pub async fn poll_server(
                     again = !again;
                 }
             }
+
             let sample = mediamtx.sample(&clock).await;
-            polls_to_skip =
-                sample.as_ref().map_or(0, |seen| (seen.paths.len() / PATHS_PER_SKIPPED_POLL).min(MAX_SKIPPED_POLLS));
+            polls_to_skip = sample.as_ref().map_or(0, |seen| {
+                (seen.paths.len() / PATHS_PER_SKIPPED_POLL).min(MAX_SKIPPED_POLLS)
+            });
+
             let responded = sample.is_ok();
             if samples.send(sample).await.is_err() {
                 return;
             }
+
             if responded && starts.has_changed().unwrap_or(false) {
                 starts.mark_unchanged();
                 let mediamtx = Arc::clone(&mediamtx);

@@ -1,5 +1,5 @@
-//! Helpers for recording files: reading a segment's header, and asking MediaMTX to delete segments that have been
-//! archived.
+//! Helpers for recording files: reading a segment's header, and asking MediaMTX to delete segments
+//! that have been archived.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -18,26 +18,37 @@ use super::{MediaMtx, ServerProblem};
 /// The size of the first read. Most segment headers fit into it.
 const SHORT_HEAD: u64 = 4 << 10;
 
-/// For each configured path, whether the agent may delete its recordings. The agent may do so only if the path's
-/// retention is [`ARCHIVE_BUFFER`], the default with an archive. Any other retention was set by an operator.
+/// For each configured path, whether the agent may delete its recordings. The agent may do so only
+/// if the path's retention is [`ARCHIVE_BUFFER`], the default with an archive. Any other retention
+/// was set by an operator.
 #[derive(Debug, Clone, Default)]
 pub struct Deletable(BTreeMap<String, bool>);
 
 impl Deletable {
-    /// Whether the agent may delete this stream's recordings. As in MediaMTX, a path for this exact stream takes
-    /// precedence. Without one, every wildcard path must allow deletion, because this code does not evaluate regular
-    /// expressions.
+    /// Whether the agent may delete this stream's recordings. As in MediaMTX, a path for this exact
+    /// stream takes precedence. Without one, every wildcard path must allow deletion, because this
+    /// code does not evaluate regular expressions.
     pub fn has(&self, stream: &StreamName) -> bool {
         let is_general = |name: &str| is_wildcard(name) && overridden_stream(name).is_none();
-        let mut general = self.0.iter().filter(|(name, _)| is_general(name)).map(|(_, is_ours)| *is_ours).peekable();
+        let mut general = self
+            .0
+            .iter()
+            .filter(|(name, _)| is_general(name))
+            .map(|(_, is_ours)| *is_ours)
+            .peekable();
         let by_general = || general.peek().is_some() && general.all(|is_ours| is_ours);
-        self.0.get(stream.as_str()).or(self.0.get(&override_path(stream.as_str()))).copied().unwrap_or_else(by_general)
+        self.0
+            .get(stream.as_str())
+            .or(self.0.get(&override_path(stream.as_str())))
+            .copied()
+            .unwrap_or_else(by_general)
     }
 }
 
 /// Reads a segment file's header, and returns it with the bytes before the first fragment.
 pub fn head(path: &Path) -> io::Result<Option<(Head, Vec<u8>)>> {
-    let (mut file, mut bytes) = (File::open(path)?, Vec::new());
+    let mut file = File::open(path)?;
+    let mut bytes = Vec::new();
     for limit in [SHORT_HEAD, MAX_HEAD_BYTES as u64 - SHORT_HEAD] {
         (&mut file).take(limit).read_to_end(&mut bytes)?;
         if let Some(head) = Head::parse(&bytes) {
@@ -64,7 +75,8 @@ impl MediaMtx {
                 .map(|path| {
                     (
                         path.name,
-                        Retention::of_mediamtx(&path.record_delete_after) == Some(Retention::For(ARCHIVE_BUFFER)),
+                        Retention::of_mediamtx(&path.record_delete_after)
+                            == Some(Retention::For(ARCHIVE_BUFFER)),
                     )
                 })
                 .collect(),
@@ -75,16 +87,21 @@ impl MediaMtx {
     ///
     /// # Errors
     /// The same as for [`MediaMtx::sample`]. Also fails if the segment no longer exists.
-    pub async fn delete_recorded(&self, stream: &StreamName, file: &str) -> Result<(), ServerProblem> {
-        let start = start_of(file)
-            .ok_or_else(|| ServerProblem::UnexpectedResponse(format!("{file} is not the name of a recording")))?;
+    pub async fn delete_recorded(
+        &self,
+        stream: &StreamName,
+        file: &str,
+    ) -> Result<(), ServerProblem> {
+        let start = start_of(file).ok_or_else(|| {
+            ServerProblem::UnexpectedResponse(format!("{file} is not the name of a recording"))
+        })?;
         let path = format!("/v3/recordings/deletesegment?path={stream}&start={start}");
         self.request(Method::DELETE, path, "").await.map(drop)
     }
 }
 
-/// Converts `2026-10-25_02-59-30-123456.mp4` to `2026-10-25T02:59:30.123456Z`. The `Z` is safe even if the name is in
-/// local time, because MediaMTX's API uses the digits as given to find the file.
+/// Converts `2026-10-25_02-59-30-123456.mp4` to `2026-10-25T02:59:30.123456Z`. The `Z` is safe even
+/// if the name is in local time, because MediaMTX's API uses the digits as given to find the file.
 fn start_of(file: &str) -> Option<String> {
     let (date, time) = file.strip_suffix(".mp4")?.split_once('_')?;
     let [hour, minute, second, micros] = time.split('-').collect::<Vec<_>>().try_into().ok()?;
@@ -98,17 +115,27 @@ mod tests {
     #[test]
     fn recordings_with_a_custom_retention_are_not_deletable() {
         let deletable = |paths: &[(&str, bool)]| {
-            Deletable(paths.iter().map(|(name, is_ours)| ((*name).to_owned(), *is_ours)).collect())
+            Deletable(
+                paths
+                    .iter()
+                    .map(|(name, is_ours)| ((*name).to_owned(), *is_ours))
+                    .collect(),
+            )
         };
         for (paths, own, other) in [
             (&[("all_others", true)][..], true, true),
             (&[("all_others", false)], false, false),
             (&[("all_others", true), ("cam1", false)], false, true),
-            (&[("all_others", true), ("~^site/", false), ("cam1", true)], true, false),
+            (
+                &[("all_others", true), ("~^site/", false), ("cam1", true)],
+                true,
+                false,
+            ),
             (&[("all_others", true), ("~^(?:cam1)$", false)], false, true),
             (&[], false, false),
         ] {
-            let found = ["cam1", "cam2"].map(|name| deletable(paths).has(&StreamName::new(name).expect("valid")));
+            let found = ["cam1", "cam2"]
+                .map(|name| deletable(paths).has(&StreamName::new(name).expect("valid")));
             assert_eq!(found, [own, other], "{paths:?}");
         }
     }

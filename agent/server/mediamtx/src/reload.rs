@@ -1,4 +1,5 @@
-//! Replaces MediaMTX's configuration file at a time when MediaMTX will notice it, and waits for the reload.
+//! Replaces MediaMTX's configuration file at a time when MediaMTX will notice it, and waits for the
+//! reload.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,13 +11,13 @@ use crate::file::RELOAD_COOLDOWN;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The timeout for reading MediaMTX's settings before its configuration file is replaced. It is short because an
-/// unresponsive MediaMTX must not delay the file that may repair it.
+/// The timeout for reading MediaMTX's settings before its configuration file is replaced. It is
+/// short because an unresponsive MediaMTX must not delay the file that may repair it.
 const FIRST_POLL_TIMEOUT: Duration = Duration::from_millis(250);
 
 impl MediaMtx {
-    /// Runs `write`, which replaces the file, and waits until MediaMTX's global settings show that it has reloaded. If
-    /// they stay the same, this waits for [`RELOAD_COOLDOWN`].
+    /// Runs `write`, which replaces the file, and waits until MediaMTX's global settings show that
+    /// it has reloaded. If they stay the same, this waits for [`RELOAD_COOLDOWN`].
     ///
     /// # Errors
     /// Fails if `write` fails.
@@ -25,27 +26,38 @@ impl MediaMtx {
         write: impl FnOnce() -> anyhow::Result<T> + Send + 'static,
     ) -> anyhow::Result<T> {
         let cooldown = Arc::clone(&self.reload_cooldown).lock_owned().await;
-        let before = tokio::time::timeout(FIRST_POLL_TIMEOUT, self.global_settings()).await.ok().flatten();
+        let before = tokio::time::timeout(FIRST_POLL_TIMEOUT, self.global_settings())
+            .await
+            .ok()
+            .flatten();
         let written = tokio::task::spawn_blocking(write).await??;
         tokio::spawn(async move {
             tokio::time::sleep(RELOAD_COOLDOWN).await;
             drop(cooldown);
         });
+
         let has_reloaded = async {
             loop {
                 tokio::time::sleep(POLL_INTERVAL).await;
                 if let Some(before) = &before
-                    && self.global_settings().await.is_some_and(|now| now != *before)
+                    && self
+                        .global_settings()
+                        .await
+                        .is_some_and(|now| now != *before)
                 {
                     return;
                 }
             }
         };
+
         _ = tokio::time::timeout(RELOAD_COOLDOWN, has_reloaded).await;
         Ok(written)
     }
 
     async fn global_settings(&self) -> Option<String> {
-        self.request(Method::GET, "/v3/config/global/get".to_owned(), "").await.ok().flatten()
+        self.request(Method::GET, "/v3/config/global/get".to_owned(), "")
+            .await
+            .ok()
+            .flatten()
     }
 }

@@ -1,5 +1,5 @@
-//! An RTSP 1.0 reader (RFC 2326) that keeps one stream open. It sets up every track over interleaved TCP and discards
-//! the data without parsing it.
+//! An RTSP 1.0 reader (RFC 2326) that keeps one stream open. It sets up every track over
+//! interleaved TCP and discards the data without parsing it.
 //!
 //! ```text
 //! DESCRIBE -> SETUP of each track -> PLAY -> discard data, with a keep-alive every 20 s -> TEARDOWN
@@ -20,19 +20,20 @@ use tokio::time::{Instant, MissedTickBehavior, timeout};
 use super::WarmerSettings;
 use super::rtsp::{Connection, Response, WHOLE_STREAM};
 
-/// The timeout for opening a stream. MediaMTX may keep a reader of an on-demand path waiting for 10 s
-/// (`sourceOnDemandStartTimeout`), and the rest is a margin for the handshake.
+/// The timeout for opening a stream. MediaMTX may keep a reader of an on-demand path waiting for
+/// 10 s (`sourceOnDemandStartTimeout`), and the rest is a margin for the handshake.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(12);
 
-/// The interval between keep-alive requests. MediaMTX closes a connection that is idle for 60 s, which also ends its
-/// RTSP session.
+/// The interval between keep-alive requests. MediaMTX closes a connection that is idle for 60 s,
+/// which also ends its RTSP session.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(20);
 
 /// The stream is reopened if no data arrives for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Received data is discarded at this interval. Reading every packet would wake the agent hundreds of times per second
-/// per stream. The kernel buffers at least 128 KiB, which is enough for 20 Mbit/s.
+/// Received data is discarded at this interval. Reading every packet would wake the agent hundreds
+/// of times per second per stream. The kernel buffers at least 128 KiB, which is enough for 20
+/// Mbit/s.
 const DISCARD_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Streams with more tracks than this are not opened.
@@ -50,40 +51,75 @@ pub(super) struct WarmReader {
     rtsp: Connection<TcpStream>,
     /// The aggregate URL of the stream.
     aggregate: String,
-    /// The `Session` header line for each request. Like `authorization`, it is empty if there is none.
+    /// The `Session` header line for each request. Like `authorization`, it is empty if there is
+    /// none.
     session: String,
     authorization: String,
 }
 
 impl WarmReader {
-    pub(super) async fn open(settings: &WarmerSettings, stream: &StreamName) -> anyhow::Result<Self> {
+    pub(super) async fn open(
+        settings: &WarmerSettings,
+        stream: &StreamName,
+    ) -> anyhow::Result<Self> {
         let opened = timeout(OPEN_TIMEOUT, Self::open_without_timeout(settings, stream)).await;
         opened.map_err(|_| anyhow!("the stream did not open within {OPEN_TIMEOUT:?}"))?
     }
 
-    async fn open_without_timeout(settings: &WarmerSettings, stream: &StreamName) -> anyhow::Result<Self> {
-        let WarmerSettings { rtsp, node, credentials, .. } = settings;
-        let connection = connect(settings).await.with_context(|| format!("cannot connect to {rtsp}"))?;
+    async fn open_without_timeout(
+        settings: &WarmerSettings,
+        stream: &StreamName,
+    ) -> anyhow::Result<Self> {
+        let WarmerSettings {
+            rtsp,
+            node,
+            credentials,
+            ..
+        } = settings;
+        let connection = connect(settings)
+            .await
+            .with_context(|| format!("cannot connect to {rtsp}"))?;
         connection.set_nodelay(true)?;
-        let login = credentials.as_ref().map(|login| format!("Authorization: {}\r\n", login.basic()));
+
+        let login = credentials
+            .as_ref()
+            .map(|login| format!("Authorization: {}\r\n", login.basic()));
         let mut reader = Self {
             rtsp: Connection::new(connection),
             aggregate: format!("rtsp://{rtsp}/{stream}?warm={node}"),
             session: String::new(),
             authorization: login.unwrap_or_default(),
         };
-        let description = reader.request("DESCRIBE", WHOLE_STREAM, "Accept: application/sdp\r\n").await?;
+        let description = reader
+            .request("DESCRIBE", WHOLE_STREAM, "Accept: application/sdp\r\n")
+            .await?;
+
         if let Some(base) = description.header("Content-Base") {
             reader.aggregate = sendable(base)?.to_owned();
         }
         for (track, control) in track_controls(&description.body)?.iter().enumerate() {
-            let transport = format!("Transport: RTP/AVP/TCP;unicast;interleaved={}-{}\r\n", 2 * track, 2 * track + 1);
-            if let Some(session) = reader.request("SETUP", control, &transport).await?.session() {
+            let transport = format!(
+                "Transport: RTP/AVP/TCP;unicast;interleaved={}-{}\r\n",
+                2 * track,
+                2 * track + 1
+            );
+            if let Some(session) = reader
+                .request("SETUP", control, &transport)
+                .await?
+                .session()
+            {
                 reader.session = format!("Session: {}\r\n", sendable(session)?);
             }
         }
-        ensure!(!reader.session.is_empty(), "the SETUP response has no session");
-        reader.request("PLAY", WHOLE_STREAM, "Range: npt=0-\r\n").await?;
+
+        ensure!(
+            !reader.session.is_empty(),
+            "the SETUP response has no session"
+        );
+
+        reader
+            .request("PLAY", WHOLE_STREAM, "Range: npt=0-\r\n")
+            .await?;
         Ok(reader)
     }
 
@@ -100,7 +136,8 @@ impl WarmReader {
     }
 
     async fn discard_forever(&mut self) -> anyhow::Result<()> {
-        let mut keep_alive = tokio::time::interval_at(Instant::now() + KEEP_ALIVE_INTERVAL, KEEP_ALIVE_INTERVAL);
+        let mut keep_alive =
+            tokio::time::interval_at(Instant::now() + KEEP_ALIVE_INTERVAL, KEEP_ALIVE_INTERVAL);
         keep_alive.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut last_byte = Instant::now();
         loop {
@@ -120,15 +157,30 @@ impl WarmReader {
 
     /// Sends a request after PLAY. The response arrives among the media and is discarded with it.
     async fn send(&mut self, method: &str) -> io::Result<()> {
-        self.rtsp.send(method, &self.aggregate, &format!("{}{}", self.session, self.authorization)).await
+        self.rtsp
+            .send(
+                method,
+                &self.aggregate,
+                &format!("{}{}", self.session, self.authorization),
+            )
+            .await
     }
 
-    /// Sends a request for the track with this `control`, or for the [`WHOLE_STREAM`], and checks the response status.
-    async fn request(&mut self, method: &str, control: &str, more: &str) -> anyhow::Result<Response> {
-        let (url, headers) =
-            (track_url(&self.aggregate, control), format!("{}{}{more}", self.session, self.authorization));
-        let answer =
-            self.rtsp.request(method, &url, &headers).await.with_context(|| format!("no response to {method}"))?;
+    /// Sends a request for the track with this `control`, or for the [`WHOLE_STREAM`], and checks
+    /// the response status.
+    async fn request(
+        &mut self,
+        method: &str,
+        control: &str,
+        more: &str,
+    ) -> anyhow::Result<Response> {
+        let url = track_url(&self.aggregate, control);
+        let headers = format!("{}{}{more}", self.session, self.authorization);
+        let answer = self
+            .rtsp
+            .request(method, &url, &headers)
+            .await
+            .with_context(|| format!("no response to {method}"))?;
         let hint = match answer.status {
             200 => return Ok(answer),
             401 => {
@@ -139,47 +191,70 @@ impl WarmReader {
             461 => ": allow tcp in rtspTransports",
             _ => "",
         };
+
         bail!("{method} failed with status {}{hint}", answer.status)
     }
 }
 
-/// Connects with TLS if the server currently requires it. This can change when MediaMTX restarts with a different file.
-async fn connect(WarmerSettings { rtsp, tls_only_at, .. }: &WarmerSettings) -> io::Result<TcpStream> {
-    let port @ 1.. = tls_only_at.load(Ordering::Relaxed) else { return TcpStream::connect(rtsp).await };
-    let host = rtsp.rsplit_once(':').map_or(rtsp.as_str(), |(host, _)| host);
+/// Connects with TLS if the server currently requires it. This can change when MediaMTX restarts
+/// with a different file.
+async fn connect(
+    WarmerSettings {
+        rtsp, tls_only_at, ..
+    }: &WarmerSettings,
+) -> io::Result<TcpStream> {
+    let port @ 1.. = tls_only_at.load(Ordering::Relaxed) else {
+        return TcpStream::connect(rtsp).await;
+    };
+    let host = rtsp
+        .rsplit_once(':')
+        .map_or(rtsp.as_str(), |(host, _)| host);
     let tls = Tls::of_this_machine().map_err(io::Error::other)?;
     TcpStream::connect(tls.tunnel(host, port).await?).await
 }
 
-/// Validates a value from a response before it is used in a request. A line break or space could otherwise inject
-/// another request.
+/// Validates a value from a response before it is used in a request. A line break or space could
+/// otherwise inject another request.
 fn sendable(text: &str) -> anyhow::Result<&str> {
     let fits = (1..=1024).contains(&text.len()) && text.bytes().all(|b| b.is_ascii_graphic());
-    ensure!(fits, "a header or control attribute in the response is not safe to send back");
+    ensure!(
+        fits,
+        "a header or control attribute in the response is not safe to send back"
+    );
     Ok(text)
 }
 
 /// Returns the `a=control` value of each `m=` section (RFC 2326, appendix C.1.1).
 fn track_controls(sdp: &[u8]) -> anyhow::Result<Vec<String>> {
-    // Decode lossily, because cameras put Latin-1 or GBK names in the SDP and MediaMTX passes them on. Control values
-    // are ASCII.
+    // Decode lossily, because cameras put Latin-1 or GBK names in the SDP and MediaMTX passes them
+    // on. Control values are ASCII.
     let sdp = String::from_utf8_lossy(sdp);
     let mut controls: Vec<Option<&str>> = Vec::new();
     for line in sdp.lines().map(str::trim_end) {
         if line.starts_with("m=") {
             controls.push(None);
-        } else if let (Some(control), Some(track)) = (line.strip_prefix("a=control:"), controls.last_mut()) {
+        } else if let (Some(control), Some(track)) =
+            (line.strip_prefix("a=control:"), controls.last_mut())
+        {
             *track = Some(control);
         }
     }
-    ensure!((1..=MAX_TRACKS).contains(&controls.len()), "the SDP has no tracks or too many");
+
+    ensure!(
+        (1..=MAX_TRACKS).contains(&controls.len()),
+        "the SDP has no tracks or too many"
+    );
+
     controls
         .into_iter()
-        .map(|control| Ok(sendable(control.context("a track has no control attribute")?)?.to_owned()))
+        .map(|control| {
+            Ok(sendable(control.context("a track has no control attribute")?)?.to_owned())
+        })
         .collect()
 }
 
-/// Empties the socket's receive buffer. The number of reads is limited, so that one fast stream cannot stall the agent.
+/// Empties the socket's receive buffer. The number of reads is limited, so that one fast stream
+/// cannot stall the agent.
 fn discard(stream: &TcpStream) -> anyhow::Result<usize> {
     SCRAP_BUFFER.with_borrow_mut(|scrap| {
         scrap.resize(DISCARD_BUFFER_BYTES, 0);
@@ -198,6 +273,7 @@ fn discard(stream: &TcpStream) -> anyhow::Result<usize> {
                 Err(e) => return Err(e.into()),
             }
         }
+
         Ok(bytes)
     })
 }
@@ -221,16 +297,27 @@ mod tests {
             b"v=0\r\n",
             b"m=video 0 RTP/AVP 96\r\na=control:\xff\r\n",
         ] {
-            assert!(track_controls(sdp).is_err(), "{}", String::from_utf8_lossy(sdp));
+            assert!(
+                track_controls(sdp).is_err(),
+                "{}",
+                String::from_utf8_lossy(sdp)
+            );
         }
+
         assert!(track_controls("m=a\n".repeat(17).as_bytes()).is_err());
     }
 
     #[test]
     fn track_is_appended_after_the_query() {
         // MediaMTX treats everything before `/trackID=` as the path and query.
-        assert_eq!(track_url("rtsp://h:1/cam1?warm=n1/", "trackID=0"), "rtsp://h:1/cam1?warm=n1/trackID=0");
-        assert_eq!(track_url("rtsp://h:1/cam1", "rtsp://h:1/cam1/a"), "rtsp://h:1/cam1/a");
+        assert_eq!(
+            track_url("rtsp://h:1/cam1?warm=n1/", "trackID=0"),
+            "rtsp://h:1/cam1?warm=n1/trackID=0"
+        );
+        assert_eq!(
+            track_url("rtsp://h:1/cam1", "rtsp://h:1/cam1/a"),
+            "rtsp://h:1/cam1/a"
+        );
         assert_eq!(track_url("rtsp://h:1/cam1/", "*"), "rtsp://h:1/cam1/");
     }
 }

@@ -1,5 +1,5 @@
-//! Keeps streams open by reading them from this node's MediaMTX. A reader that moves here from a draining node then
-//! does not have to wait for a keyframe.
+//! Keeps streams open by reading them from this node's MediaMTX. A reader that moves here from a
+//! draining node then does not have to wait for a keyframe.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -13,7 +13,8 @@ use mtxfleet_wire::{Backoff, NodeId, StreamName};
 use super::Credentials;
 use super::warm_reader::WarmReader;
 
-/// Limits how many streams are being opened at once, because all of them reopen after MediaMTX restarts.
+/// Limits how many streams are being opened at once, because all of them reopen after MediaMTX
+/// restarts.
 const MAX_CONCURRENT_OPENS: usize = 16;
 
 /// The delay after a failure. It doubles with each failure, up to [`MAX_BACKOFF`].
@@ -24,11 +25,13 @@ const MAX_BACKOFF: Duration = Duration::from_secs(10);
 pub struct WarmerSettings {
     /// The `host:port` of this node's RTSP server.
     pub rtsp: String,
-    /// The RTSPS port if the server accepts only TLS, otherwise 0. See [`super::MediaMtx::tls_only_at`].
+    /// The RTSPS port if the server accepts only TLS, otherwise 0. See
+    /// [`super::MediaMtx::tls_only_at`].
     pub tls_only_at: Arc<AtomicU16>,
     /// The fleet's credentials, which may read every path.
     pub credentials: Option<Credentials>,
-    /// This node's ID. The readers that keep streams open identify themselves to MediaMTX with the query `warm=NODE`.
+    /// This node's ID. The readers that keep streams open identify themselves to MediaMTX with the
+    /// query `warm=NODE`.
     pub node: NodeId,
     /// The maximum number of streams kept open. Further ones are ignored.
     pub max: usize,
@@ -45,11 +48,15 @@ pub struct Warmer {
 
 impl Warmer {
     pub fn new(settings: WarmerSettings) -> Self {
-        Self { settings, kept: HashMap::new(), opening: Arc::new(Semaphore::new(MAX_CONCURRENT_OPENS)) }
+        Self {
+            settings,
+            kept: HashMap::new(),
+            opening: Arc::new(Semaphore::new(MAX_CONCURRENT_OPENS)),
+        }
     }
 
-    /// Replaces the set of streams to keep open. Streams that are already open stay connected. Must be called within a
-    /// tokio runtime.
+    /// Replaces the set of streams to keep open. Streams that are already open stay connected. Must
+    /// be called within a tokio runtime.
     pub fn set(&mut self, mut wanted: Vec<StreamName>) {
         wanted.sort_unstable();
         wanted.dedup();
@@ -61,11 +68,18 @@ impl Warmer {
             );
             wanted.truncate(self.settings.max);
         }
-        self.kept.retain(|stream, _| wanted.binary_search(stream).is_ok());
+
+        self.kept
+            .retain(|stream, _| wanted.binary_search(stream).is_ok());
         for stream in wanted {
             self.kept.entry(stream).or_insert_with_key(|stream| {
                 let (stop, stopped) = oneshot::channel();
-                tokio::spawn(keep_warm(self.settings.clone(), stream.clone(), stopped, Arc::clone(&self.opening)));
+                tokio::spawn(keep_warm(
+                    self.settings.clone(),
+                    stream.clone(),
+                    stopped,
+                    Arc::clone(&self.opening),
+                ));
                 stop
             });
         }
@@ -93,11 +107,14 @@ async fn keep_warm(
         let broke = match opened {
             Ok(reader) => {
                 backoff.reset();
-                let Err(broke) = reader.keep_open(&mut stop).await else { return };
+                let Err(broke) = reader.keep_open(&mut stop).await else {
+                    return;
+                };
                 broke
             }
             Err(refused) => refused,
         };
+
         let error = format!("{broke:#}");
         let pause = backoff.fail();
         if backoff.failures() == 1 {
@@ -105,6 +122,7 @@ async fn keep_warm(
         } else {
             tracing::debug!(%stream, %error, again_in = ?pause, "still cannot keep stream warm");
         }
+
         tokio::select! {
             _ = &mut stop => return,
             () = tokio::time::sleep(pause) => {}

@@ -1,5 +1,5 @@
-//! Serves one connection to the resolver. It parses each request, looks up the stream's owner, and redirects, relays or
-//! rejects the request.
+//! Serves one connection to the resolver. It parses each request, looks up the stream's owner, and
+//! redirects, relays or rejects the request.
 
 use std::io;
 use std::sync::Arc;
@@ -27,8 +27,8 @@ use super::relay::{Declined, can_be_relayed};
 /// The timeout for writing a response, which is only a few hundred bytes.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The initial delay between probes of an owner that has lost the stream. It is short because a camera that restarts is
-/// back quickly.
+/// The initial delay between probes of an owner that has lost the stream. It is short because a
+/// camera that restarts is back quickly.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_millis(250);
 
@@ -54,12 +54,27 @@ pub(crate) struct Request {
 impl Request {
     /// Returns `None` if the message is not a request.
     pub(crate) fn of(message: &Message<Vec<u8>>, bytes: BytesMut) -> Option<Self> {
-        let Message::Request(request) = message else { return None };
-        let cseq = request.text(&headers::CSEQ).and_then(|value| value.trim().parse().ok());
-        let path = percent_decode_str(mtxfleet_rtsp::path(request)).decode_utf8().ok();
+        let Message::Request(request) = message else {
+            return None;
+        };
+        let cseq = request
+            .text(&headers::CSEQ)
+            .and_then(|value| value.trim().parse().ok());
+        let path = percent_decode_str(mtxfleet_rtsp::path(request))
+            .decode_utf8()
+            .ok();
         let path = path.map(|path| path.trim_matches('/').to_owned());
-        let authorization = request.text(&headers::AUTHORIZATION).map(|value| value.trim().to_owned());
-        Some(Self { method: request.method().clone(), cseq, path, authorization, bytes })
+        let authorization = request
+            .text(&headers::AUTHORIZATION)
+            .map(|value| value.trim().to_owned());
+
+        Some(Self {
+            method: request.method().clone(),
+            cseq,
+            path,
+            authorization,
+            bytes,
+        })
     }
 }
 
@@ -81,8 +96,17 @@ impl From<io::Error> for End {
 }
 
 impl Connection {
-    pub(super) fn new(stream: TcpStream, owners: watch::Receiver<Owners>, shared: Arc<Shared>) -> Self {
-        Self { stream, owners, shared, buffer: BytesMut::new() }
+    pub(super) fn new(
+        stream: TcpStream,
+        owners: watch::Receiver<Owners>,
+        shared: Arc<Shared>,
+    ) -> Self {
+        Self {
+            stream,
+            owners,
+            shared,
+            buffer: BytesMut::new(),
+        }
     }
 
     pub(super) async fn serve(mut self) {
@@ -101,6 +125,7 @@ impl Connection {
                 break end;
             }
         };
+
         match end {
             End::Closed | End::Relayed => return,
             End::Slow => {
@@ -110,11 +135,19 @@ impl Connection {
             End::Garbage => self.shared.counters().refused_garbage += 1,
             End::Oversize => self.shared.counters().refused_oversize += 1,
         }
-        let _ = self.write(None, "400 Bad Request", "Connection: close\r\n").await;
+
+        let _ = self
+            .write(None, "400 Bad Request", "Connection: close\r\n")
+            .await;
     }
 
     async fn read_request(&mut self) -> Result<Request, End> {
-        let free = self.shared.settings.limits.request.saturating_sub(self.buffer.len());
+        let free = self
+            .shared
+            .settings
+            .limits
+            .request
+            .saturating_sub(self.buffer.len());
         let mut limited = (&mut self.stream).take(free as u64);
         match read_raw(&mut limited, &mut self.buffer).await {
             Ok(Some((message, bytes))) => Request::of(&message, bytes).ok_or(End::Garbage),
@@ -124,13 +157,24 @@ impl Connection {
         }
     }
 
-    /// Buffers what the client sends while its request is held, in order to notice a disconnect. Cancel-safe.
+    /// Buffers what the client sends while its request is held, in order to notice a disconnect.
+    /// Cancel-safe.
     async fn read_more(&mut self) -> Result<(), End> {
-        let free = self.shared.settings.limits.request.saturating_sub(self.buffer.len());
+        let free = self
+            .shared
+            .settings
+            .limits
+            .request
+            .saturating_sub(self.buffer.len());
         if free == 0 {
             return Err(End::Oversize);
         }
-        match (&mut self.stream).take(free as u64).read_buf(&mut self.buffer).await? {
+
+        match (&mut self.stream)
+            .take(free as u64)
+            .read_buf(&mut self.buffer)
+            .await?
+        {
             0 => Err(End::Closed),
             _ => Ok(()),
         }
@@ -138,40 +182,67 @@ impl Connection {
 
     async fn respond(&mut self, request: &Request) -> Result<(), End> {
         match request.method {
-            Method::Options => self.write(request.cseq, "200 OK", "Public: OPTIONS, DESCRIBE\r\n").await,
-            // Require credentials before relaying. The relay reads with the fleet's credentials, so otherwise any local
-            // account could watch every stream.
+            Method::Options => {
+                self.write(request.cseq, "200 OK", "Public: OPTIONS, DESCRIBE\r\n")
+                    .await
+            }
+            // Require credentials before relaying. The relay reads with the fleet's credentials, so
+            // otherwise any local account could watch every stream.
             Method::Describe
                 if request.authorization.is_none()
                     && self.shared.relay().is_some()
                     && !self.shared.admits_to_relay(None) =>
             {
-                self.write(request.cseq, "401 Unauthorized", "WWW-Authenticate: Basic realm=\"mtxfleet\"\r\n").await
+                self.write(
+                    request.cseq,
+                    "401 Unauthorized",
+                    "WWW-Authenticate: Basic realm=\"mtxfleet\"\r\n",
+                )
+                .await
             }
             Method::Describe => self.describe(request).await,
-            _ => self.write(request.cseq, "405 Method Not Allowed", "Allow: OPTIONS, DESCRIBE\r\n").await,
+            _ => {
+                self.write(
+                    request.cseq,
+                    "405 Method Not Allowed",
+                    "Allow: OPTIONS, DESCRIBE\r\n",
+                )
+                .await
+            }
         }
     }
 
     async fn describe(&mut self, request: &Request) -> Result<(), End> {
         let shared = Arc::clone(&self.shared);
-        let Some(stream) = request.path.as_ref().and_then(|path| StreamName::new(path.as_str()).ok()) else {
+        let Some(stream) = request
+            .path
+            .as_ref()
+            .and_then(|path| StreamName::new(path.as_str()).ok())
+        else {
             shared.counters().unknown += 1;
             return self.write(request.cseq, "404 Not Found", "").await;
         };
+
         let mut found = self.owners.borrow_and_update().find(&stream, &shared.own);
         let mut presence = shared.presence(&found, &stream).await;
         if presence == Presence::Lacks {
             let Some(_permit) = shared.held.enter(&stream) else {
                 shared.counters().refused_held += 1;
-                return self.write(request.cseq, "503 Service Unavailable", "Retry-After: 5\r\n").await;
+                return self
+                    .write(
+                        request.cseq,
+                        "503 Service Unavailable",
+                        "Retry-After: 5\r\n",
+                    )
+                    .await;
             };
             shared.counters().held += 1;
             (found, presence) = self.hold(&stream).await?;
         }
+
         match found {
-            // Do not redirect if the owner is dead and the probe did not find the stream there. MediaMTX would keep
-            // trying that owner's address.
+            // Do not redirect if the owner is dead and the probe did not find the stream there.
+            // MediaMTX would keep trying that owner's address.
             Found::At(owner) if !owner.dead || presence != Presence::Lacks => {
                 return self.send_to(&owner, presence, &stream, request).await;
             }
@@ -189,12 +260,22 @@ impl Connection {
         stream: &StreamName,
         request: &Request,
     ) -> Result<(), End> {
-        let (shared, cseq) = (Arc::clone(&self.shared), request.cseq);
+        let shared = Arc::clone(&self.shared);
+        let cseq = request.cseq;
         shared.sent.store(true, Ordering::Relaxed);
-        let (pinned, is_tls) = (PinnedServer::of(owner), owner.tls || presence == Presence::HasThroughTls);
-        let may_relay = (pinned.is_some() || !is_tls) && shared.admits_to_relay(request.authorization.as_deref());
+        let pinned = PinnedServer::of(owner);
+        let is_tls = owner.tls || presence == Presence::HasThroughTls;
+        let may_relay = (pinned.is_some() || !is_tls)
+            && shared.admits_to_relay(request.authorization.as_deref());
         if let Some(relay) = shared.relay().filter(|_| may_relay) {
-            match relay.pass(stream, &self.stream, &[&request.bytes[..], &self.buffer[..]].concat()).await {
+            match relay
+                .pass(
+                    stream,
+                    &self.stream,
+                    &[&request.bytes[..], &self.buffer[..]].concat(),
+                )
+                .await
+            {
                 Ok(()) => {
                     shared.counters().relayed += 1;
                     return Err(End::Relayed);
@@ -203,11 +284,13 @@ impl Connection {
                 Err(Declined::Unavailable) => {}
             }
         }
+
         let server = match pinned {
             Some(pinned) if owner.is_trusted => format!("rtsps://{}", pinned.address),
-            // MediaMTX trusts only one certificate, and changing that setting closes its streams. The owner's
-            // certificate can differ during a key rotation or a rolling switch to TLS. The agent then makes the TLS
-            // connection itself, and redirects MediaMTX to a local tunnel.
+            // MediaMTX trusts only one certificate, and changing that setting closes its streams.
+            // The owner's certificate can differ during a key rotation or a rolling switch to TLS.
+            // The agent then makes the TLS connection itself, and redirects MediaMTX to a local
+            // tunnel.
             Some(pinned) => match pinned.tunnel(shared.tunnels.token()).await {
                 Ok(tunnel) => format!("rtsp://{tunnel}"),
                 Err(error) => {
@@ -217,24 +300,34 @@ impl Connection {
             },
             None => format!("{}://{}", if is_tls { "rtsps" } else { "rtsp" }, owner.rtsp),
         };
+
         shared.counters().redirects += 1;
-        let location = format!("Location: {server}/{stream}?pull={}\r\n", shared.settings.node);
+        let location = format!(
+            "Location: {server}/{stream}?pull={}\r\n",
+            shared.settings.node
+        );
         self.write(cseq, "302 Found", &location).await
     }
 
-    /// Delays the response until another node owns the stream and has it available, the maximum wait elapses, or the
-    /// client disconnects.
+    /// Delays the response until another node owns the stream and has it available, the maximum
+    /// wait elapses, or the client disconnects.
     async fn hold(&mut self, stream: &StreamName) -> Result<(Found, Presence), End> {
         let deadline = Instant::now() + self.shared.settings.limits.hold;
-        let (mut owners, mut backoff) = (self.owners.clone(), Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF));
+        let mut owners = self.owners.clone();
+        let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
         loop {
             let found = owners.borrow_and_update().find(stream, &self.shared.own);
             let presence = self.shared.presence(&found, stream).await;
             if presence != Presence::Lacks {
                 return Ok((found, presence));
             }
+
             let pause = backoff.fail();
-            let again = if matches!(found, Found::At(_)) { deadline.min(Instant::now() + pause) } else { deadline };
+            let again = if matches!(found, Found::At(_)) {
+                deadline.min(Instant::now() + pause)
+            } else {
+                deadline
+            };
             let is_over = tokio::select! {
                 changed = owners.changed() => changed.is_err(),
                 () = tokio::time::sleep_until(again) => Instant::now() >= deadline,
@@ -247,20 +340,34 @@ impl Connection {
     }
 
     async fn write(&mut self, cseq: Option<u32>, status: &str, headers: &str) -> Result<(), End> {
-        let cseq = cseq.map(|cseq| format!("CSeq: {cseq}\r\n")).unwrap_or_default();
+        let cseq = cseq
+            .map(|cseq| format!("CSeq: {cseq}\r\n"))
+            .unwrap_or_default();
         let answer = format!("RTSP/1.0 {status}\r\n{cseq}Server: mtxfleet\r\n{headers}\r\n");
-        timeout(WRITE_TIMEOUT, self.stream.write_all(answer.as_bytes())).await.map_err(|_| End::Slow)??;
+        timeout(WRITE_TIMEOUT, self.stream.write_all(answer.as_bytes()))
+            .await
+            .map_err(|_| End::Slow)??;
         Ok(())
     }
 }
 
 impl Shared {
-    /// Checks whether the owner currently has the stream. A stream that is relayed needs no probe, because the relay
-    /// follows changes of owner itself.
+    /// Checks whether the owner currently has the stream. A stream that is relayed needs no probe,
+    /// because the relay follows changes of owner itself.
     async fn presence(&self, found: &Found, stream: &StreamName) -> Presence {
         match found {
-            Found::At(owner) if self.relay().is_some() && can_be_relayed(owner) && !owner.dead => Presence::Has,
-            Found::At(owner) => presence::probe(owner, stream, &self.settings.node, &self.settings.credentials).await,
+            Found::At(owner) if self.relay().is_some() && can_be_relayed(owner) && !owner.dead => {
+                Presence::Has
+            }
+            Found::At(owner) => {
+                presence::probe(
+                    owner,
+                    stream,
+                    &self.settings.node,
+                    &self.settings.credentials,
+                )
+                .await
+            }
             Found::Own | Found::Nowhere => Presence::Lacks,
         }
     }

@@ -1,16 +1,20 @@
-//! The resolver, a small RTSP server that tells a distribution node's MediaMTX where to pull each stream from.
+//! The resolver, a small RTSP server that tells a distribution node's MediaMTX where to pull each
+//! stream from.
 //!
-//! The node's `mediamtx.yml` has a single path with the source `rtsp://127.0.0.1:PORT/$G1`. MediaMTX sends DESCRIBE to
-//! that address, and follows the `302` redirect to the stream's owner (tested with v1.20.1). If no owner is known, the
-//! request is **held**, because gossip announces new owners within a second. It gets a `404` if the hold times out. A
-//! request is also held while the owner has briefly lost the stream (`presence`).
+//! The node's `mediamtx.yml` has a single path with the source `rtsp://127.0.0.1:PORT/$G1`.
+//! MediaMTX sends DESCRIBE to that address, and follows the `302` redirect to the stream's owner
+//! (tested with v1.20.1). If no owner is known, the request is **held**, because gossip announces
+//! new owners within a second. It gets a `404` if the hold times out. A request is also held while
+//! the owner has briefly lost the stream (`presence`).
 //!
-//! In relay mode, which is the default, the connection is instead passed to the [`relay`] process, which reads from the
-//! owner and follows changes of owner. MediaMTX is still redirected if the relay is full or not running, or if the owner
-//! requires TLS with a certificate that is not pinned.
+//! In relay mode, which is the default, the connection is instead passed to the [`relay`] process,
+//! which reads from the owner and follows changes of owner. MediaMTX is still redirected if the
+//! relay is full or not running, or if the owner requires TLS with a certificate that is not
+//! pinned.
 //!
-//! The resolver never redirects to its own node, because that creates a loop of about 1,650 requests per second. It
-//! limits the number of connections, the size and duration of a request, and the number of held requests.
+//! The resolver never redirects to its own node, because that creates a loop of about 1,650
+//! requests per second. It limits the number of connections, the size and duration of a request,
+//! and the number of held requests.
 
 mod connection;
 mod counters;
@@ -43,7 +47,8 @@ use self::connection::Connection;
 use self::owners::{HeldRequests, Own, Owners};
 use self::relay::{RelaySettings, RelayTotals, Supervisor};
 
-/// The delay after a failed `accept`, which usually means that the process has run out of file descriptors.
+/// The delay after a failed `accept`, which usually means that the process has run out of file
+/// descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Clone)]
@@ -61,17 +66,19 @@ pub struct ResolverSettings {
 
 #[derive(Debug, Clone, Copy)]
 pub struct ResolverLimits {
-    /// How long a request waits if its stream has no known owner. For comparison, MediaMTX waits 10 s for a source to
-    /// respond.
+    /// How long a request waits if its stream has no known owner. For comparison, MediaMTX waits
+    /// 10 s for a source to respond.
     pub hold: Duration,
-    /// The maximum number of connections. Further connections are closed immediately. A quarter of the limit is
-    /// reserved for requests that do not have to wait for an owner.
+    /// The maximum number of connections. Further connections are closed immediately. A quarter of
+    /// the limit is reserved for requests that do not have to wait for an owner.
     pub connections: usize,
     /// The size limit for one request in bytes, including headers and body.
     pub request: usize,
-    /// The time allowed for a complete request, counted from the connection's start or the previous response.
+    /// The time allowed for a complete request, counted from the connection's start or the previous
+    /// response.
     pub request_time: Duration,
-    /// The maximum number of requests per stream that may wait for an owner. Further requests get a `503` immediately.
+    /// The maximum number of requests per stream that may wait for an owner. Further requests get a
+    /// `503` immediately.
     pub held_per_stream: usize,
 }
 
@@ -89,16 +96,23 @@ impl Default for ResolverLimits {
 
 #[derive(Debug, thiserror::Error)]
 pub enum ResolverError {
-    #[error("cannot listen on {listen} for requests from MediaMTX: choose another address in resolver.listen")]
-    Bind { listen: SocketAddr, source: io::Error },
     #[error(
-        "resolver.listen {0} is not a loopback address: use 127.0.0.1 or [::1], so that only the local \
-         MediaMTX can connect"
+        "cannot listen on {listen} for requests from MediaMTX: choose another address in \
+         resolver.listen"
+    )]
+    Bind {
+        listen: SocketAddr,
+        source: io::Error,
+    },
+    #[error(
+        "resolver.listen {0} is not a loopback address: use 127.0.0.1 or [::1], so that only \
+         the local MediaMTX can connect"
     )]
     NotLoopback(SocketAddr),
 }
 
-/// A running resolver. Dropping it closes the listener and all connections, except those that the relay serves.
+/// A running resolver. Dropping it closes the listener and all connections, except those that the
+/// relay serves.
 #[derive(Debug)]
 pub struct Resolver {
     owners: watch::Sender<Owners>,
@@ -112,15 +126,17 @@ struct Shared {
     settings: ResolverSettings,
     own: Own,
     held: HeldRequests,
-    /// The resolver's counters. The number of requests that are waiting for an owner (`holding`) is not kept here, but
-    /// read from `held`.
+    /// The resolver's counters. The number of requests that are waiting for an owner (`holding`) is
+    /// not kept here, but read from `held`.
     counters: Mutex<ResolverCounters>,
     /// Whether a request has been redirected or relayed since the last call to `has_sent`.
     sent: AtomicBool,
     relay: OnceLock<Supervisor>,
-    /// The `Authorization` values that admit a client to the relay. If there are none, every client is admitted.
+    /// The `Authorization` values that admit a client to the relay. If there are none, every client
+    /// is admitted.
     accepted: Mutex<Vec<String>>,
-    /// The TLS tunnels through which MediaMTX reads from owners whose certificate it does not trust.
+    /// The TLS tunnels through which MediaMTX reads from owners whose certificate it does not
+    /// trust.
     tunnels: TaskTracker,
 }
 
@@ -130,11 +146,19 @@ impl Shared {
     }
 
     fn admits_to_relay(&self, authorization: Option<&str>) -> bool {
-        let (accepted, given) =
-            (self.accepted.lock().unwrap_or_else(PoisonError::into_inner), authorization.unwrap_or(""));
+        let accepted = self.accepted.lock().unwrap_or_else(PoisonError::into_inner);
+        let given = authorization.unwrap_or("");
         // The time that this takes does not depend on where the values differ.
-        let difference = |value: &str| value.bytes().zip(given.bytes()).fold(0, |sum, (a, b)| sum | (a ^ b));
-        accepted.is_empty() || accepted.iter().any(|value| value.len() == given.len() && difference(value) == 0)
+        let difference = |value: &str| {
+            value
+                .bytes()
+                .zip(given.bytes())
+                .fold(0, |sum, (a, b)| sum | (a ^ b))
+        };
+        accepted.is_empty()
+            || accepted
+                .iter()
+                .any(|value| value.len() == given.len() && difference(value) == 0)
     }
 
     /// Returns the supervisor of the relay, unless the node is in redirect mode.
@@ -144,8 +168,8 @@ impl Shared {
 }
 
 impl Resolver {
-    /// Starts the resolver with no known stream owners. Until the relay is enabled, it answers requests by redirecting
-    /// MediaMTX to the owner.
+    /// Starts the resolver with no known stream owners. Until the relay is enabled, it answers
+    /// requests by redirecting MediaMTX to the owner.
     ///
     /// # Errors
     ///
@@ -155,43 +179,76 @@ impl Resolver {
         if !listen.ip().is_loopback() {
             return Err(ResolverError::NotLoopback(listen));
         }
+
         let failed = |source| ResolverError::Bind { listen, source };
         let listener = TcpListener::bind(listen).await.map_err(failed)?;
         let resolver = listener.local_addr().map_err(failed)?;
-        let own = Own { node: settings.node.clone(), rtsp: settings.own_rtsp.clone(), resolver };
+        let own = Own {
+            node: settings.node.clone(),
+            rtsp: settings.own_rtsp.clone(),
+            resolver,
+        };
         let (owners, known) = watch::channel(Owners::default());
         let connections = settings.limits.connections;
-        let held = HeldRequests::new(settings.limits.held_per_stream, connections - connections / 4);
+        let held = HeldRequests::new(
+            settings.limits.held_per_stream,
+            connections - connections / 4,
+        );
         let (counters, sent, relay, accepted, tunnels) = Default::default();
-        let shared = Arc::new(Shared { settings, own, held, counters, sent, relay, accepted, tunnels });
+        let shared = Arc::new(Shared {
+            settings,
+            own,
+            held,
+            counters,
+            sent,
+            relay,
+            accepted,
+            tunnels,
+        });
+
         let task = tokio::spawn(serve(listener, known, Arc::clone(&shared))).abort_handle();
-        Ok(Self { owners, shared, task })
+        Ok(Self {
+            owners,
+            shared,
+            task,
+        })
     }
 
     /// Connects to the relay processes that are running, and allows [`Self::relay`] to start one.
     #[must_use]
     pub fn with_relay(self, settings: RelaySettings) -> Self {
-        let (own, credentials) = (self.shared.own.clone(), self.shared.settings.credentials.clone());
-        self.shared.relay.get_or_init(|| Supervisor::start(settings, own, credentials, self.owners.subscribe()));
+        let own = self.shared.own.clone();
+        let credentials = self.shared.settings.credentials.clone();
+        self.shared
+            .relay
+            .get_or_init(|| Supervisor::start(settings, own, credentials, self.owners.subscribe()));
         self
     }
 
-    /// Relays up to `max_streams` streams from now on, or none if it is `None`. Streams that are already being relayed
-    /// continue.
+    /// Relays up to `max_streams` streams from now on, or none if it is `None`. Streams that are
+    /// already being relayed continue.
     pub fn relay(&self, max_streams: Option<usize>) {
         if let Some(relay) = self.shared.relay.get() {
             relay.set_max_streams(max_streams);
         }
     }
 
-    /// Relays streams only for clients with one of these credentials, or for every client if there are none. A client with
-    /// other credentials is redirected, so that the owner decides.
+    /// Relays streams only for clients with one of these credentials, or for every client if there
+    /// are none. A client with other credentials is redirected, so that the owner decides.
     pub fn require_credentials(&self, credentials: impl IntoIterator<Item = Credentials>) {
-        let values = credentials.into_iter().map(|credentials| credentials.basic()).collect();
-        *self.shared.accepted.lock().unwrap_or_else(PoisonError::into_inner) = values;
+        let values = credentials
+            .into_iter()
+            .map(|credentials| credentials.basic())
+            .collect();
+        *self
+            .shared
+            .accepted
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = values;
     }
 
-    /// Whether any stream passes through this process, and would therefore be interrupted if it stopped.
+    /// Whether any stream passes through this process, and would therefore be interrupted if it
+    /// stopped.
     pub fn carries_streams(&self) -> bool {
         !self.shared.tunnels.is_empty()
     }
@@ -202,11 +259,14 @@ impl Resolver {
 
     /// Replaces the list of owners. The resolver redirects only to these.
     pub fn set_owners(&self, owners: Vec<(StreamName, StreamOwner)>) {
-        // Notify only on a change, so that requests that are waiting for an owner are not woken needlessly.
-        self.owners.send_if_modified(|known| std::mem::replace(known, owners.into()) != *known);
+        // Notify only on a change, so that requests that are waiting for an owner are not woken
+        // needlessly.
+        self.owners
+            .send_if_modified(|known| std::mem::replace(known, owners.into()) != *known);
     }
 
-    /// Returns the number of relay processes and their totals, or `None` in redirect mode without a running relay.
+    /// Returns the number of relay processes and their totals, or `None` in redirect mode without a
+    /// running relay.
     pub fn relayed(&self) -> Option<(usize, RelayTotals)> {
         self.shared.relay.get()?.totals()
     }
@@ -223,7 +283,10 @@ impl Resolver {
 
     pub fn counters(&self) -> ResolverCounters {
         let holding = self.shared.held.count() as u64;
-        ResolverCounters { holding, ..*self.shared.counters() }
+        ResolverCounters {
+            holding,
+            ..*self.shared.counters()
+        }
     }
 }
 
@@ -246,7 +309,8 @@ async fn serve(listener: TcpListener, owners: watch::Receiver<Owners>, shared: A
                     connections.spawn(connection.serve());
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "resolver: cannot accept a connection (if file descriptors ran out, raise LimitNOFILE)");
+                    tracing::warn!(%error, "resolver: cannot accept a connection (if file descriptors ran out, \
+                         raise LimitNOFILE)");
                     tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 }
             },

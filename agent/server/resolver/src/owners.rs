@@ -33,16 +33,30 @@ pub(super) struct Own {
 impl From<Vec<(StreamName, StreamOwner)>> for Owners {
     fn from(owners: Vec<(StreamName, StreamOwner)>) -> Self {
         let sendable = |rtsp: &str| {
-            !rtsp.is_empty() && rtsp.len() <= 300 && rtsp.bytes().all(|b| b.is_ascii_graphic() && !b"/?#@".contains(&b))
+            !rtsp.is_empty()
+                && rtsp.len() <= 300
+                && rtsp
+                    .bytes()
+                    .all(|b| b.is_ascii_graphic() && !b"/?#@".contains(&b))
         };
-        // Drop unsafe addresses, because they come from other nodes' reports and are written into a header.
-        Self(Arc::new(owners.into_iter().filter(|(_, owner)| sendable(&owner.rtsp)).collect()))
+
+        // Drop unsafe addresses, because they come from other nodes' reports and are written into a
+        // header.
+        Self(Arc::new(
+            owners
+                .into_iter()
+                .filter(|(_, owner)| sendable(&owner.rtsp))
+                .collect(),
+        ))
     }
 }
 
 impl Owners {
     /// Returns the streams that other nodes own.
-    pub(super) fn others<'a>(&'a self, own: &'a Own) -> impl Iterator<Item = (&'a StreamName, &'a StreamOwner)> {
+    pub(super) fn others<'a>(
+        &'a self,
+        own: &'a Own,
+    ) -> impl Iterator<Item = (&'a StreamName, &'a StreamOwner)> {
         self.0.iter().filter(|(_, owner)| !own.is(owner))
     }
 
@@ -66,8 +80,8 @@ impl Own {
     }
 }
 
-/// Limits the number of held requests, which are waiting for their stream to get an owner. There is a limit per stream
-/// and one in total.
+/// Limits the number of held requests, which are waiting for their stream to get an owner. There is
+/// a limit per stream and one in total.
 #[derive(Debug)]
 pub(super) struct HeldRequests {
     per_stream: usize,
@@ -83,11 +97,15 @@ struct Waiting {
 
 impl HeldRequests {
     pub(super) fn new(per_stream: usize, total: usize) -> Self {
-        Self { per_stream, total, waiting: Mutex::default() }
+        Self {
+            per_stream,
+            total,
+            waiting: Mutex::default(),
+        }
     }
 
-    /// Reserves a slot for a request that must wait until its stream has an owner. Returns `None` if too many requests
-    /// are already waiting.
+    /// Reserves a slot for a request that must wait until its stream has an owner. Returns `None`
+    /// if too many requests are already waiting.
     pub(super) fn enter<'a>(&'a self, stream: &'a StreamName) -> Option<HoldPermit<'a>> {
         let mut waiting = self.lock();
         let of_stream = waiting.per_stream.get(stream).copied().unwrap_or_default();
@@ -153,7 +171,11 @@ mod tests {
         let resolver = "127.0.0.1:8700".parse().unwrap();
         owners.find(
             &stream("cam1"),
-            &Own { node: NodeId::new("d1").unwrap(), rtsp: "10.0.0.9:8554".to_owned(), resolver },
+            &Own {
+                node: NodeId::new("d1").unwrap(),
+                rtsp: "10.0.0.9:8554".to_owned(),
+                resolver,
+            },
         )
     }
 
@@ -178,10 +200,12 @@ mod tests {
     #[test]
     fn slots_are_limited_and_released() {
         let held = HeldRequests::new(2, 3);
-        let (a, b) = (stream("a"), stream("b"));
+        let a = stream("a");
+        let b = stream("b");
         let first = held.enter(&a).unwrap();
         let _second = held.enter(&a).unwrap();
         assert!(held.enter(&a).is_none());
+
         let _third = held.enter(&b).unwrap();
         assert!(held.enter(&b).is_none());
         drop(first);

@@ -1,4 +1,5 @@
-//! Tests the combined `/metrics` output of all components against the reference page, alerts and dashboard.
+//! Tests the combined `/metrics` output of all components against the reference page, alerts and
+//! dashboard.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -26,15 +27,27 @@ mod alerts;
 
 fn cloud_with_every_metric() -> Arc<CloudStats> {
     let stats = CloudStats::default();
-    let group = serde_json::from_str(r#"{"role": "ingestion", "desired": 1, "min": 1, "max": 1, "instances": []}"#);
-    stats.called(&CloudCall::Describe, &Ok(CloudResponse::Group(group.expect("a group"))));
+    let group = serde_json::from_str(
+        r#"{"role": "ingestion", "desired": 1, "min": 1, "max": 1, "instances": []}"#,
+    );
+    stats.called(
+        &CloudCall::Describe,
+        &Ok(CloudResponse::Group(group.expect("a group"))),
+    );
+
     let instance = mtxfleet_wire::InstanceId::new("i-1").expect("valid");
     let second = Some(Duration::from_secs(1));
-    stats.launched(&[LaunchTimes { instance, joined: second, serving: second, first_reader: None }]);
+    stats.launched(&[LaunchTimes {
+        instance,
+        joined: second,
+        serving: second,
+        first_reader: None,
+    }]);
     Arc::new(stats)
 }
 
-/// Returns `/metrics` with every collector except those of gossip, the resolver and the agent check.
+/// Returns `/metrics` with every collector except those of gossip, the resolver and the agent
+/// check.
 async fn every_metric() -> String {
     every_metric_of(&full_snapshot()).await
 }
@@ -46,7 +59,10 @@ async fn every_metric_of(snapshot: &Snapshot) -> String {
         server: None,
         directory: None,
         archive: None,
-        credentials: Credentials { user: "fleet".to_owned(), password: "secret".to_owned() },
+        credentials: Credentials {
+            user: "fleet".to_owned(),
+            password: "secret".to_owned(),
+        },
         agent_login: AgentCredentials {
             token: "agent".to_owned(),
             legacy_token: watch::Sender::new(None),
@@ -54,24 +70,42 @@ async fn every_metric_of(snapshot: &Snapshot) -> String {
         },
         fetched: Arc::default(),
     };
+
     let settings = HttpSettings {
         listen: ([127, 0, 0, 1], 0).into(),
         identity: mtxfleet_tls::Identity::of(&[1; 32]),
         tls: None,
-        keys: Keys { operators: vec!["secret".to_owned()], ..Keys::default() },
+        keys: Keys {
+            operators: vec!["secret".to_owned()],
+            ..Keys::default()
+        },
         playback,
         workers: None,
         record: PathBuf::from("/nowhere"),
         reloads: mpsc::channel(1).0,
         settings: crate::adapter::http::example::settings_handle(),
     };
+
     let (_shown, snapshots) = watch::channel(Arc::new(snapshot.clone()));
-    let server = HttpServer::start(settings, snapshots, mpsc::channel(1).0, EventFeed::default(), Arc::clone(&metrics));
+    let server = HttpServer::start(
+        settings,
+        snapshots,
+        mpsc::channel(1).0,
+        EventFeed::default(),
+        Arc::clone(&metrics),
+    );
     let server = server.await.expect("it listens");
-    let refused = reqwest::Client::new().delete(format!("http://{}/v1/drain", server.address())).send().await;
+    let refused = reqwest::Client::new()
+        .delete(format!("http://{}/v1/drain", server.address()))
+        .send()
+        .await;
+
     assert_eq!(refused.expect("answered").status(), 401, "no token");
-    metrics.register_collector(Arc::new(crate::adapter::registry::RegistryStats::default()).collector());
+    metrics.register_collector(
+        Arc::new(crate::adapter::registry::RegistryStats::default()).collector(),
+    );
     metrics.register_collector(cloud_with_every_metric().collector());
+
     let hook = WebhookSettings {
         url: "http://127.0.0.1:9/".parse().expect("a URL"),
         secret: Secret::new(format!("whsec_{}", "A".repeat(32))),
@@ -80,10 +114,13 @@ async fn every_metric_of(snapshot: &Snapshot) -> String {
     let webhooks = Webhooks::default();
     webhooks.follow(&[hook]);
     metrics.register_collector(webhooks.collector());
+
     let read = |root: Section<'_>| access::settings::access(&root.table("access"), false);
-    let access = section::read("[[access.user]]\nwatch = [\"*\"]\n", "agent.toml", read).expect("good");
+    let access =
+        section::read("[[access.user]]\nwatch = [\"*\"]\n", "agent.toml", read).expect("good");
     let authenticator = Arc::new(Authenticator::new(access.as_ref(), Vec::new()).expect("made"));
     metrics.register_collector(authenticator.collector());
+
     let names = NameMonitor::follow(
         watch::channel((vec!["live.example".to_owned()], Vec::new())).1,
         [10, 0, 0, 7].into(),
@@ -96,17 +133,30 @@ async fn every_metric_of(snapshot: &Snapshot) -> String {
 #[tokio::test]
 async fn scrape_with_1000_streams_is_small() {
     let mut snapshot = full_snapshot();
-    let (node, member) = (node(), snapshot.node.clone());
+    let node = node();
+    let member = snapshot.node.clone();
     let stream = |n: usize| StreamName::new(format!("site-{}/camera-{n}", n / 10)).expect("valid");
-    let of = |n| StreamReport { name: stream(n), ..snapshot.streams[0].1[0].clone() };
+    let of = |n| StreamReport {
+        name: stream(n),
+        ..snapshot.streams[0].1[0].clone()
+    };
     let line = |n| mtxfleet_wire::AvailabilityLine {
         of: mtxfleet_wire::AvailabilitySubject::Stream(stream(n).to_string()),
         ..snapshot.availability.lines[0].clone()
     };
-    let (streams, lines) = ((0..1_000).map(of).collect(), (0..1_000).map(line).collect());
-    snapshot.availability = Arc::new(mtxfleet_wire::AvailabilityView { at: UnixMillis(1), lines });
+    let streams = (0..1_000).map(of).collect();
+    let lines = (0..1_000).map(line).collect();
+
+    snapshot.availability = Arc::new(mtxfleet_wire::AvailabilityView {
+        at: UnixMillis(1),
+        lines,
+    });
     snapshot.streams = vec![(node, streams)];
-    let named = |n| MemberView { node: NodeId::new(format!("node-{n}")).expect("valid"), ..member.clone() };
+
+    let named = |n| MemberView {
+        node: NodeId::new(format!("node-{n}")).expect("valid"),
+        ..member.clone()
+    };
     snapshot.fleet.members.extend((0..100).map(named));
     let length = every_metric_of(&snapshot).await.len();
     assert!((10_000..300_000).contains(&length), "{length} bytes");
@@ -116,9 +166,12 @@ async fn scrape_with_1000_streams_is_small() {
 async fn every_metric_is_documented_and_follows_naming_conventions() {
     let page = include_str!("../../../../docs/ref/metrics.md");
     let text = every_metric().await;
-    let types: Vec<(&str, &str)> =
-        text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' ')).collect();
+    let types: Vec<(&str, &str)> = text
+        .lines()
+        .filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' '))
+        .collect();
     assert!(types.len() > 30, "{text}");
+
     for (name, kind) in &types {
         assert!(
             page.contains(&format!("| `{name}` | {kind} |")),

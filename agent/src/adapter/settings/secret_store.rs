@@ -1,7 +1,8 @@
-//! Keeps a copy of the settings history in a Kubernetes Secret, so that it survives the loss of all pods.
+//! Keeps a copy of the settings history in a Kubernetes Secret, so that it survives the loss of all
+//! pods.
 //!
-//! The Secret acts like one more peer. Every agent merges the stored versions into its own history, and writes the
-//! Secret if it lacks any of the agent's versions.
+//! The Secret acts like one more peer. Every agent merges the stored versions into its own history,
+//! and writes the Secret if it lacks any of the agent's versions.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,12 +20,12 @@ use crate::node::problems::kinds;
 /// The data key under which the settings history is stored in the Kubernetes Secret.
 pub const KEY: &str = "settings.json";
 
-/// The size limit for the settings text in the Secret, which can hold at most 1 MiB. The limit leaves room for JSON
-/// escapes and metadata. Older versions that do not fit are left out.
+/// The size limit for the settings text in the Secret, which can hold at most 1 MiB. The limit
+/// leaves room for JSON escapes and metadata. Older versions that do not fit are left out.
 const MAX_TEXT_BYTES: usize = 512 << 10;
 
-/// How often the Secret is read. Polling finds a Secret that was restored or emptied, and notices an unreachable API
-/// server.
+/// How often the Secret is read. Polling finds a Secret that was restored or emptied, and notices
+/// an unreachable API server.
 const POLL_INTERVAL: Duration = Duration::from_secs(20);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
@@ -32,7 +33,8 @@ pub struct SecretStore {
     pub secret: StoredSecret,
     pub node: NodeId,
     pub history: watch::Receiver<Arc<History>>,
-    /// Receives the stored versions after each read. An empty list means that the Secret holds no settings.
+    /// Receives the stored versions after each read. An empty list means that the Secret holds no
+    /// settings.
     pub restored: mpsc::Sender<Vec<Arc<Version>>>,
     pub problems: watch::Sender<Vec<ProblemReport>>,
 }
@@ -41,12 +43,28 @@ impl SecretStore {
     /// Runs until the replicator ends.
     pub async fn run(mut self) {
         loop {
-            let problem = self.synchronize().await.err().map(|error| format!("{error:#}"));
-            if let Some(error) = problem.as_ref().filter(|_| self.problems.borrow().is_empty()) {
-                tracing::warn!(%error, "cannot synchronize the fleet settings with kubernetes.settings_secret; retrying");
+            let problem = self
+                .synchronize()
+                .await
+                .err()
+                .map(|error| format!("{error:#}"));
+            if let Some(error) = problem
+                .as_ref()
+                .filter(|_| self.problems.borrow().is_empty())
+            {
+                tracing::warn!(%error, "cannot synchronize the fleet settings with kubernetes.settings_secret; \
+                     retrying");
             }
-            let delay = if problem.is_some() { RETRY_DELAY } else { POLL_INTERVAL };
-            self.problems.send_replace(Vec::from_iter(problem.map(|why| kinds::KUBERNETES_API.found(&self.node, why))));
+
+            let delay = if problem.is_some() {
+                RETRY_DELAY
+            } else {
+                POLL_INTERVAL
+            };
+            self.problems.send_replace(Vec::from_iter(
+                problem.map(|why| kinds::KUBERNETES_API.found(&self.node, why)),
+            ));
+
             if let Ok(Err(_)) = tokio::time::timeout(delay, self.history.changed()).await {
                 return;
             }
@@ -56,14 +74,28 @@ impl SecretStore {
     async fn synchronize(&mut self) -> anyhow::Result<()> {
         loop {
             let value = self.secret.read().await?;
-            let stored = value.bytes.as_deref().map(serde_json::from_slice::<History>).transpose().ok();
+            let stored = value
+                .bytes
+                .as_deref()
+                .map(serde_json::from_slice::<History>)
+                .transpose()
+                .ok();
             let stored = stored.with_context(|| {
-                format!("the key {KEY} in the Kubernetes Secret is damaged; remove that key from the Secret")
+                format!(
+                    "the key {KEY} in the Kubernetes Secret is damaged; remove that key from \
+                     the Secret"
+                )
             })?;
             let stored = stored.unwrap_or_default();
-            self.restored.send(stored.versions().cloned().collect()).await?;
+
+            self.restored
+                .send(stored.versions().cloned().collect())
+                .await?;
             let local = Arc::clone(&self.history.borrow_and_update());
-            let Some(bytes) = update(&stored, &local)? else { return Ok(()) };
+            let Some(bytes) = update(&stored, &local)? else {
+                return Ok(());
+            };
+
             match self.secret.replace(&value, &bytes).await {
                 // Another agent has just written the Secret, most likely with the same versions.
                 Err(error) if error.is_conflict() => {}
@@ -73,16 +105,16 @@ impl SecretStore {
     }
 }
 
-/// Corrects the reason for `settings_missing` while the Secret is unreadable. The settings may be safe in the Secret, so
-/// the operator must not be advised to create new ones.
+/// Corrects the reason for `settings_missing` while the Secret is unreadable. The settings may be
+/// safe in the Secret, so the operator must not be advised to create new ones.
 pub fn explain_missing(missing: Finder, problems: watch::Receiver<Vec<ProblemReport>>) -> Finder {
     Box::new(move || {
         let mut reports = missing();
         if !problems.borrow().is_empty() {
             for report in &mut reports {
                 report.subject.why =
-                    "cannot read the settings from the Kubernetes Secret; first fix the problem that `mtxfleet \
-                     status` reports as kubernetes_api"
+                    "cannot read the settings from the Kubernetes Secret; first fix the problem \
+                     that `mtxfleet status` reports as kubernetes_api"
                         .to_owned();
             }
         }
@@ -96,7 +128,9 @@ fn update(stored: &History, local: &History) -> serde_json::Result<Option<Vec<u8
     merged.merge(local.versions().cloned());
     let mut newest = History::default();
     newest.merge(merged.missing_from(&BTreeSet::new(), MAX_TEXT_BYTES));
-    (newest.digest() != stored.digest()).then(|| serde_json::to_vec(&newest)).transpose()
+    (newest.digest() != stored.digest())
+        .then(|| serde_json::to_vec(&newest))
+        .transpose()
 }
 
 #[cfg(test)]
@@ -107,13 +141,29 @@ mod tests {
     use super::*;
 
     fn extended(history: &History, text: String) -> History {
-        let (mut history, from) = (history.clone(), history.newest().map(|newest| newest.id.clone()));
-        history.change(Change { from, text, ..Change::default() }, 1, UnixMillis(1)).unwrap();
+        let (mut history, from) = (
+            history.clone(),
+            history.newest().map(|newest| newest.id.clone()),
+        );
+        history
+            .change(
+                Change {
+                    from,
+                    text,
+                    ..Change::default()
+                },
+                1,
+                UnixMillis(1),
+            )
+            .unwrap();
+
         history
     }
 
     fn written(stored: &History, local: &History) -> Option<History> {
-        update(stored, local).unwrap().map(|bytes| serde_json::from_slice(&bytes).unwrap())
+        update(stored, local)
+            .unwrap()
+            .map(|bytes| serde_json::from_slice(&bytes).unwrap())
     }
 
     #[test]
@@ -140,9 +190,14 @@ mod tests {
     #[test]
     fn large_history_is_truncated_and_written_once() {
         let large = |history, letter: &str| extended(&history, letter.repeat(200 << 10));
-        let local = ["a", "b", "c", "d"].into_iter().fold(History::default(), large);
+        let local = ["a", "b", "c", "d"]
+            .into_iter()
+            .fold(History::default(), large);
         let stored = written(&History::default(), &local).unwrap();
-        assert_eq!((stored.versions().count(), stored.newest()), (2, local.newest()));
+        assert_eq!(
+            (stored.versions().count(), stored.newest()),
+            (2, local.newest())
+        );
         assert_eq!(written(&stored, &local), None);
     }
 }

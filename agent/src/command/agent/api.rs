@@ -1,5 +1,5 @@
-//! Starts the components that serve operators and client programs: authentication, the archive, the HTTP API, webhooks
-//! and systemd notifications.
+//! Starts the components that serve operators and client programs: authentication, the archive, the
+//! HTTP API, webhooks and systemd notifications.
 
 use std::convert::identity;
 use std::sync::Arc;
@@ -35,7 +35,9 @@ impl Api {
         availability: &AvailabilityFile,
     ) -> anyhow::Result<(Self, HttpServer, AuthService)> {
         let config = Arc::clone(&wiring.config);
-        let (node, cluster, snapshots) = (&config.node, &config.cluster, wiring.snapshot.subscribe());
+        let node = &config.node;
+        let cluster = &config.cluster;
+        let snapshots = wiring.snapshot.subscribe();
         if let Some(systemd) = Systemd::from_env() {
             tokio::spawn(systemd.follow(snapshots.clone()));
         }
@@ -43,10 +45,12 @@ impl Api {
         let auth = AuthService::start(&config).await?;
         if auth.servers.iter().any(|server| !server.is_shared) {
             tracing::warn!(
-                "`mtxfleet auth-fallback` is not running on this machine, so MediaMTX rejects new connections \
-                 whenever the agent is down; start that command alongside the agent"
+                "`mtxfleet auth-fallback` is not running on this machine, so MediaMTX rejects \
+                 new connections whenever the agent is down; start that command alongside the \
+                 agent"
             );
         }
+
         let authenticator = &auth.authenticator;
         wiring.metrics.register_collector(authenticator.collector());
         wiring.finders.push(authenticator.finder(node.id.clone()));
@@ -57,7 +61,8 @@ impl Api {
             snapshots.clone(),
         ));
 
-        let (revocations, (file, ledger)) = (Arc::<Revocations>::default(), wiring.file(revocation::FILE)?);
+        let revocations = Arc::<Revocations>::default();
+        let (file, ledger) = wiring.file(revocation::FILE)?;
         *revocations.ledger() = ledger.unwrap_or_default();
         let revoker = Revoker {
             revocations: Arc::clone(&revocations),
@@ -70,15 +75,30 @@ impl Api {
 
         let records = node.role == Role::Ingestion;
         let dir = config.mediamtx.recording_dir.clone().filter(|_| records);
-        let signer =
-            || cloud::role_of_machine(config.cloud.as_ref().map(|cloud| &cloud.driver), &cluster.name, node.role);
-        let archive = config.archive.as_ref().map(|archive| Archive::new(archive, signer()?)).transpose()?;
+        let signer = || {
+            cloud::role_of_machine(
+                config.cloud.as_ref().map(|cloud| &cloud.driver),
+                &cluster.name,
+                node.role,
+            )
+        };
+        let archive = config
+            .archive
+            .as_ref()
+            .map(|archive| Archive::new(archive, signer()?))
+            .transpose()?;
+
         if let Some((archive, dir)) = archive.as_ref().zip(dir.clone()) {
-            let (free, pace) = (config.mediamtx.min_disk_free, wiring.pace.subscribe());
-            wiring.add_event_source(archive.follow(dir, Arc::clone(mediamtx), free, wiring.clock, pace), identity);
+            let free = config.mediamtx.min_disk_free;
+            let pace = wiring.pace.subscribe();
+            wiring.add_event_source(
+                archive.follow(dir, Arc::clone(mediamtx), free, wiring.clock, pace),
+                identity,
+            );
         }
 
-        let (agent_login, recordings_fetched) = (auth::agent_credentials(&config), Arc::<AtomicU32>::default());
+        let agent_login = auth::agent_credentials(&config);
+        let recordings_fetched = Arc::<AtomicU32>::default();
         let settings = HttpSettings {
             listen: config.http.listen,
             identity: Identity::of(&cluster.key.agent_seed()),
@@ -97,9 +117,16 @@ impl Api {
             reloads: configuration.reload.clone(),
             settings: configuration.settings_handle(mediamtx, authenticator, revocations),
         };
-        let (feed, (requests_in, requests)) = (EventFeed::default(), mpsc::channel(64));
-        let server =
-            HttpServer::start(settings, snapshots.clone(), requests_in, feed.clone(), Arc::clone(&wiring.metrics));
+
+        let feed = EventFeed::default();
+        let (requests_in, requests) = mpsc::channel(64);
+        let server = HttpServer::start(
+            settings,
+            snapshots.clone(),
+            requests_in,
+            feed.clone(),
+            Arc::clone(&wiring.metrics),
+        );
         let listen_error = || {
             format!(
                 "cannot serve HTTP on {address}; choose another address in http.listen",
@@ -107,8 +134,12 @@ impl Api {
             )
         };
         let server = server.await.with_context(listen_error)?;
+
         wiring.on_reload(auth::reload_hook(&server, &agent_login));
-        wiring.add_problem_source(frames_lost::watch(server.workers.clone(), snapshots.clone()));
+        wiring.add_problem_source(frames_lost::watch(
+            server.workers.clone(),
+            snapshots.clone(),
+        ));
 
         let webhooks = Webhooks::default();
         wiring.metrics.register_collector(webhooks.collector());
@@ -122,8 +153,27 @@ impl Api {
             snapshots.clone(),
             wiring.event_sender(1, Event::PeerAvailability),
         ));
-        tokio::spawn(backfill::last_day(client.clone(), snapshots, server.days.clone()));
-        let forwarder = Forwarder { client, agent_credentials: agent_login };
-        Ok((Self { requests, feed, webhooks, recordings_fetched, forwarder, archive }, server, auth))
+        tokio::spawn(backfill::last_day(
+            client.clone(),
+            snapshots,
+            server.days.clone(),
+        ));
+
+        let forwarder = Forwarder {
+            client,
+            agent_credentials: agent_login,
+        };
+        Ok((
+            Self {
+                requests,
+                feed,
+                webhooks,
+                recordings_fetched,
+                forwarder,
+                archive,
+            },
+            server,
+            auth,
+        ))
     }
 }

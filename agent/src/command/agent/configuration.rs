@@ -1,4 +1,5 @@
-//! Starts the components that change the configuration at runtime: replication of the fleet settings, and reloads.
+//! Starts the components that change the configuration at runtime: replication of the fleet
+//! settings, and reloads.
 
 use std::convert::identity;
 use std::sync::Arc;
@@ -46,19 +47,53 @@ impl Configuration {
     pub(super) fn open(wiring: &Wiring) -> anyhow::Result<Self> {
         let cluster = wiring.config.cluster.clone();
         let (file, saved) = wiring.file::<Saved>(disk::FILE)?;
-        let saved = saved.and_then(|saved| saved.for_cluster(&cluster)).unwrap_or_default();
-        let declared = wiring.config.declared_file.clone().map(DeclaredFile::open).transpose()?;
-        let current = declared.as_ref().map(|file| Arc::clone(&file.subscribe().borrow())).unwrap_or_default();
-        wiring.fleet_settings.send_replace(settings::effective_text(&saved, &cluster, &current));
+        let saved = saved
+            .and_then(|saved| saved.for_cluster(&cluster))
+            .unwrap_or_default();
+        let declared = wiring
+            .config
+            .declared_file
+            .clone()
+            .map(DeclaredFile::open)
+            .transpose()?;
+        let current = declared
+            .as_ref()
+            .map(|file| Arc::clone(&file.subscribe().borrow()))
+            .unwrap_or_default();
+
+        wiring
+            .fleet_settings
+            .send_replace(settings::effective_text(&saved, &cluster, &current));
         let secret = wiring
             .config
             .kubernetes
             .as_ref()
-            .and_then(|it| Some(StoredSecret::new(it, it.settings_secret.as_ref()?, secret_store::KEY)))
+            .and_then(|it| {
+                Some(StoredSecret::new(
+                    it,
+                    it.settings_secret.as_ref()?,
+                    secret_store::KEY,
+                ))
+            })
             .transpose()?;
-        let (history, own) = (watch::Sender::default(), watch::Sender::new(wiring.config.own.keys.clone()));
-        let ((change, changes), (reload, reloads)) = (mpsc::channel(8), mpsc::channel(4));
-        Ok(Self { cluster, file, saved, declared, secret, history, own, change, changes, reload, reloads })
+
+        let history = watch::Sender::default();
+        let own = watch::Sender::new(wiring.config.own.keys.clone());
+        let (change, changes) = mpsc::channel(8);
+        let (reload, reloads) = mpsc::channel(4);
+        Ok(Self {
+            cluster,
+            file,
+            saved,
+            declared,
+            secret,
+            history,
+            own,
+            change,
+            changes,
+            reload,
+            reloads,
+        })
     }
 
     pub(super) fn report(&self) -> SettingsReport {
@@ -83,8 +118,8 @@ impl Configuration {
         }
     }
 
-    /// Starts settings replication and returns the arguments for [`Reloader::run`]. Call this after every component
-    /// has registered its reload callbacks.
+    /// Starts settings replication and returns the arguments for [`Reloader::run`]. Call this after
+    /// every component has registered its reload callbacks.
     pub(super) fn start(
         self,
         wiring: &mut Wiring,
@@ -92,35 +127,80 @@ impl Configuration {
         api: &Api,
         auth: AuthService,
     ) -> (Reloader, mpsc::Receiver<ReloadRequest>) {
-        let (config, facts, node) = (Arc::clone(&wiring.config), fleet.facts.clone(), wiring.event_sender(1, identity));
-        let refused = watch::Sender::new(config_problems(&config.node.id, &config.own.differing, &[]));
+        let config = Arc::clone(&wiring.config);
+        let facts = fleet.facts.clone();
+        let node = wiring.event_sender(1, identity);
+        let refused =
+            watch::Sender::new(config_problems(&config.node.id, &config.own.differing, &[]));
         wiring.add_problem_source(refused.subscribe());
-        wiring.finders.push(settings::finder(self.history.subscribe()));
-        let declared = self.declared.as_ref().map_or_else(|| watch::channel(Arc::default()).1, DeclaredFile::subscribe);
+        wiring
+            .finders
+            .push(settings::finder(self.history.subscribe()));
+
+        let declared = self
+            .declared
+            .as_ref()
+            .map_or_else(|| watch::channel(Arc::default()).1, DeclaredFile::subscribe);
         if let Some(file) = self.declared.clone() {
             let problems = watch::Sender::default();
             wiring.add_problem_source(problems.subscribe());
-            tokio::spawn(file.watch(config.node.id.clone(), check(wiring), self.history.subscribe(), problems));
+            tokio::spawn(file.watch(
+                config.node.id.clone(),
+                check(wiring),
+                self.history.subscribe(),
+                problems,
+            ));
         }
+
         let (restored_sender, restored) = mpsc::channel(1);
         let marker = wiring.path.with_file_name(missing::MARKER);
-        let mut missing = missing::finder(self.history.subscribe(), wiring.snapshot.subscribe(), &marker);
+        let mut missing = missing::finder(
+            self.history.subscribe(),
+            wiring.snapshot.subscribe(),
+            &marker,
+        );
         if let Some(secret) = self.secret.clone() {
-            let (node, history, problems) =
-                (config.node.id.clone(), self.history.subscribe(), watch::Sender::default());
+            let node = config.node.id.clone();
+            let history = self.history.subscribe();
+            let problems = watch::Sender::default();
             wiring.add_problem_source(problems.subscribe());
             missing = secret_store::explain_missing(missing, problems.subscribe());
-            tokio::spawn(SecretStore { secret, node, history, restored: restored_sender, problems }.run());
+            tokio::spawn(
+                SecretStore {
+                    secret,
+                    node,
+                    history,
+                    restored: restored_sender,
+                    problems,
+                }
+                .run(),
+            );
         }
+
         wiring.finders.push(missing);
         let scratch = (config.node.role == Role::Ingestion).then(|| config.node.state_dir.clone());
-        let redis = fleet.registry.as_ref().map(|registry| Store::Redis(registry.settings_copy()));
+        let redis = fleet
+            .registry
+            .as_ref()
+            .map(|registry| Store::Redis(registry.settings_copy()));
         let (found, copies) = mpsc::channel(1);
-        for store in redis.into_iter().chain(api.archive.clone().map(|archive| Store::Archive { archive, scratch })) {
-            let (node, keys) = (config.node.id.clone(), self.cluster.accepted_keys().copied().collect());
-            let copier = Copier { node, store, keys, history: self.history.subscribe(), found: found.clone() };
+        for store in redis.into_iter().chain(
+            api.archive
+                .clone()
+                .map(|archive| Store::Archive { archive, scratch }),
+        ) {
+            let node = config.node.id.clone();
+            let keys = self.cluster.accepted_keys().copied().collect();
+            let copier = Copier {
+                node,
+                store,
+                keys,
+                history: self.history.subscribe(),
+                found: found.clone(),
+            };
             wiring.add_problem_source(copier.start());
         }
+
         let keeper = SettingsReplicator {
             declared,
             restored,
@@ -140,6 +220,7 @@ impl Configuration {
             agent_credentials: api.forwarder.agent_credentials.clone(),
             refused: None,
         };
+
         tokio::spawn(keeper.run(self.changes, copies));
         let reloading = Reloader {
             path: wiring.path.clone(),
@@ -151,16 +232,24 @@ impl Configuration {
             own: self.own,
             refused,
             settings: Box::new(move |config| {
-                node_settings(config, facts.clone(), Terms::default(), SavedControls::default())
+                node_settings(
+                    config,
+                    facts.clone(),
+                    Terms::default(),
+                    SavedControls::default(),
+                )
             }),
             node,
         };
+
         (reloading, self.reloads)
     }
 }
 
 fn check(wiring: &Wiring) -> Check {
-    let (path, machine, key) = (wiring.path.clone(), machine_of(&wiring.config), wiring.config.cluster.key);
+    let path = wiring.path.clone();
+    let machine = machine_of(&wiring.config);
+    let key = wiring.config.cluster.key;
     Arc::new(move |text| {
         let read = Config::load_with_settings(&path, machine.clone(), Some(text));
         let mut errors: Vec<String> = read.err().iter().flat_map(ConfigErrors::lines).collect();

@@ -1,4 +1,5 @@
-//! Decides when the agent stops: on a signal, after a drain that SIGTERM started, or to restart with a new configuration.
+//! Decides when the agent stops: on a signal, after a drain that SIGTERM started, or to restart
+//! with a new configuration.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -15,14 +16,14 @@ pub(super) enum Stop {
 pub(super) struct StopSignals {
     terminate: Signal,
     interrupt: Signal,
-    /// The time limit for the drain that SIGTERM starts (`--drain-on-sigterm`). If it is `None`, SIGTERM stops the
-    /// agent without a drain.
+    /// The time limit for the drain that SIGTERM starts (`--drain-on-sigterm`). If it is `None`,
+    /// SIGTERM stops the agent without a drain.
     drain_timeout: Option<Duration>,
 }
 
 impl StopSignals {
-    /// Installs the signal handlers. Call this early, because the first process of a container ignores a signal for
-    /// which it has no handler.
+    /// Installs the signal handlers. Call this early, because the first process of a container
+    /// ignores a signal for which it has no handler.
     pub(super) fn install(drain_timeout: Option<Duration>) -> std::io::Result<Self> {
         Ok(Self {
             terminate: signal(SignalKind::terminate())?,
@@ -39,23 +40,34 @@ impl StopSignals {
         }
     }
 
-    /// Waits until the event loop must stop, and runs the future `reloading` in the meantime. That future completes
-    /// when the agent must restart.
+    /// Waits until the event loop must stop, and runs the future `reloading` in the meantime. That
+    /// future completes when the agent must restart.
     ///
-    /// If SIGTERM starts a drain, the node ends the event loop itself when the drain is done. Only SIGINT stops it
-    /// sooner.
-    pub(super) async fn wait(mut self, node: mpsc::Sender<Duration>, reloading: impl Future<Output = ()>) -> Stop {
+    /// If SIGTERM starts a drain, the node ends the event loop itself when the drain is done. Only
+    /// SIGINT stops it sooner.
+    pub(super) async fn wait(
+        mut self,
+        node: mpsc::Sender<Duration>,
+        reloading: impl Future<Output = ()>,
+    ) -> Stop {
         let mut reloading = pin!(reloading);
         tokio::select! {
             _ = self.terminate.recv() => {}
             _ = self.interrupt.recv() => return Stop::Exit,
             () = &mut reloading => return Stop::Restart,
         }
-        let Some(timeout) = self.drain_timeout else { return Stop::Exit };
-        tracing::info!(?timeout, "received SIGTERM; draining the node before the agent exits");
+
+        let Some(timeout) = self.drain_timeout else {
+            return Stop::Exit;
+        };
+        tracing::info!(
+            ?timeout,
+            "received SIGTERM; draining the node before the agent exits"
+        );
         _ = node.send(timeout).await;
-        // Keep handling reloads during the drain, but do not restart the agent. A restart would return the node to
-        // service.
+
+        // Keep handling reloads during the drain, but do not restart the agent. A restart would
+        // return the node to service.
         let reloading_without_restart = async {
             reloading.await;
             std::future::pending().await

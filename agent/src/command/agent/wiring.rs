@@ -1,5 +1,5 @@
-//! Shared state for starting the agent's components. Each component registers its event stream, metrics, problem
-//! finders and reload callbacks with [`Wiring`].
+//! Shared state for starting the agent's components. Each component registers its event stream,
+//! metrics, problem finders and reload callbacks with [`Wiring`].
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -33,7 +33,8 @@ pub(super) struct Wiring {
     pub pace: watch::Sender<Pace>,
     /// The text of the fleet settings, or `None` if this node has not received them yet.
     pub fleet_settings: watch::Sender<Option<Arc<str>>>,
-    /// True while the agent has yet to write the configured users to the MediaMTX configuration file that it manages.
+    /// True while the agent has yet to write the configured users to the MediaMTX configuration
+    /// file that it manages.
     pub unwritten: watch::Sender<bool>,
     pub events: Events,
     /// Sources of the problems that appear in the health summary.
@@ -44,8 +45,12 @@ pub(super) struct Wiring {
 
 impl Wiring {
     pub(super) fn open(config: Config, path: PathBuf) -> anyhow::Result<Self> {
-        let (clock, started) = (Clock::start(), Clock::wall());
-        let writer = Writer { node: config.node.id.clone(), instance: config.node.instance.clone() };
+        let clock = Clock::start();
+        let started = Clock::wall();
+        let writer = Writer {
+            node: config.node.id.clone(),
+            instance: config.node.instance.clone(),
+        };
         let starting = Snapshot::starting(config.cluster.name.as_str(), &config.node.id, started);
         Ok(Self {
             state: StateDir::open(&config.node.state_dir, writer)?,
@@ -64,8 +69,8 @@ impl Wiring {
         })
     }
 
-    /// Opens a file in the state directory and loads its contents. If loading fails, logs the error and returns `None`
-    /// as the contents.
+    /// Opens a file in the state directory and loads its contents. If loading fails, logs the error
+    /// and returns `None` as the contents.
     pub(super) fn file<T>(&self, name: &str) -> anyhow::Result<(StateFile<T>, Option<T>)>
     where
         T: Serialize + DeserializeOwned + Send + 'static,
@@ -84,7 +89,11 @@ impl Wiring {
         mut receiver: mpsc::Receiver<T>,
         event: fn(T) -> Event,
     ) {
-        self.events.push(stream::poll_fn(move |context| receiver.poll_recv(context)).map(event).boxed());
+        self.events.push(
+            stream::poll_fn(move |context| receiver.poll_recv(context))
+                .map(event)
+                .boxed(),
+        );
     }
 
     /// Creates a channel with the given capacity whose messages reach the node as events.
@@ -110,13 +119,17 @@ impl Wiring {
     }
 
     /// Returns a watch channel that tracks one part of the configuration across reloads.
-    pub(super) fn watch<T: Send + Sync + 'static>(&mut self, part: fn(&Config) -> T) -> watch::Receiver<T> {
+    pub(super) fn watch<T: Send + Sync + 'static>(
+        &mut self,
+        part: fn(&Config) -> T,
+    ) -> watch::Receiver<T> {
         let (sender, receiver) = watch::channel(part(&self.config));
         self.on_reload(move |config| _ = sender.send_replace(part(config)));
         receiver
     }
 
     pub(super) fn add_problem_source(&mut self, problems: watch::Receiver<Vec<ProblemReport>>) {
-        self.finders.push(Box::new(move || problems.borrow().clone()));
+        self.finders
+            .push(Box::new(move || problems.borrow().clone()));
     }
 }

@@ -1,4 +1,5 @@
-//! Tests `mtxfleet apply` against mock agents that apply their pending settings as soon as they are drained.
+//! Tests `mtxfleet apply` against mock agents that apply their pending settings as soon as they are
+//! drained.
 
 use std::sync::{Arc, Mutex};
 
@@ -22,8 +23,8 @@ struct Fleet {
     refuses: bool,
     /// If true, the agents run an older release that neither accepts nor reports `ordered_by`.
     is_old: bool,
-    /// If set, the mock agent simulates a restart after this many responses, none of which shows pending settings. It
-    /// then fails one request, and lists no peers in the next response.
+    /// If set, the mock agent simulates a restart after this many responses, none of which shows
+    /// pending settings. It then fails one request, and lists no peers in the next response.
     restarts_after: Option<i32>,
 }
 
@@ -45,7 +46,11 @@ type Shared = Arc<Mutex<Fleet>>;
 
 impl Node {
     fn member(&self) -> MemberView {
-        let facts = NodeFacts { http: self.http.clone(), started: UnixMillis(1), ..NodeFacts::of(Role::Distribution) };
+        let facts = NodeFacts {
+            http: self.http.clone(),
+            started: UnixMillis(1),
+            ..NodeFacts::of(Role::Distribution)
+        };
         MemberView {
             node: self.id.clone(),
             liveness: Liveness::Alive,
@@ -82,46 +87,68 @@ impl Node {
             cameras: Vec::new(),
             out_of_balancer_seconds: None,
         };
-        Some(DrainView { record: Some(record), ..DrainView::inactive(id, self.id.clone(), UnixMillis(1)) })
+
+        Some(DrainView {
+            record: Some(record),
+            ..DrainView::inactive(id, self.id.clone(), UnixMillis(1))
+        })
     }
 }
 
 /// Starts the mock agent of node `number` and returns its URL.
 async fn serve(fleet: Shared, number: usize) -> String {
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0")
+        .await
+        .expect("a port");
     let address = format!("http://{}", listener.local_addr().expect("bound"));
     let drain = get(move |State(fleet): State<Shared>| async move {
         let node = &mut fleet.lock().expect("not poisoned").nodes[number];
         let mut drain = node.drain();
         if node.drains_for > 0 {
             node.drains_for -= 1;
-            drain = drain.map(|drain| DrainView { record: None, ..drain });
+            drain = drain.map(|drain| DrainView {
+                record: None,
+                ..drain
+            });
         }
-        drain.map_or_else(|| StatusCode::NOT_FOUND.into_response(), |drain| Json(drain).into_response())
+
+        drain.map_or_else(
+            || StatusCode::NOT_FOUND.into_response(),
+            |drain| Json(drain).into_response(),
+        )
     });
-    let drain = drain.post(move |State(fleet): State<Shared>, Json(order): Json<Value>| async move {
-        let mut fleet = fleet.lock().expect("not poisoned");
-        if fleet.refuses {
-            return (StatusCode::CONFLICT, Json(DrainRefusal::NoRegistry)).into_response();
-        }
-        if fleet.is_old && order.get("ordered_by").is_some() {
-            return StatusCode::BAD_REQUEST.into_response();
-        }
-        let order: DrainCommand = serde_json::from_value(order).expect("a valid request");
-        assert!(order.keep, "the drain must keep the machine");
-        let ordered_by = (!fleet.is_old).then_some(order.ordered_by);
-        let node = &mut fleet.nodes[number];
-        (node.load.state, node.load.waiting_settings) = (NodeState::Offline, 0);
-        node.drained = Some((order.reason, ordered_by));
-        let (message, view) = (format!("drain {}", node.id), node.drain());
-        fleet.requests.push(message);
-        (StatusCode::ACCEPTED, Json(view)).into_response()
-    });
+
+    let drain = drain.post(
+        move |State(fleet): State<Shared>, Json(order): Json<Value>| async move {
+            let mut fleet = fleet.lock().expect("not poisoned");
+            if fleet.refuses {
+                return (StatusCode::CONFLICT, Json(DrainRefusal::NoRegistry)).into_response();
+            }
+            if fleet.is_old && order.get("ordered_by").is_some() {
+                return StatusCode::BAD_REQUEST.into_response();
+            }
+
+            let order: DrainCommand = serde_json::from_value(order).expect("a valid request");
+            assert!(order.keep, "the drain must keep the machine");
+            let ordered_by = (!fleet.is_old).then_some(order.ordered_by);
+            let node = &mut fleet.nodes[number];
+            node.load.state = NodeState::Offline;
+            node.load.waiting_settings = 0;
+            node.drained = Some((order.reason, ordered_by));
+
+            let message = format!("drain {}", node.id);
+            let view = node.drain();
+            fleet.requests.push(message);
+            (StatusCode::ACCEPTED, Json(view)).into_response()
+        },
+    );
+
     let drain = drain.delete(move |State(fleet): State<Shared>| async move {
         let mut fleet = fleet.lock().expect("not poisoned");
         let node = &mut fleet.nodes[number];
         node.load.state = NodeState::Active;
-        let (message, view) = (format!("undrain {}", node.id), node.drain());
+        let message = format!("undrain {}", node.id);
+        let view = node.drain();
         fleet.requests.push(message);
         Json(view).into_response()
     });
@@ -134,17 +161,32 @@ async fn serve(fleet: Shared, number: usize) -> String {
             Some(0.. | -2) => members.truncate(1),
             _ => {}
         }
+
         let seen_by = members[0].node.clone();
-        Json(FleetView { cluster: "a".to_owned(), seen_by, at: UnixMillis(1), members }).into_response()
+        Json(FleetView {
+            cluster: "a".to_owned(),
+            seen_by,
+            at: UnixMillis(1),
+            members,
+        })
+        .into_response()
     };
+
     let one = move |State(fleet): State<Shared>| async move {
         let node = &mut fleet.lock().expect("not poisoned").nodes[number];
         let load = (node.starts_for == 0).then(|| node.load.clone());
         node.starts_for = node.starts_for.saturating_sub(1);
-        Json(MemberView { load, ..node.member() })
+        Json(MemberView {
+            load,
+            ..node.member()
+        })
     };
-    let routes = Router::new().route("/v1/fleet", get(all)).route("/v1/node", get(one)).route("/v1/drain", drain);
+    let routes = Router::new()
+        .route("/v1/fleet", get(all))
+        .route("/v1/node", get(one))
+        .route("/v1/drain", drain);
     let routes = routes.with_state(fleet);
+
     tokio::spawn(async move { axum::serve(listener, routes).await });
     address
 }
@@ -154,7 +196,11 @@ async fn fleet(nodes: &[(u32, Option<Drained<&str>>)]) -> Shared {
     let fleet = Shared::default();
     for (number, (waiting_settings, drained)) in nodes.iter().enumerate() {
         let http = serve(Arc::clone(&fleet), number).await;
-        let state = if drained.is_some() { NodeState::Offline } else { NodeState::Active };
+        let state = if drained.is_some() {
+            NodeState::Offline
+        } else {
+            NodeState::Active
+        };
         let load = LoadReport {
             state,
             server: ServerHealth::Up,
@@ -163,18 +209,45 @@ async fn fleet(nodes: &[(u32, Option<Drained<&str>>)]) -> Shared {
         };
         let id = NodeId::new(format!("d{number}")).expect("valid");
         let drained = drained.map(|(reason, ordered_by)| (reason.to_owned(), ordered_by));
-        let node = Node { id, http, load, drained, drains_for: 0, starts_for: 0 };
+        let node = Node {
+            id,
+            http,
+            load,
+            drained,
+            drains_for: 0,
+            starts_for: 0,
+        };
+
         fleet.lock().expect("not poisoned").nodes.push(node);
     }
+
     fleet
 }
 
 async fn run(fleet: &Shared, nodes: &[&str]) -> (anyhow::Result<()>, Vec<String>) {
     let agent = fleet.lock().expect("not poisoned").nodes[0].http.clone();
-    let nodes = nodes.iter().map(|node| NodeId::new(*node).expect("valid")).collect();
-    let access = AgentAccess { agent: Some(agent), token_file: None };
-    let done = Apply { nodes, force: false, json: true, looks: 2, access }.run().await;
-    (done, std::mem::take(&mut fleet.lock().expect("not poisoned").requests))
+    let nodes = nodes
+        .iter()
+        .map(|node| NodeId::new(*node).expect("valid"))
+        .collect();
+    let access = AgentAccess {
+        agent: Some(agent),
+        token_file: None,
+    };
+    let done = Apply {
+        nodes,
+        force: false,
+        json: true,
+        looks: 2,
+        access,
+    }
+    .run()
+    .await;
+
+    (
+        done,
+        std::mem::take(&mut fleet.lock().expect("not poisoned").requests),
+    )
 }
 
 #[tokio::test]
@@ -182,7 +255,10 @@ async fn nodes_with_pending_settings_are_drained_one_at_a_time() {
     let fleet = fleet(&[(2, None), (0, None), (1, None)]).await;
     let (done, requests) = run(&fleet, &[]).await;
     done.expect("applied");
-    assert_eq!(requests, ["drain d0", "undrain d0", "drain d2", "undrain d2"]);
+    assert_eq!(
+        requests,
+        ["drain d0", "undrain d0", "drain d2", "undrain d2"]
+    );
     let (done, requests) = run(&fleet, &[]).await;
     done.expect("nothing is left");
     assert!(requests.is_empty(), "{requests:?}");
@@ -193,7 +269,8 @@ async fn own_drain_in_progress_is_awaited() {
     let fleet = fleet(&[(0, Some((REASON, Some(RequestedBy::Apply))))]).await;
     {
         let node = &mut fleet.lock().expect("not poisoned").nodes[0];
-        (node.load.state, node.drains_for) = (NodeState::Draining, 2);
+        node.load.state = NodeState::Draining;
+        node.drains_for = 2;
     }
     let (done, requests) = run(&fleet, &[]).await;
     done.expect("applied");
@@ -204,7 +281,12 @@ async fn own_drain_in_progress_is_awaited() {
 async fn interrupted_run_resumes_and_leaves_operator_drains_alone() {
     let by = |by| Some((REASON, by));
     // An operator's drain may have the same reason text as this command's.
-    let drained = [by(Some(RequestedBy::Operator)), by(Some(RequestedBy::Apply)), Some(("new kernel", None)), by(None)];
+    let drained = [
+        by(Some(RequestedBy::Operator)),
+        by(Some(RequestedBy::Apply)),
+        Some(("new kernel", None)),
+        by(None),
+    ];
     let fleet = fleet(&drained.map(|drained| (0, drained))).await;
     let (done, requests) = run(&fleet, &[]).await;
     done.expect("applied");
@@ -214,9 +296,20 @@ async fn interrupted_run_resumes_and_leaves_operator_drains_alone() {
 #[tokio::test]
 async fn active_node_is_not_reported_as_drained() {
     let fleet = fleet(&[(0, None), (0, Some(("new kernel", None)))]).await;
-    let http = |number: usize| fleet.lock().expect("not poisoned").nodes[number].http.clone();
-    for (agent, message) in [(http(0), "d is back in service"), (http(1), "d remains drained")] {
-        let agent = Api::new(&AgentAccess { agent: Some(agent), token_file: None }).expect("made");
+    let http = |number: usize| {
+        fleet.lock().expect("not poisoned").nodes[number]
+            .http
+            .clone()
+    };
+    for (agent, message) in [
+        (http(0), "d is back in service"),
+        (http(1), "d remains drained"),
+    ] {
+        let agent = Api::new(&AgentAccess {
+            agent: Some(agent),
+            token_file: None,
+        })
+        .expect("made");
         let reason_text = skip_reason(&agent, &NodeId::new("d").expect("valid")).await;
         assert!(reason_text.starts_with(message), "{reason_text}");
     }
@@ -237,10 +330,18 @@ async fn only_named_nodes_are_drained_and_a_refusal_stops_the_run() {
     let (done, requests) = run(&fleet, &["d1"]).await;
     done.expect("applied");
     assert_eq!(requests, ["drain d1", "undrain d1"]);
+
     fleet.lock().expect("not poisoned").refuses = true;
     let (done, requests) = run(&fleet, &[]).await;
-    let refusal = done.expect_err("refused").downcast::<ExitError>().expect("the error has an exit code");
-    assert_eq!((refusal.exit, requests.len()), (Exit::Refused, 0), "{refusal}");
+    let refusal = done
+        .expect_err("refused")
+        .downcast::<ExitError>()
+        .expect("the error has an exit code");
+    assert_eq!(
+        (refusal.exit, requests.len()),
+        (Exit::Refused, 0),
+        "{refusal}"
+    );
 }
 
 #[tokio::test]

@@ -1,4 +1,5 @@
-//! Decides which recordings of the old server an import links into the local node, and explains it to the operator.
+//! Decides which recordings of the old server an import links into the local node, and explains it
+//! to the operator.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -27,32 +28,49 @@ pub(super) struct OldRecordings {
 }
 
 impl OldRecordings {
-    /// Searches the old server's directories. `settings` are the fleet settings after the import. Anything that the
-    /// operator must know is added to `source`.
+    /// Searches the old server's directories. `settings` are the fleet settings after the import.
+    /// Anything that the operator must know is added to `source`.
     pub(super) fn find(
         import: &Import,
         source: &mut Source,
         node: Option<&Config>,
         settings: &DocumentMut,
     ) -> anyhow::Result<Self> {
-        let recording_dir =
-            node.filter(|node| node.node.role == Role::Ingestion).and_then(|node| node.mediamtx.recording_dir.clone());
-        let mut found = Self { recording_dir: recording_dir.clone().unwrap_or_default(), ..Self::default() };
+        let recording_dir = node
+            .filter(|node| node.node.role == Role::Ingestion)
+            .and_then(|node| node.mediamtx.recording_dir.clone());
+        let mut found = Self {
+            recording_dir: recording_dir.clone().unwrap_or_default(),
+            ..Self::default()
+        };
         for record_path in &source.record_paths {
             let (directory, pattern) = recordings::split(record_path);
-            // A relative path starts at the old server's working directory, which usually holds its configuration too.
-            let directory = import.recordings.clone().unwrap_or_else(|| import.file.with_file_name("").join(directory));
-            let shown = std::path::absolute(&directory).unwrap_or_else(|_| directory.clone()).display().to_string();
-            ensure!(import.recordings.is_none() || directory.is_dir(), "--recordings: {shown} is not a directory");
+            // A relative path starts at the old server's working directory, which usually holds its
+            // configuration too.
+            let directory = import
+                .recordings
+                .clone()
+                .unwrap_or_else(|| import.file.with_file_name("").join(directory));
+            let shown = std::path::absolute(&directory)
+                .unwrap_or_else(|_| directory.clone())
+                .display()
+                .to_string();
+            ensure!(
+                import.recordings.is_none() || directory.is_dir(),
+                "--recordings: {shown} is not a directory"
+            );
+
             if !directory.is_dir() {
                 source.skipped.push(format!(
-                    "Old recordings are not imported, because {shown} does not exist here. Run this \
-                     command on the machine that has them, with --recordings DIRECTORY if they are elsewhere."
+                    "Old recordings are not imported, because {shown} does not exist here. Run \
+                     this command on the machine that has them, with --recordings DIRECTORY if \
+                     they are elsewhere."
                 ));
             } else if recording_dir.is_none() {
                 source.notes.push(format!(
-                    "To keep the recordings in {shown} playable, start an ingestion node on this machine and run this \
-                     command again. Pass --config if the node's configuration file is not /etc/mtxfleet/agent.toml."
+                    "To keep the recordings in {shown} playable, start an ingestion node on \
+                     this machine and run this command again. Pass --config if the node's \
+                     configuration file is not /etc/mtxfleet/agent.toml."
                 ));
             } else if directory.canonicalize().ok() != found.recording_dir.canonicalize().ok() {
                 found.segments.extend(recordings::find(
@@ -64,23 +82,30 @@ impl OldRecordings {
                 found.directories.push(shown);
             }
         }
+
         found.directories.dedup();
         let is_kept = is_within_retention(settings);
-        found.segments.retain(|segment| is_kept(segment) && !segment.is_linked(&found.recording_dir));
+        found
+            .segments
+            .retain(|segment| is_kept(segment) && !segment.is_linked(&found.recording_dir));
         if found.segments.iter().any(|segment| !segment.is_public) {
             source.notes.push(format!(
-                "Some old recordings are readable only by their owner. If the fleet's MediaMTX runs as another user, run \
-                 `chgrp -R mediamtx {0} && chmod -R g+rX {0}`.",
+                "Some old recordings are readable only by their owner. If the fleet's MediaMTX \
+                 runs as another user, run `chgrp -R mediamtx {0} && chmod -R g+rX {0}`.",
                 found.directories.join(" ")
             ));
         }
+
         Ok(found)
     }
 
     pub(super) fn change(&self) -> Option<Change> {
         let size = file_size(self.segments.iter().map(|segment| segment.bytes).sum());
-        let details =
-            format!("{} ({size}) into {}", counted(self.segments.len(), "file"), self.recording_dir.display());
+        let details = format!(
+            "{} ({size}) into {}",
+            counted(self.segments.len(), "file"),
+            self.recording_dir.display()
+        );
         (!self.segments.is_empty()).then(|| Change {
             verb: "link",
             kind: "recordings",
@@ -93,10 +118,19 @@ impl OldRecordings {
     pub(super) fn link(&self) -> anyhow::Result<String> {
         let mut are_hard_links = true;
         for segment in &self.segments {
-            let failed = || format!("cannot link {} into {}", segment.file.display(), self.recording_dir.display());
-            are_hard_links &= recordings::link(segment, &self.recording_dir).with_context(failed)?;
+            let failed = || {
+                format!(
+                    "cannot link {} into {}",
+                    segment.file.display(),
+                    self.recording_dir.display()
+                )
+            };
+            are_hard_links &=
+                recordings::link(segment, &self.recording_dir).with_context(failed)?;
         }
-        let (count, old) = (counted(self.segments.len(), "old recording file"), self.directories.join(", "));
+
+        let count = counted(self.segments.len(), "old recording file");
+        let old = self.directories.join(", ");
         Ok(match are_hard_links {
             _ if self.segments.is_empty() => String::new(),
             true => format!(
@@ -118,7 +152,10 @@ fn is_within_retention(settings: &DocumentMut) -> impl Fn(&Segment) -> bool {
     let retentions = Retentions::of(settings);
     let now = Clock::wall().0;
     move |segment| {
-        let age = Duration::from_millis(now.saturating_sub(segment.start.as_millisecond().max(0) as u64));
-        retentions.get(Some(segment.stream.as_str())).is_none_or(|retention| age < retention)
+        let age =
+            Duration::from_millis(now.saturating_sub(segment.start.as_millisecond().max(0) as u64));
+        retentions
+            .get(Some(segment.stream.as_str()))
+            .is_none_or(|retention| age < retention)
     }
 }

@@ -1,9 +1,11 @@
-//! Writes a node's files to its configuration directory with the right owner and permissions. Existing secrets are
-//! reused, and no existing file is overwritten.
+//! Writes a node's files to its configuration directory with the right owner and permissions.
+//! Existing secrets are reused, and no existing file is overwritten.
 
 use std::fs::Permissions;
 use std::io::{ErrorKind, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, fchown};
+use std::os::unix::fs::{
+    DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, fchown,
+};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
@@ -15,7 +17,8 @@ use rustix::fs::OFlags;
 pub(super) enum Readers {
     /// Only the directory's owner, which is the agent's account.
     Owner,
-    /// The directory's group too. In the Debian package, MediaMTX runs as a separate user in that group.
+    /// The directory's group too. In the Debian package, MediaMTX runs as a separate user in that
+    /// group.
     Group,
 }
 
@@ -44,39 +47,58 @@ pub(super) fn secret(dir: &Path, name: &str) -> anyhow::Result<Option<String>> {
     }
 }
 
-/// Writes each file atomically, in order, and returns the paths of the new files. An existing file with identical
-/// contents is kept, so that an interrupted setup can be run again.
+/// Writes each file atomically, in order, and returns the paths of the new files. An existing file
+/// with identical contents is kept, so that an interrupted setup can be run again.
 ///
 /// # Errors
 /// Fails before writing anything if a file exists with different contents.
 pub(super) fn write(dir: &Path, files: &[File]) -> anyhow::Result<Vec<PathBuf>> {
-    let differs = |file: &&File| std::fs::read(dir.join(file.name)).is_ok_and(|old| old != file.text.as_bytes());
-    let conflicts: Vec<String> =
-        files.iter().filter(differs).map(|file| dir.join(file.name).display().to_string()).collect();
+    let differs = |file: &&File| {
+        std::fs::read(dir.join(file.name)).is_ok_and(|old| old != file.text.as_bytes())
+    };
+    let conflicts: Vec<String> = files
+        .iter()
+        .filter(differs)
+        .map(|file| dir.join(file.name).display().to_string())
+        .collect();
     if !conflicts.is_empty() {
         bail!(
             "{file} already exists, so nothing was written; move it or choose another --directory",
             file = conflicts.join(", ")
         );
     }
+
     create_dir(dir).with_context(|| format!("cannot create {}", dir.display()))?;
     let mut new = Vec::new();
     for file in files {
         let path = dir.join(file.name);
         if !path.exists() {
-            write_one(dir, file, &path).with_context(|| format!("cannot write {}", path.display()))?;
+            write_one(dir, file, &path)
+                .with_context(|| format!("cannot write {}", path.display()))?;
             new.push(path);
             continue;
         }
         ensure_permissions(dir, file)?;
     }
+
     Ok(new)
 }
 
-/// Gives the agent's account any secrets that root copied into the directory. The rest of `init` runs as that account.
-pub(super) fn chown_secrets(dir: &Path, names: impl Iterator<Item = &'static str>) -> anyhow::Result<()> {
+/// Gives the agent's account any secrets that root copied into the directory. The rest of `init`
+/// runs as that account.
+pub(super) fn chown_secrets(
+    dir: &Path,
+    names: impl Iterator<Item = &'static str>,
+) -> anyhow::Result<()> {
     for name in names.filter(|name| dir.join(name).is_file()) {
-        ensure_permissions(dir, &File { name, text: String::new(), readers: Readers::Owner })?;
+        ensure_permissions(
+            dir,
+            &File {
+                name,
+                text: String::new(),
+                readers: Readers::Owner,
+            },
+        )?;
     }
     Ok(())
 }
@@ -86,7 +108,8 @@ fn ensure_permissions(dir: &Path, file: &File) -> anyhow::Result<()> {
     match adopt_file(dir, file, &path) {
         // A container may have the file mounted read-only.
         Err(error) if error.kind() == ErrorKind::ReadOnlyFilesystem => Ok(()),
-        done => done.with_context(|| format!("cannot set the owner and permissions of {}", path.display())),
+        done => done
+            .with_context(|| format!("cannot set the owner and permissions of {}", path.display())),
     }
 }
 
@@ -95,25 +118,34 @@ fn create_dir(dir: &Path) -> std::io::Result<()> {
     if dir.is_dir() {
         return Ok(());
     }
-    std::fs::DirBuilder::new().recursive(true).mode(0o750).create(dir)?;
+    std::fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o750)
+        .create(dir)?;
+
     // Override the umask, because MediaMTX needs group access.
     std::fs::set_permissions(dir, std::fs::Permissions::from_mode(0o750))?;
     let parent = std::fs::metadata(dir.join(".."))?;
     copy_owner(&std::fs::File::open(dir)?, &parent)
 }
 
-/// Gives an existing file the owner and mode that a new file would get. A file that root copied here is usually either
-/// unreadable for the agent or world-readable.
+/// Gives an existing file the owner and mode that a new file would get. A file that root copied
+/// here is usually either unreadable for the agent or world-readable.
 fn adopt_file(dir: &Path, file: &File, path: &Path) -> std::io::Result<()> {
     // Root must not change the owner of a symlink's target, which could be any file.
     if path.is_symlink() {
         return Ok(());
     }
+
     let no_link = OFlags::NOFOLLOW.bits().cast_signed();
-    let existing = std::fs::File::options().read(true).custom_flags(no_link).open(path)?;
+    let existing = std::fs::File::options()
+        .read(true)
+        .custom_flags(no_link)
+        .open(path)?;
     let me = rustix::process::geteuid();
-    // Change the owner only as root. Other users cannot, and the systemd unit that sets up a cloud instance is killed
-    // if it attempts that system call.
+
+    // Change the owner only as root. Other users cannot, and the systemd unit that sets up a cloud
+    // instance is killed if it attempts that system call.
     if me.is_root() {
         copy_owner(&existing, &std::fs::metadata(dir)?)?;
     }
@@ -123,16 +155,21 @@ fn adopt_file(dir: &Path, file: &File, path: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Writes a temporary file and hard-links it to `path`. The link fails if `path` exists, and readers never see a
-/// partial file.
+/// Writes a temporary file and hard-links it to `path`. The link fails if `path` exists, and
+/// readers never see a partial file.
 fn write_one(dir: &Path, file: &File, path: &Path) -> std::io::Result<()> {
     let temporary = dir.join(format!(".{}.new", file.name));
     let _ = std::fs::remove_file(&temporary);
-    let mut written = std::fs::File::options().write(true).create_new(true).mode(0o600).open(&temporary)?;
+    let mut written = std::fs::File::options()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(&temporary)?;
     copy_owner(&written, &std::fs::metadata(dir)?)?;
     written.set_permissions(file.readers.permissions())?;
     written.write_all(file.text.as_bytes())?;
     written.sync_all()?;
+
     let linked = std::fs::hard_link(&temporary, path);
     std::fs::remove_file(&temporary)?;
     linked

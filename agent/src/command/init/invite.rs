@@ -1,5 +1,5 @@
-//! `mtxfleet invite` prints the configuration and secrets that another machine passes to `mtxfleet init --from` to join
-//! the fleet.
+//! `mtxfleet invite` prints the configuration and secrets that another machine passes to
+//! `mtxfleet init --from` to join the fleet.
 
 use std::path::{Path, PathBuf};
 
@@ -28,8 +28,8 @@ const SHARED: [&str; 11] = [
     "webhook",
 ];
 
-/// How many other nodes an invitation lists as seeds, in addition to the inviting node. One reachable seed is enough to
-/// join.
+/// How many other nodes an invitation lists as seeds, in addition to the inviting node. One
+/// reachable seed is enough to join.
 const MAX_EXTRA_SEEDS: usize = 7;
 
 /// Keys that are identical on every node, although the rest of their section is not.
@@ -51,32 +51,47 @@ impl Invite {
     pub async fn run(self) -> anyhow::Result<()> {
         crate::command::account::become_owner_of(&self.config)?;
         let (mut invitation, config) = invitation(&self.config)?;
-        let agent = Some(format!("http://{}", local::local_address(config.http.listen)));
-        let api = Api::new(&AgentAccess { agent, token_file: None })?;
+        let agent = Some(format!(
+            "http://{}",
+            local::local_address(config.http.listen)
+        ));
+        let api = Api::new(&AgentAccess {
+            agent,
+            token_file: None,
+        })?;
+
         // Ignore errors, because the agent on the first machine may not be running yet.
         if let Ok(fleet) = api.fleet().await {
             add_seeds(&mut invitation, &fleet)?;
         }
         print_text(format!(
-            "# Pass this file to `mtxfleet init --from` to join the fleet. It contains the fleet's secrets.\n{}",
+            "# Pass this file to `mtxfleet init --from` to join the fleet. It contains the \
+             fleet's secrets.\n{}",
             invitation.write()?
         ))
     }
 }
 
-/// Adds other live nodes as seeds, so that the new node can still find the fleet after the inviting node is removed.
+/// Adds other live nodes as seeds, so that the new node can still find the fleet after the inviting
+/// node is removed.
 pub(super) fn add_seeds(invitation: &mut InitKeys, fleet: &FleetView) -> anyhow::Result<()> {
     let mut seeds: Vec<String> = invitation.seeds().into_iter().map(str::to_owned).collect();
-    let living = fleet.members.iter().filter(|member| member.liveness == Liveness::Alive);
+    let living = fleet
+        .members
+        .iter()
+        .filter(|member| member.liveness == Liveness::Alive);
     let gossip = living.filter_map(|member| Some(&member.facts.as_ref()?.gossip));
-    let others: Vec<String> =
-        gossip.filter(|gossip| !gossip.is_empty() && !seeds.contains(gossip)).take(MAX_EXTRA_SEEDS).cloned().collect();
+    let others: Vec<String> = gossip
+        .filter(|gossip| !gossip.is_empty() && !seeds.contains(gossip))
+        .take(MAX_EXTRA_SEEDS)
+        .cloned()
+        .collect();
     seeds.extend(others);
     invitation.set("gossip.seeds", seeds)
 }
 
-/// Returns the invitation and this node's configuration. The invitation has the shared keys and secrets, and lists this
-/// node as the first seed.
+/// Returns the invitation and this node's configuration. The invitation has the shared keys and
+/// secrets, and lists this node as the first seed.
 pub(super) fn invitation(config_file: &Path) -> anyhow::Result<(InitKeys, Config)> {
     let mut config = Config::load(config_file)?;
     let shown = config_file.display().to_string();
@@ -84,42 +99,75 @@ pub(super) fn invitation(config_file: &Path) -> anyhow::Result<(InitKeys, Config
     if super::uses_instance_metadata(&own) {
         let unknown = || {
             format!(
-                "cannot determine this machine's address, because {shown} relies on AWS instance metadata for it; set \
-                 node.advertise in that file"
+                "cannot determine this machine's address, because {shown} relies on AWS \
+                 instance metadata for it; set node.advertise in that file"
             )
         };
         super::identify(&mut own).with_context(unknown)?;
         config = Config::parse(&own.write()?, &shown)?;
     }
+
     let mut shared = own.clone().only(&SHARED);
     for key in SHARED_KEYS {
         if let Some(value) = own.get(key) {
             shared.set(key, value.clone())?;
         }
     }
-    let hex = |bytes: &[u8; 32]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
-    // Use one token per line, as in a token file. Omit tokens from the fleet settings, which the new node receives by
-    // replication.
+
+    let hex = |bytes: &[u8; 32]| {
+        bytes
+            .iter()
+            .map(|byte| format!("{byte:02x}"))
+            .collect::<String>()
+    };
+
+    // Use one token per line, as in a token file. Omit tokens from the fleet settings, which the
+    // new node receives by replication.
     let exposed = |key: &str, tokens: &[Secret]| {
-        let is_own = config.own.keys.iter().any(|own| own.strip_suffix("_file").unwrap_or(own) == key);
+        let is_own = config
+            .own
+            .keys
+            .iter()
+            .any(|own| own.strip_suffix("_file").unwrap_or(own) == key);
         let tokens: Vec<&str> = tokens.iter().map(Secret::expose).collect();
         (is_own && !tokens.is_empty()).then(|| tokens.join("\n"))
     };
-    let archive_key = config.archive.as_ref().and_then(|archive| archive.keys.as_ref());
+    let archive_key = config
+        .archive
+        .as_ref()
+        .and_then(|archive| archive.keys.as_ref());
+
     for (key, secret) in [
         ("cluster.key", Some(hex(config.cluster.key.bytes()))),
-        ("cluster.next_key", config.cluster.next_key.map(|key| hex(key.bytes()))),
+        (
+            "cluster.next_key",
+            config.cluster.next_key.map(|key| hex(key.bytes())),
+        ),
         ("http.token", exposed("http.token", &config.http.tokens)),
-        ("http.worker_token", exposed("http.worker_token", &config.http.worker_tokens)),
-        ("archive.secret_key", archive_key.map(|(_, secret)| secret.expose().to_owned())),
+        (
+            "http.worker_token",
+            exposed("http.worker_token", &config.http.worker_tokens),
+        ),
+        (
+            "archive.secret_key",
+            archive_key.map(|(_, secret)| secret.expose().to_owned()),
+        ),
     ] {
         shared.remove(&format!("{key}_file"));
         if let Some(secret) = secret {
             shared.set(key, secret)?;
         }
     }
+
     let mut seeds = vec![config.gossip.advertise.clone()];
-    seeds.extend(config.gossip.seeds.iter().filter(|seed| **seed != config.gossip.advertise).cloned());
+    seeds.extend(
+        config
+            .gossip
+            .seeds
+            .iter()
+            .filter(|seed| **seed != config.gossip.advertise)
+            .cloned(),
+    );
     shared.set("gossip.seeds", seeds)?;
     Ok((shared, config))
 }

@@ -1,5 +1,5 @@
-//! Finds the address and token of the local agent for commands that are run without `--agent`. Both come from the
-//! agent's configuration file, if the user can read it.
+//! Finds the address and token of the local agent for commands that are run without `--agent`. Both
+//! come from the agent's configuration file, if the user can read it.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -11,30 +11,43 @@ use crate::config::{Config, load_http_section};
 
 const CONFIG: &str = "/etc/mtxfleet/agent.toml";
 
-/// Returns the local agent's URL and token. This works even if the file has errors, because the agent keeps running
-/// after a failed reload. Falls back to the default address if the file is unreadable.
+/// Returns the local agent's URL and token. This works even if the file has errors, because the
+/// agent keeps running after a failed reload. Falls back to the default address if the file is
+/// unreadable.
 pub fn access() -> anyhow::Result<(String, Option<String>)> {
     as_owner_of(Path::new(CONFIG), || Ok(access_by(Path::new(CONFIG))))
 }
 
-/// Loads the configuration in `given`, or else the default one. Returns `None` if no file was given and this machine
-/// has no node of `fleet`.
-pub fn node_of(given: Option<&Path>, fleet: &FleetView) -> anyhow::Result<Option<(PathBuf, Config)>> {
+/// Loads the configuration in `given`, or else the default one. Returns `None` if no file was given
+/// and this machine has no node of `fleet`.
+pub fn node_of(
+    given: Option<&Path>,
+    fleet: &FleetView,
+) -> anyhow::Result<Option<(PathBuf, Config)>> {
     let path = given.unwrap_or(Path::new(CONFIG));
     let loaded = as_owner_of(path, || {
         let config = Config::load(path)?;
         // On AWS, the node's name comes from the instance metadata.
-        let is_member = config.cloud.is_some() || fleet.members.iter().any(|member| member.node == config.node.id);
+        let is_member = config.cloud.is_some()
+            || fleet
+                .members
+                .iter()
+                .any(|member| member.node == config.node.id);
         let is_ours = is_member && config.cluster.name.as_str() == fleet.cluster;
         anyhow::ensure!(
             is_ours,
-            "{config_file} belongs to a different fleet than the agent that this command contacted; check --config and \
-             --agent",
+            "{config_file} belongs to a different fleet than the agent that this command \
+             contacted; check --config and --agent",
             config_file = path.display()
         );
         Ok((path.to_owned(), config))
     });
-    if given.is_some() { loaded.map(Some) } else { Ok(loaded.ok()) }
+
+    if given.is_some() {
+        loaded.map(Some)
+    } else {
+        Ok(loaded.ok())
+    }
 }
 
 fn access_by(config: &Path) -> (String, Option<String>) {
@@ -42,16 +55,23 @@ fn access_by(config: &Path) -> (String, Option<String>) {
         Ok(config) => (Some(config.http), None),
         Err(errors) => (load_http_section(config), Some(errors)),
     };
-    let listen = http.as_ref().map_or(([127, 0, 0, 1], 8780).into(), |http| local_address(http.listen));
+    let listen = http.as_ref().map_or(([127, 0, 0, 1], 8780).into(), |http| {
+        local_address(http.listen)
+    });
     let agent = format!("http://{listen}");
+
     // If the directory is not accessible, assume that the file exists.
     if let Some(errors) = errors.filter(|_| config.try_exists().unwrap_or(true)) {
         eprintln!("note: {errors}\ntrying the agent at {agent}");
     }
-    (agent, http.and_then(|http| Some(http.tokens.first()?.expose().to_owned())))
+    (
+        agent,
+        http.and_then(|http| Some(http.tokens.first()?.expose().to_owned())),
+    )
 }
 
-/// Returns the address at which this machine can reach a listener. A wildcard address becomes loopback.
+/// Returns the address at which this machine can reach a listener. A wildcard address becomes
+/// loopback.
 pub(super) fn local_address(listen: SocketAddr) -> SocketAddr {
     let ip = match listen.ip() {
         ip if !ip.is_unspecified() => ip,
@@ -79,13 +99,33 @@ mod tests {
             access_by(&file)
         };
         let token = Some("0123456789abcdef".to_owned());
-        assert_eq!(with("10.0.0.7:8780", ""), ("http://10.0.0.7:8780".to_owned(), token.clone()));
-        assert_eq!(with("0.0.0.0:9780", ""), ("http://127.0.0.1:9780".to_owned(), token.clone()));
-        assert_eq!(with("[::]:8780", ""), ("http://[::1]:8780".to_owned(), token.clone()));
-        for refused in ["[drain]\nnotice = \"7 parsecs\"\n", "node.zone = 7\n", "drain = \n"] {
-            assert_eq!(with("10.0.0.7:8780", refused), ("http://10.0.0.7:8780".to_owned(), token.clone()), "{refused}");
+
+        assert_eq!(
+            with("10.0.0.7:8780", ""),
+            ("http://10.0.0.7:8780".to_owned(), token.clone())
+        );
+        assert_eq!(
+            with("0.0.0.0:9780", ""),
+            ("http://127.0.0.1:9780".to_owned(), token.clone())
+        );
+        assert_eq!(
+            with("[::]:8780", ""),
+            ("http://[::1]:8780".to_owned(), token.clone())
+        );
+
+        for refused in [
+            "[drain]\nnotice = \"7 parsecs\"\n",
+            "node.zone = 7\n",
+            "drain = \n",
+        ] {
+            assert_eq!(
+                with("10.0.0.7:8780", refused),
+                ("http://10.0.0.7:8780".to_owned(), token.clone()),
+                "{refused}"
+            );
         }
         let none = access_by(&dir.path().join("absent.toml"));
+
         assert_eq!(none, ("http://127.0.0.1:8780".to_owned(), None));
     }
 }

@@ -1,5 +1,5 @@
-//! Detects this machine's name, reachable address and cloud instance, and whether the packaged systemd units are
-//! installed.
+//! Detects this machine's name, reachable address and cloud instance, and whether the packaged
+//! systemd units are installed.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, ToSocketAddrs as _, UdpSocket};
 use std::path::Path;
@@ -10,7 +10,8 @@ use mtxfleet_wire::InstanceId;
 /// The unit from the Debian package that restarts MediaMTX at the agent's request.
 const RESTART_UNIT: &str = "/usr/lib/systemd/system/mediamtx-restart.path";
 
-/// The file in which cloud-init publishes instance data (see "Instance metadata" in its documentation).
+/// The file in which cloud-init publishes instance data (see "Instance metadata" in its
+/// documentation).
 pub(super) const INSTANCE_DATA: &str = "/run/cloud-init/instance-data.json";
 
 /// Returns true if the systemd units of the Debian package are installed.
@@ -18,9 +19,12 @@ pub(super) fn has_units() -> bool {
     Path::new(RESTART_UNIT).exists()
 }
 
-/// Returns the host name, or a name derived from the address if the host name is unset or `localhost`.
+/// Returns the host name, or a name derived from the address if the host name is unset or
+/// `localhost`.
 pub(super) fn node_id(advertise: &str) -> String {
-    let name = sysinfo::System::host_name().ok().filter(|name| !name.is_empty() && name != "localhost");
+    let name = sysinfo::System::host_name()
+        .ok()
+        .filter(|name| !name.is_empty() && name != "localhost");
     name.unwrap_or_else(|| format!("node-{}", advertise.replace(':', "-")))
 }
 
@@ -30,11 +34,17 @@ pub(super) fn cloud_keys(instance_data: &Path) -> Vec<(&'static str, String)> {
     let known: serde_json::Value = serde_json::from_slice(&text).unwrap_or_default();
     let value = |name: &str| known["v1"][name].as_str().map(str::to_owned);
     let instance = value("instance_id").filter(|id| InstanceId::new(id.as_str()).is_ok());
-    let both = [("node.instance", instance), ("node.zone", value("availability_zone"))];
-    both.into_iter().filter_map(|(key, value)| Some((key, value?))).collect()
+    let both = [
+        ("node.instance", instance),
+        ("node.zone", value("availability_zone")),
+    ];
+    both.into_iter()
+        .filter_map(|(key, value)| Some((key, value?)))
+        .collect()
 }
 
-/// Returns the local address that routes to one of `seeds`, or else the machine's only reachable address.
+/// Returns the local address that routes to one of `seeds`, or else the machine's only reachable
+/// address.
 ///
 /// # Errors
 /// Fails if the machine has no reachable address, or several.
@@ -51,22 +61,29 @@ pub(super) fn address(seeds: &[&str]) -> anyhow::Result<IpAddr> {
     let (v4, v6): (Vec<IpAddr>, Vec<IpAddr>) = all.filter(is_reachable).partition(IpAddr::is_ipv4);
     match if v4.is_empty() { v6 } else { v4 }[..] {
         [one] => Ok(one),
-        [] => bail!("this machine has no address that other machines can reach; set one with --advertise"),
+        [] => bail!(
+            "this machine has no address that other machines can reach; set one with --advertise"
+        ),
         ref several => {
             let several: Vec<String> = several.iter().map(ToString::to_string).collect();
             bail!(
-                "this machine has several addresses; use --advertise to choose the one that other machines can \
-                 reach: {choices}",
+                "this machine has several addresses; use --advertise to choose the one that \
+                 other machines can reach: {choices}",
                 choices = several.join(" or ")
             )
         }
     }
 }
 
-/// Returns the source address that the kernel picks for `seed`. Connecting a UDP socket sends no packets.
+/// Returns the source address that the kernel picks for `seed`. Connecting a UDP socket sends no
+/// packets.
 fn address_towards(seed: &str) -> Option<IpAddr> {
     let seed = seed.to_socket_addrs().ok()?.next()?;
-    let any: IpAddr = if seed.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let any: IpAddr = if seed.is_ipv4() {
+        Ipv4Addr::UNSPECIFIED.into()
+    } else {
+        Ipv6Addr::UNSPECIFIED.into()
+    };
     let socket = UdpSocket::bind((any, 0)).ok()?;
     socket.connect(seed).ok()?;
     socket.local_addr().ok().map(|own| own.ip())
@@ -79,11 +96,16 @@ fn is_reachable(ip: &IpAddr) -> bool {
     }
 }
 
-/// Returns the IP address to listen on. This is the advertised address if the machine has it. Otherwise, as behind NAT,
-/// it is the wildcard address of the same family.
+/// Returns the IP address to listen on. This is the advertised address if the machine has it.
+/// Otherwise, as behind NAT, it is the wildcard address of the same family.
 pub(super) fn listen_at(advertise: &str) -> IpAddr {
-    let address =
-        advertise.parse::<IpAddr>().ok().or_else(|| (advertise, 0).to_socket_addrs().ok()?.next().map(|a| a.ip()));
+    let address = advertise.parse::<IpAddr>().ok().or_else(|| {
+        (advertise, 0)
+            .to_socket_addrs()
+            .ok()?
+            .next()
+            .map(|a| a.ip())
+    });
     match address {
         Some(ip) if advertise.parse::<IpAddr>().is_ok() && UdpSocket::bind((ip, 0)).is_ok() => ip,
         Some(IpAddr::V6(_)) => Ipv6Addr::UNSPECIFIED.into(),
@@ -108,23 +130,44 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let file = dir.path().join("instance-data.json");
         assert!(cloud_keys(&file).is_empty(), "no cloud");
+
         for (text, known) in [
-            ("{\"v1\": {\"instance_id\": \"i-0abc\", \"availability_zone\": \"eu-1a\"}}", vec!["i-0abc", "eu-1a"]),
-            ("{\"v1\": {\"instance_id\": \"no id\", \"availability_zone\": null}}", vec![]),
+            (
+                "{\"v1\": {\"instance_id\": \"i-0abc\", \"availability_zone\": \"eu-1a\"}}",
+                vec!["i-0abc", "eu-1a"],
+            ),
+            (
+                "{\"v1\": {\"instance_id\": \"no id\", \"availability_zone\": null}}",
+                vec![],
+            ),
             ("{", vec![]),
         ] {
             std::fs::write(&file, text).expect("written");
-            assert_eq!(cloud_keys(&file).into_iter().map(|(_, value)| value).collect::<Vec<_>>(), known, "{text}");
+            assert_eq!(
+                cloud_keys(&file)
+                    .into_iter()
+                    .map(|(_, value)| value)
+                    .collect::<Vec<_>>(),
+                known,
+                "{text}"
+            );
         }
     }
 
     #[test]
     fn listen_address_matches_the_advertised_address() {
-        for (advertise, listen) in
-            [("127.77.0.1", "127.77.0.1"), ("192.0.2.1", "0.0.0.0"), ("2001:db8::1", "::"), ("localhost", "0.0.0.0")]
-        {
+        for (advertise, listen) in [
+            ("127.77.0.1", "127.77.0.1"),
+            ("192.0.2.1", "0.0.0.0"),
+            ("2001:db8::1", "::"),
+            ("localhost", "0.0.0.0"),
+        ] {
             assert_eq!(listen_at(advertise).to_string(), listen, "{advertise}");
         }
-        assert_eq!(address(&["_gossip._udp.fleet.invalid", "127.0.0.1:7946"]).expect("loopback"), Ipv4Addr::LOCALHOST);
+
+        assert_eq!(
+            address(&["_gossip._udp.fleet.invalid", "127.0.0.1:7946"]).expect("loopback"),
+            Ipv4Addr::LOCALHOST
+        );
     }
 }

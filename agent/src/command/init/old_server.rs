@@ -1,5 +1,6 @@
-//! Finds a standalone MediaMTX that is running on this machine, and tells the operator how to replace it with the new
-//! node and how to go back. `init` itself never stops that server or changes its files.
+//! Finds a standalone MediaMTX that is running on this machine, and tells the operator how to
+//! replace it with the new node and how to go back. `init` itself never stops that server or
+//! changes its files.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -11,7 +12,8 @@ use mediamtx_config::{Document, Yaml};
 use crate::import::mediamtx::Options;
 use crate::import::{self, recordings};
 
-/// The files that MediaMTX tries when it is started without an argument (`internal/core/core.go`, v1.20.1).
+/// The files that MediaMTX tries when it is started without an argument (`internal/core/core.go`,
+/// v1.20.1).
 const DEFAULT_FILES: [&str; 5] = [
     "rtsp-simple-server.yml",
     "mediamtx.yml",
@@ -31,7 +33,8 @@ pub(super) struct OldServer {
     manager: Manager,
     /// The path of the standalone MediaMTX's configuration file, as its own process sees it.
     file: PathBuf,
-    /// The directory to which the standalone MediaMTX records, if it records and is not in a container.
+    /// The directory to which the standalone MediaMTX records, if it records and is not in a
+    /// container.
     recordings: Option<PathBuf>,
 }
 
@@ -45,10 +48,12 @@ enum Manager {
 }
 
 impl OldServer {
-    /// Searches `proc` for a MediaMTX with a hand-written file. A server that is bound to an address other than the
-    /// node's is ignored, because the node does not replace it.
+    /// Searches `proc` for a MediaMTX with a hand-written file. A server that is bound to an
+    /// address other than the node's is ignored, because the node does not replace it.
     pub(super) fn find(proc: &Path, advertise: Option<&str>) -> Option<Self> {
-        let pids = fs::read_dir(proc).ok()?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
+        let pids = fs::read_dir(proc)
+            .ok()?
+            .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
         pids.filter_map(|pid: u32| Self::inspect(&proc.join(pid.to_string()), pid, advertise))
             .min_by_key(|server| server.pid)
     }
@@ -56,22 +61,35 @@ impl OldServer {
     fn inspect(process: &Path, pid: u32, advertise: Option<&str>) -> Option<Self> {
         let read = |name: &str| fs::read_to_string(process.join(name)).ok();
         read("comm").filter(|name| name.trim() == "mediamtx")?;
-        // Note whether a system account or the current user owns the process. Any user can start a program named
-        // `mediamtx`, and that program's configuration file would influence where the node records.
+        // Note whether a system account or the current user owns the process. Any user can start a
+        // program named `mediamtx`, and that program's configuration file would influence where the
+        // node records.
         let owner = fs::metadata(process).ok()?.uid();
         let is_trusted = owner < 1000 || owner == rustix::process::geteuid().as_raw();
-        let (directory, command) = (fs::read_link(process.join("cwd")).ok()?, read("cmdline")?);
-        let given = command.split('\0').skip(1).find(|argument| !argument.is_empty() && !argument.starts_with('-'));
-        let inside = |file: &Path| process.join("root").join(file.strip_prefix("/").unwrap_or(file));
-        let candidates =
-            given.map_or(DEFAULT_FILES.to_vec(), |given| vec![given]).into_iter().map(|file| directory.join(file));
+        let directory = fs::read_link(process.join("cwd")).ok()?;
+        let command = read("cmdline")?;
+        let given = command
+            .split('\0')
+            .skip(1)
+            .find(|argument| !argument.is_empty() && !argument.starts_with('-'));
+        let inside = |file: &Path| {
+            process
+                .join("root")
+                .join(file.strip_prefix("/").unwrap_or(file))
+        };
+        let candidates = given
+            .map_or(DEFAULT_FILES.to_vec(), |given| vec![given])
+            .into_iter()
+            .map(|file| directory.join(file));
         let file: PathBuf = candidates
             .filter(|file| !file.starts_with("/dev"))
             .find(|file| inside(file).is_file())?
             .components()
             .collect();
-        let text =
-            crate::command::input::text(&inside(&file), 1 << 24).ok().filter(|text| !Document::is_rendered(text))?;
+        let text = crate::command::input::text(&inside(&file), 1 << 24)
+            .ok()
+            .filter(|text| !Document::is_rendered(text))?;
+
         if let Ok(document) = Document::parse(&text)
             && let Some(Yaml::Text(address)) = document.settings().get("rtspAddress")
             && let Some((host, _)) = address.rsplit_once(':')
@@ -80,49 +98,90 @@ impl OldServer {
         {
             return None;
         }
+
         let manager = Manager::of(&read("cgroup").unwrap_or_default());
         let record_path = import::read(text.as_bytes(), Options::default())
             .ok()
             .and_then(|source| source.record_paths.into_iter().next());
-        let record_path = record_path.filter(|_| is_trusted && !matches!(manager, Manager::Container(_)));
-        let recordings =
-            record_path.map(|path| directory.join(recordings::split(&path).0)).filter(|directory| directory.is_dir());
-        Some(Self { pid, manager, file, recordings })
+        let record_path =
+            record_path.filter(|_| is_trusted && !matches!(manager, Manager::Container(_)));
+        let recordings = record_path
+            .map(|path| directory.join(recordings::split(&path).0))
+            .filter(|directory| directory.is_dir());
+        Some(Self {
+            pid,
+            manager,
+            file,
+            recordings,
+        })
     }
 
-    /// Returns a directory for new recordings on the disk that holds the old ones, unless `default` is on that disk.
+    /// Returns a directory for new recordings on the disk that holds the old ones, unless `default`
+    /// is on that disk.
     pub(super) fn recording_dir(&self, default: &Path) -> Option<PathBuf> {
-        let device = |path: &Path| path.ancestors().find_map(|path| Some(fs::metadata(path).ok()?.dev()));
+        let device = |path: &Path| {
+            path.ancestors()
+                .find_map(|path| Some(fs::metadata(path).ok()?.dev()))
+        };
+
         // The packaged unit cannot write below these directories.
-        let is_usable =
-            |old: &&PathBuf| !["/home", "/root", "/usr", "/etc", "/tmp"].iter().any(|closed| old.starts_with(closed));
-        let old = self.recordings.as_ref().filter(is_usable).filter(|old| device(old) != device(default))?;
+        let is_usable = |old: &&PathBuf| {
+            !["/home", "/root", "/usr", "/etc", "/tmp"]
+                .iter()
+                .any(|closed| old.starts_with(closed))
+        };
+        let old = self
+            .recordings
+            .as_ref()
+            .filter(is_usable)
+            .filter(|old| device(old) != device(default))?;
         let beside = PathBuf::from(format!("{}-mtxfleet", old.display()));
-        Some(if device(&beside) == device(old) { beside } else { old.join("mtxfleet") })
+
+        Some(if device(&beside) == device(old) {
+            beside
+        } else {
+            old.join("mtxfleet")
+        })
     }
 
-    /// Returns the steps of the switch. `start` starts the node, and `flags` select it for `mtxfleet import`.
+    /// Returns the steps of the switch. `start` starts the node, and `flags` select it for
+    /// `mtxfleet import`.
     pub(super) fn instructions(&self, start: &str, flags: &str, has_units: bool) -> String {
         let has_same_name = has_units && self.manager == Manager::Unit("mediamtx".to_owned());
         let (stop, resume) = match &self.manager {
-            // The operator's systemd unit has the same name as the packaged unit and hides it. Rename the operator's
-            // unit, because `systemctl revert` would delete it.
+            // The operator's systemd unit has the same name as the packaged unit and hides it.
+            // Rename the operator's unit, because `systemctl revert` would delete it.
             Manager::Unit(_) if has_same_name => {
                 let mut stop = "systemctl disable --now mediamtx".to_owned();
                 for suffix in ["service", "service.d"]
                     .iter()
                     .filter(|suffix| Path::new(&format!("{UNIT_DIR}/mediamtx.{suffix}")).exists())
                 {
-                    _ = write!(stop, " && mv {UNIT_DIR}/mediamtx.{suffix} {UNIT_DIR}/{KEPT_UNIT}.{suffix}");
+                    _ = write!(
+                        stop,
+                        " && mv {UNIT_DIR}/mediamtx.{suffix} {UNIT_DIR}/{KEPT_UNIT}.{suffix}"
+                    );
                 }
-                (stop + " && systemctl daemon-reload", format!("run `systemctl enable --now {KEPT_UNIT}`"))
+
+                (
+                    stop + " && systemctl daemon-reload",
+                    format!("run `systemctl enable --now {KEPT_UNIT}`"),
+                )
             }
-            Manager::Unit(unit) => {
-                (format!("systemctl disable --now {unit}"), format!("run `systemctl enable --now {unit}`"))
-            }
-            Manager::Container(id) => (format!("docker stop {id}"), format!("run `docker start {id}`")),
-            Manager::Shell => (format!("kill {}", self.pid), "start the old server as before".to_owned()),
+            Manager::Unit(unit) => (
+                format!("systemctl disable --now {unit}"),
+                format!("run `systemctl enable --now {unit}`"),
+            ),
+            Manager::Container(id) => (
+                format!("docker stop {id}"),
+                format!("run `docker start {id}`"),
+            ),
+            Manager::Shell => (
+                format!("kill {}", self.pid),
+                "start the old server as before".to_owned(),
+            ),
         };
+
         let mut text = format!(
             "Another MediaMTX is running (process {pid}, {config_file}). To replace it, run the commands below. They \
              stop that server, start mtxfleet, and import the server's cameras, users, retention and recordings. To \
@@ -139,13 +198,24 @@ impl OldServer {
                 )
             }
             (_, Some(directory)) => {
-                writeln!(text, "mtxfleet import {} --recordings {}{flags}", quote(&self.file), quote(directory))
+                writeln!(
+                    text,
+                    "mtxfleet import {} --recordings {}{flags}",
+                    quote(&self.file),
+                    quote(directory)
+                )
             }
             (_, None) => writeln!(text, "mtxfleet import {}{flags}", quote(&self.file)),
         };
-        let stop_node = if has_units { "run `systemctl disable --now mediamtx mtxfleet`" } else { "stop the node" };
+
+        let stop_node = if has_units {
+            "run `systemctl disable --now mediamtx mtxfleet`"
+        } else {
+            "stop the node"
+        };
         text + &format!(
-            "The old server's files stay as they are. To return to the old server, {stop_node}, then {resume}."
+            "The old server's files stay as they are. To return to the old server, {stop_node}, \
+             then {resume}."
         )
     }
 }
@@ -154,13 +224,20 @@ impl Manager {
     fn of(cgroup: &str) -> Self {
         let groups = || cgroup.lines().filter_map(|line| line.rsplit('/').next());
         let id = |group: &str| {
-            let id = group.trim_start_matches("docker-").trim_end_matches(".scope");
-            (id.len() == 64 && id.bytes().all(|byte| byte.is_ascii_hexdigit())).then(|| id[..12].to_owned())
+            let id = group
+                .trim_start_matches("docker-")
+                .trim_end_matches(".scope");
+            (id.len() == 64 && id.bytes().all(|byte| byte.is_ascii_hexdigit()))
+                .then(|| id[..12].to_owned())
         };
-        // Accept only a unit whose name suggests a video server. A MediaMTX that was started by hand can run inside the
-        // unit of a login service, which must not be stopped.
-        let is_own_unit =
-            |unit: &&str| ["mtx", "rtsp", "stream", "cam", "video", "nvr"].iter().any(|word| unit.contains(word));
+
+        // Accept only a unit whose name suggests a video server. A MediaMTX that was started by
+        // hand can run inside the unit of a login service, which must not be stopped.
+        let is_own_unit = |unit: &&str| {
+            ["mtx", "rtsp", "stream", "cam", "video", "nvr"]
+                .iter()
+                .any(|word| unit.contains(word))
+        };
         let unit = groups()
             .find_map(|group| group.strip_suffix(".service"))
             .filter(is_own_unit)
@@ -176,8 +253,14 @@ impl Manager {
 /// Quotes a path for a shell, if necessary.
 pub(super) fn quote(path: &Path) -> String {
     let text = path.display().to_string();
-    let is_plain = text.chars().all(|c| c.is_ascii_alphanumeric() || "/._-".contains(c));
-    if is_plain { text } else { format!("'{}'", text.replace('\'', r"'\''")) }
+    let is_plain = text
+        .chars()
+        .all(|c| c.is_ascii_alphanumeric() || "/._-".contains(c));
+    if is_plain {
+        text
+    } else {
+        format!("'{}'", text.replace('\'', r"'\''"))
+    }
 }
 
 #[cfg(test)]
@@ -186,16 +269,28 @@ mod tests {
 
     use super::*;
 
-    /// Looks for a server in a mock `/proc`, whose only process has this configuration and control group.
+    /// Looks for a server in a mock `/proc`, whose only process has this configuration and control
+    /// group.
     fn find(root: &Path, config: &str, cgroup: &str) -> Option<OldServer> {
-        let (proc, home) = (tempfile::tempdir().expect("a directory"), root.join("old server"));
+        let proc = tempfile::tempdir().expect("a directory");
+        let home = root.join("old server");
         let process = proc.path().join("42");
-        [&process, &home.join("recordings")].into_iter().for_each(|path| fs::create_dir_all(path).expect("created"));
-        for (file, text) in [("comm", "mediamtx\n"), ("cmdline", "./mediamtx\0"), ("cgroup", cgroup)] {
+        [&process, &home.join("recordings")]
+            .into_iter()
+            .for_each(|path| fs::create_dir_all(path).expect("created"));
+
+        for (file, text) in [
+            ("comm", "mediamtx\n"),
+            ("cmdline", "./mediamtx\0"),
+            ("cgroup", cgroup),
+        ] {
             fs::write(process.join(file), text).expect("written");
         }
+
         fs::write(home.join("mediamtx.yml"), config).expect("written");
-        symlink(&home, process.join("cwd")).and_then(|()| symlink("/", process.join("root"))).expect("linked");
+        symlink(&home, process.join("cwd"))
+            .and_then(|()| symlink("/", process.join("root")))
+            .expect("linked");
         OldServer::find(proc.path(), Some("10.0.0.5"))
     }
 
@@ -203,23 +298,37 @@ mod tests {
     fn instructions_stop_the_old_server_and_keep_its_unit() {
         let root = tempfile::tempdir().expect("a directory");
         let steps = |cgroup: &str| {
-            let server = find(root.path(), "paths:\n  all_others:\n    record: yes\n", cgroup).expect("found");
+            let server = find(
+                root.path(),
+                "paths:\n  all_others:\n    record: yes\n",
+                cgroup,
+            )
+            .expect("found");
             server.instructions("START", "", true)
         };
         let home = root.path().join("old server").display().to_string();
         let same_name = steps("0::/system.slice/mediamtx.service\n");
+
         assert!(
             same_name.contains(&format!(
                 "START\n  mtxfleet import '{home}/mediamtx.yml' --recordings '{home}/recordings'\n"
             )),
             "{same_name}"
         );
-        assert!(same_name.contains("systemctl enable --now mediamtx-before-mtxfleet"), "{same_name}");
-        assert!(steps("0::/system.slice/rtsp.service\n").contains("  systemctl disable --now rtsp\n"));
+        assert!(
+            same_name.contains("systemctl enable --now mediamtx-before-mtxfleet"),
+            "{same_name}"
+        );
+        assert!(
+            steps("0::/system.slice/rtsp.service\n").contains("  systemctl disable --now rtsp\n")
+        );
         assert!(steps("0::/system.slice/ssh.service\n").contains("  kill 42\n"));
         assert!(
-            steps(&format!("0::/system.slice/docker-{}.scope\n", "ab".repeat(32)))
-                .contains("  docker stop abababababab\n")
+            steps(&format!(
+                "0::/system.slice/docker-{}.scope\n",
+                "ab".repeat(32)
+            ))
+            .contains("  docker stop abababababab\n")
         );
     }
 

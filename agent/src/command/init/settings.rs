@@ -10,7 +10,11 @@ use toml::{Table, Value};
 const ORDER: [&str; 6] = ["node", "cluster", "gossip", "registry", "http", "mediamtx"];
 
 /// Short names that a `--from` file shares with the flags, and the keys that they set.
-const SHORT: [(&str, &str); 3] = [("role", "node.role"), ("advertise", "node.advertise"), ("join", "gossip.seeds")];
+const SHORT: [(&str, &str); 3] = [
+    ("role", "node.role"),
+    ("advertise", "node.advertise"),
+    ("join", "gossip.seeds"),
+];
 
 /// The default gossip port, used for seeds that have no port.
 const GOSSIP_PORT: u16 = 7946;
@@ -42,13 +46,19 @@ impl InitKeys {
         self
     }
 
-    /// Sets a key from `KEY=VALUE`. A value that is not valid TOML is treated as a string, so that users need no nested
-    /// quotes.
+    /// Sets a key from `KEY=VALUE`. A value that is not valid TOML is treated as a string, so that
+    /// users need no nested quotes.
     pub(super) fn set_text(&mut self, text: &str) -> anyhow::Result<()> {
         let form = "use SECTION.KEY=VALUE, for example --set cluster.min_distribution=1";
-        let (key, value) = text.split_once('=').with_context(|| format!("{text:?} has no value; {form}"))?;
+        let (key, value) = text
+            .split_once('=')
+            .with_context(|| format!("{text:?} has no value; {form}"))?;
         ensure!(key.contains('.'), "{key:?} has no section; {form}");
-        let parsed = format!("value = {value}").parse::<Table>().ok().filter(|table| table.len() == 1);
+
+        let parsed = format!("value = {value}")
+            .parse::<Table>()
+            .ok()
+            .filter(|table| table.len() == 1);
         let parsed = parsed.and_then(|mut table| table.remove("value"));
         self.set(key.trim(), parsed.unwrap_or_else(|| value.into()))
     }
@@ -68,14 +78,20 @@ impl InitKeys {
 
     /// Sets the key unless it already has a value.
     pub(super) fn set_default(&mut self, key: &str, value: impl Into<Value>) -> anyhow::Result<()> {
-        if self.get(key).is_none() { self.set(key, value) } else { Ok(()) }
+        if self.get(key).is_none() {
+            self.set(key, value)
+        } else {
+            Ok(())
+        }
     }
 
     pub(super) fn get(&self, key: &str) -> Option<&Value> {
         let (sections, key) = key.rsplit_once('.').unwrap_or(("", key));
         let key = stored_name(sections, key);
         let sections = sections.split('.').filter(|section| !section.is_empty());
-        let table = sections.into_iter().try_fold(&self.0, |table, section| table.get(section)?.as_table())?;
+        let table = sections
+            .into_iter()
+            .try_fold(&self.0, |table, section| table.get(section)?.as_table())?;
         table.get(key)
     }
 
@@ -85,7 +101,11 @@ impl InitKeys {
 
     /// Returns a string value, or the elements of an array joined by newlines.
     pub(super) fn lines(&self, key: &str) -> Option<String> {
-        let line = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+        let line = |value: &Value| {
+            value
+                .as_str()
+                .map_or_else(|| value.to_string(), str::to_owned)
+        };
         Some(match self.get(key)? {
             Value::Array(several) => several.iter().map(line).collect::<Vec<_>>().join("\n"),
             one => line(one),
@@ -104,12 +124,24 @@ impl InitKeys {
     /// Returns the addresses of the nodes to join, including ports.
     pub(super) fn seeds(&self) -> Vec<&str> {
         let seeds = self.get("gossip.seeds").and_then(Value::as_array);
-        seeds.into_iter().flatten().filter_map(Value::as_str).collect()
+        seeds
+            .into_iter()
+            .flatten()
+            .filter_map(Value::as_str)
+            .collect()
     }
 
-    /// Normalizes `gossip.seeds`. A single string becomes a list, and an address without a port gets the default port.
+    /// Normalizes `gossip.seeds`. A single string becomes a list, and an address without a port
+    /// gets the default port.
     pub(super) fn complete_seeds(&mut self) {
-        let Some(seeds) = self.0.get_mut("gossip").and_then(|gossip| gossip.get_mut("seeds")) else { return };
+        let Some(seeds) = self
+            .0
+            .get_mut("gossip")
+            .and_then(|gossip| gossip.get_mut("seeds"))
+        else {
+            return;
+        };
+
         if seeds.is_str() {
             *seeds = Value::Array(vec![seeds.clone()]);
         }
@@ -122,19 +154,26 @@ impl InitKeys {
 
     /// Serializes the table. A section that contains only subsections gets no header of its own.
     pub(super) fn write(&self) -> anyhow::Result<String> {
-        let others = self.0.keys().map(String::as_str).filter(|section| !ORDER.contains(section));
+        let others = self
+            .0
+            .keys()
+            .map(String::as_str)
+            .filter(|section| !ORDER.contains(section));
         let mut text = String::new();
         for section in ORDER.into_iter().chain(others) {
-            let Some(value) = self.0.get(section) else { continue };
+            let Some(value) = self.0.get(section) else {
+                continue;
+            };
             let one = Table::from_iter([(section.to_owned(), value.clone())]);
             write!(text, "\n{}", toml::to_string(&one)?)?;
         }
+
         Ok(text)
     }
 }
 
-/// Returns the name under which a key is stored. A renamed key is stored under its former name, because a machine with
-/// an earlier release may read the result.
+/// Returns the name under which a key is stored. A renamed key is stored under its former name,
+/// because a machine with an earlier release may read the result.
 fn stored_name<'a>(section: &str, key: &'a str) -> &'a str {
     renamed::former_name(section, key).unwrap_or(key)
 }

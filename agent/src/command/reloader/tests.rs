@@ -8,7 +8,9 @@ use reqwest::StatusCode;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::*;
-use crate::adapter::http::{EventFeed, HttpServer, HttpSettings, Metrics, PlaybackSettings, Snapshot, example};
+use crate::adapter::http::{
+    EventFeed, HttpServer, HttpSettings, Metrics, PlaybackSettings, Snapshot, example,
+};
 use crate::command::api::{AgentAccess, NodeArgs};
 use crate::command::{auth, reload, tokens};
 
@@ -46,7 +48,15 @@ async fn serve(
         reloads,
         settings: example::settings_handle(),
     };
-    HttpServer::start(settings, shown, mpsc::channel(1).0, EventFeed::default(), Arc::new(Metrics::default())).await
+
+    HttpServer::start(
+        settings,
+        shown,
+        mpsc::channel(1).0,
+        EventFeed::default(),
+        Arc::new(Metrics::default()),
+    )
+    .await
 }
 
 #[tokio::test]
@@ -56,6 +66,7 @@ async fn valid_change_applies_immediately_and_invalid_one_is_ignored() {
     let path = dir.path().join("agent.toml");
     let write = |text: String| std::fs::write(&path, text).expect("written");
     write(text("first-0123456789", ""));
+
     let running = Config::load(&path).expect("valid");
 
     let id = NodeId::new("i1").expect("valid");
@@ -80,6 +91,7 @@ async fn valid_change_applies_immediately_and_invalid_one_is_ignored() {
         node,
         running,
     };
+
     let hangup = signal(SignalKind::hangup()).expect("install the signal handler");
     let until_restart = tokio::spawn(async move { reloading.run(hangup, requests).await });
     let taken = tokio::spawn(async move {
@@ -96,39 +108,101 @@ async fn valid_change_applies_immediately_and_invalid_one_is_ignored() {
     let client = reqwest::Client::new();
     let reload = async |token: &str| {
         let url = format!("http://{}/v1/reload", server.address());
-        let answer = client.post(url).bearer_auth(token).send().await.expect("an answer");
-        (answer.status(), answer.json::<serde_json::Value>().await.expect("JSON"))
+        let answer = client
+            .post(url)
+            .bearer_auth(token)
+            .send()
+            .await
+            .expect("an answer");
+        (
+            answer.status(),
+            answer.json::<serde_json::Value>().await.expect("JSON"),
+        )
     };
+
     let legacy_authorization = || {
-        let request = agent_credentials.sign(client.get("http://127.0.0.1/"), false).build().expect("a request");
+        let request = agent_credentials
+            .sign(client.get("http://127.0.0.1/"), false)
+            .build()
+            .expect("a request");
         request.headers().get("authorization").cloned()
     };
     write(text("second-0123456789", "min_ingestion = 3\n[node.x]"));
+
     let (status, body) = reload("first-0123456789").await;
     assert_eq!(status, StatusCode::CONFLICT);
-    assert!(body["error"].as_str().is_some_and(|text| text.contains("node.x: unknown key")), "{body}");
+    assert!(
+        body["error"]
+            .as_str()
+            .is_some_and(|text| text.contains("node.x: unknown key")),
+        "{body}"
+    );
     assert_eq!(refusals.borrow()[0].problem, "config_refused");
 
-    write(text("second-0123456789", "min_ingestion = 3\n[gossip]\ninterval = \"1s\"\nlisten = \"127.0.0.1:1\""));
-    let (status, body) = reload("first-0123456789").await;
-    assert_eq!(status, StatusCode::OK, "the old token works until a valid file replaces it: {body}");
-    assert_eq!(body["taken"], serde_json::json!(["cluster.min_ingestion", "http.token"]));
-    assert_eq!(body["needs_restart"], serde_json::json!(["gossip.interval", "gossip.listen"]));
-    assert_eq!(refusals.borrow().iter().map(|found| found.problem.as_str()).collect::<Vec<_>>(), ["restart_needed"]);
-    assert_eq!(reload("first-0123456789").await.0, StatusCode::UNAUTHORIZED);
-    assert_eq!(legacy_authorization().expect("a token"), "Bearer second-0123456789");
+    write(text(
+        "second-0123456789",
+        "min_ingestion = 3\n[gossip]\ninterval = \"1s\"\nlisten = \"127.0.0.1:1\"",
+    ));
 
-    write(text("second-0123456789", "min_ingestion = 4\nstrict = true"));
-    rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::HUP).expect("sent");
-    let minima = tokio::time::timeout(TIMEOUT, taken).await.expect("SIGHUP triggers a reload").expect("ends");
+    let (status, body) = reload("first-0123456789").await;
+    assert_eq!(
+        status,
+        StatusCode::OK,
+        "the old token works until a valid file replaces it: {body}"
+    );
+    assert_eq!(
+        body["taken"],
+        serde_json::json!(["cluster.min_ingestion", "http.token"])
+    );
+    assert_eq!(
+        body["needs_restart"],
+        serde_json::json!(["gossip.interval", "gossip.listen"])
+    );
+    assert_eq!(
+        refusals
+            .borrow()
+            .iter()
+            .map(|found| found.problem.as_str())
+            .collect::<Vec<_>>(),
+        ["restart_needed"]
+    );
+
+    assert_eq!(reload("first-0123456789").await.0, StatusCode::UNAUTHORIZED);
+    assert_eq!(
+        legacy_authorization().expect("a token"),
+        "Bearer second-0123456789"
+    );
+
+    write(text(
+        "second-0123456789",
+        "min_ingestion = 4\nstrict = true",
+    ));
+    rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::HUP)
+        .expect("sent");
+
+    let minima = tokio::time::timeout(TIMEOUT, taken)
+        .await
+        .expect("SIGHUP triggers a reload")
+        .expect("ends");
     assert_eq!(minima, [3, 4]);
     assert_eq!(legacy_authorization(), None);
 
     assert!(!until_restart.is_finished());
-    write(text("second-0123456789", "min_ingestion = 4\nstrict = true\n[gossip]\ninterval = \"1s\""));
+    write(text(
+        "second-0123456789",
+        "min_ingestion = 4\nstrict = true\n[gossip]\ninterval = \"1s\"",
+    ));
+
     let (_, body) = reload("second-0123456789").await;
-    assert_eq!((&body["starts_anew"], &body["needs_restart"]), (&["gossip.interval"].into(), &serde_json::json!([])));
-    tokio::time::timeout(TIMEOUT, until_restart).await.expect("the agent restarts").expect("no panic");
+    assert_eq!(
+        (&body["starts_anew"], &body["needs_restart"]),
+        (&["gossip.interval"].into(), &serde_json::json!([]))
+    );
+
+    tokio::time::timeout(TIMEOUT, until_restart)
+        .await
+        .expect("the agent restarts")
+        .expect("no panic");
 }
 
 #[tokio::test]
@@ -138,11 +212,15 @@ async fn adopted_token_file_follows_the_fleet_settings() {
     let path = dir.path().join("agent.toml");
     let own = text("first-0123456789", "");
     std::fs::write(&path, &own).expect("written");
-    let (running, config_path) = (Config::load(&path).expect("valid"), path.clone());
+
+    let running = Config::load(&path).expect("valid");
+    let config_path = path.clone();
     let fleet_settings = watch::Sender::new(None);
     let mut reloading = Reloader {
         path: path.clone(),
-        reload_hooks: vec![Box::new(move |config| tokens::write_secret_files(&config_path, config))],
+        reload_hooks: vec![Box::new(move |config| {
+            tokens::write_secret_files(&config_path, config)
+        })],
         auth: AuthService::start(&running).await.expect("made"),
         resolver: None,
         fleet_settings: fleet_settings.subscribe(),
@@ -152,13 +230,18 @@ async fn adopted_token_file_follows_the_fleet_settings() {
         node: mpsc::channel(1).0,
         running,
     };
+
     // Remove the section, as `mtxfleet settings adopt` does.
     std::fs::write(&path, own.split("[http]").next().expect("a part")).expect("written");
     for token in ["first-0123456789", "second-0123456789"] {
         fleet_settings.send_replace(Some(format!("http.token = \"{token}\"").into()));
         reloading.reload().await.expect("taken");
     }
-    assert_eq!(std::fs::read_to_string(path.with_file_name("http.token")).expect("there"), "second-0123456789\n");
+
+    assert_eq!(
+        std::fs::read_to_string(path.with_file_name("http.token")).expect("there"),
+        "second-0123456789\n"
+    );
 }
 
 #[tokio::test]
@@ -167,21 +250,37 @@ async fn reload_detects_a_remote_agent_restarted_with_a_new_key() {
     let dir = tempfile::tempdir().expect("a directory");
     let token_file = dir.path().join("http.token");
     std::fs::write(&token_file, "first-0123456789").expect("written");
-    let with = |key| Config::parse(&text("first-0123456789", "").replace("0f", key), "agent.toml").expect("valid");
-    let (old, new) = (with("0f"), with("1e"));
-    let (shown, (reloads, mut requests)) = (watch::Sender::new(Arc::new(example::full_snapshot())), mpsc::channel(1));
-    let asked = serve(&old, 0, shown.subscribe(), reloads.clone()).await.expect("listens");
-    let other = serve(&old, 0, shown.subscribe(), reloads.clone()).await.expect("listens");
-    let (node, address) = (NodeId::new("d2").expect("valid"), other.address());
+
+    let with = |key| {
+        Config::parse(
+            &text("first-0123456789", "").replace("0f", key),
+            "agent.toml",
+        )
+        .expect("valid")
+    };
+    let old = with("0f");
+    let new = with("1e");
+    let shown = watch::Sender::new(Arc::new(example::full_snapshot()));
+    let (reloads, mut requests) = mpsc::channel(1);
+    let asked = serve(&old, 0, shown.subscribe(), reloads.clone())
+        .await
+        .expect("listens");
+    let other = serve(&old, 0, shown.subscribe(), reloads.clone())
+        .await
+        .expect("listens");
+    let node = NodeId::new("d2").expect("valid");
+    let address = other.address();
     let show = |config: &Config, started| {
         let mut snapshot = example::full_snapshot();
         snapshot.node.node = node.clone();
         let facts = snapshot.node.facts.as_mut().expect("the node has facts");
-        (facts.http, facts.started) = (format!("http://{address}"), UnixMillis(started));
+        facts.http = format!("http://{address}");
+        facts.started = UnixMillis(started);
         facts.tls.agent = Some(Identity::of(&config.cluster.key.agent_seed()).fingerprint());
         snapshot.fleet.members.push(snapshot.node.clone());
         shown.send_replace(Arc::new(snapshot));
     };
+
     show(&old, 1);
     let restart = async {
         let restart = vec!["cluster.key".to_owned()];
@@ -191,18 +290,30 @@ async fn reload_detects_a_remote_agent_restarted_with_a_new_key() {
             needs_restart: Vec::new(),
             triggers_restart: restart,
         };
-        requests.recv().await.expect("a reload request").send(Ok(view)).expect("waited for");
+        requests
+            .recv()
+            .await
+            .expect("a reload request")
+            .send(Ok(view))
+            .expect("waited for");
         tokio::time::sleep(5 * RESTART_DELAY).await;
         drop(other);
+
         loop {
             tokio::time::sleep(RESTART_DELAY).await;
-            if let Ok(_other) = serve(&new, address.port(), shown.subscribe(), reloads.clone()).await {
+            if let Ok(_other) =
+                serve(&new, address.port(), shown.subscribe(), reloads.clone()).await
+            {
                 show(&new, 2);
                 std::future::pending::<()>().await;
             }
         }
     };
-    let access = AgentAccess { agent: Some(asked.address().to_string()), token_file: Some(token_file) };
+
+    let access = AgentAccess {
+        agent: Some(asked.address().to_string()),
+        token_file: Some(token_file),
+    };
     tokio::select! {
         done = reload::run(NodeArgs { node: Some(node.clone()), json: false, access }) => done.expect("the agent comes back"),
         () = restart => {}

@@ -1,5 +1,5 @@
-//! The text that `settings show` prints and `settings edit --from` reads. Its first line records the version that it was made
-//! from, so that an old file cannot silently undo newer changes.
+//! The text that `settings show` prints and `settings edit --from` reads. Its first line records
+//! the version that it was made from, so that an old file cannot silently undo newer changes.
 
 use mtxfleet_wire::SettingsView;
 use similar::TextDiff;
@@ -13,13 +13,24 @@ const VERSION_PREFIX: &str = "# mtxfleet settings version: ";
 const NO_VERSION: &str = "none";
 
 fn version_of(settings: &SettingsView) -> &str {
-    settings.version.as_ref().map_or(NO_VERSION, |version| version.version.as_str())
+    settings
+        .version
+        .as_ref()
+        .map_or(NO_VERSION, |version| version.version.as_str())
 }
 
 pub(super) fn render(settings: &SettingsView, with_secrets: bool) -> String {
     // An earlier release may have stored a version line as part of the settings.
     let text = SettingsFile::parse(&settings.text).text;
-    format!("{VERSION_PREFIX}{}\n{}", version_of(settings), if with_secrets { text } else { secrets::hide(&text) })
+    format!(
+        "{VERSION_PREFIX}{}\n{}",
+        version_of(settings),
+        if with_secrets {
+            text
+        } else {
+            secrets::hide(&text)
+        }
+    )
 }
 
 pub(super) struct SettingsFile {
@@ -30,35 +41,55 @@ pub(super) struct SettingsFile {
 
 impl SettingsFile {
     pub(super) fn parse(file: &str) -> Self {
-        let base =
-            file.lines().find_map(|line| line.strip_prefix(VERSION_PREFIX)).map(|version| version.trim().to_owned());
-        Self { base, text: file.split_inclusive('\n').filter(|line| !line.starts_with(VERSION_PREFIX)).collect() }
+        let base = file
+            .lines()
+            .find_map(|line| line.strip_prefix(VERSION_PREFIX))
+            .map(|version| version.trim().to_owned());
+        Self {
+            base,
+            text: file
+                .split_inclusive('\n')
+                .filter(|line| !line.starts_with(VERSION_PREFIX))
+                .collect(),
+        }
     }
 
     /// The version that the file was made from, if that is not the current one.
     pub(super) fn stale_base(&self, current: &SettingsView) -> Option<&str> {
-        self.base.as_deref().filter(|base| *base != version_of(current))
+        self.base
+            .as_deref()
+            .filter(|base| *base != version_of(current))
     }
 
     /// Returns the text to submit, with each hidden secret replaced by its current value.
     ///
-    /// If a secret's entry no longer exists, the value comes from `base_text`. That is the text of the older version
-    /// from which the file was made, if the history still has it.
+    /// If a secret's entry no longer exists, the value comes from `base_text`. That is the text of
+    /// the older version from which the file was made, if the history still has it.
     ///
     /// # Errors
     ///
-    /// Fails if no value is found for a hidden secret. Also fails if the file is based on an older version and would
-    /// change the settings, unless `force` is set.
+    /// Fails if no value is found for a hidden secret. Also fails if the file is based on an older
+    /// version and would change the settings, unless `force` is set.
     pub(super) fn resolve(
         &self,
         current: &SettingsView,
         base_text: Option<&str>,
         force: bool,
     ) -> anyhow::Result<String> {
-        let text = secrets::restore(&self.text, &Vec::from_iter([current.text.as_str()].into_iter().chain(base_text)));
-        let is_current = |text: &str| text.parse::<toml::Table>().is_ok_and(|table| current.text.parse() == Ok(table));
+        let text = secrets::restore(
+            &self.text,
+            &Vec::from_iter([current.text.as_str()].into_iter().chain(base_text)),
+        );
+        let is_current = |text: &str| {
+            text.parse::<toml::Table>()
+                .is_ok_and(|table| current.text.parse() == Ok(table))
+        };
         match self.stale_base(current) {
-            Some(base) if !force && base_text != Some(&current.text) && !text.as_deref().is_ok_and(is_current) => {
+            Some(base)
+                if !force
+                    && base_text != Some(&current.text)
+                    && !text.as_deref().is_ok_and(is_current) =>
+            {
                 Err(Exit::Refused.with(self.stale_message(base, current)))
             }
             _ => text,
@@ -66,12 +97,19 @@ impl SettingsFile {
     }
 
     fn stale_message(&self, base: &str, current: &SettingsView) -> String {
-        let (version, old, new) = (version_of(current), secrets::hide(&current.text), secrets::hide(&self.text));
+        let version = version_of(current);
+        let old = secrets::hide(&current.text);
+        let new = secrets::hide(&self.text);
         let diff = TextDiff::from_lines(&old, &new)
             .unified_diff()
             .header(&format!("version {version}"), "your file")
             .to_string();
-        let diff = if diff.is_empty() { "Only passwords or tokens differ.\n" } else { &diff };
+        let diff = if diff.is_empty() {
+            "Only passwords or tokens differ.\n"
+        } else {
+            &diff
+        };
+
         format!(
             "the file was made from settings version {base}, but the fleet now has version {version}. Applying the \
              file would undo the newer changes:\n\n{diff}\nNothing was changed. Run `mtxfleet settings show` again \
@@ -90,32 +128,63 @@ mod tests {
     const BOB: &str = "[[access.user]]\nname = \"bob\"\npassword = \"s3cret-b\"\n";
 
     fn settings(version: &str, text: &str) -> SettingsView {
-        let (version, by, why) = (SettingsId::new(version).unwrap(), String::new(), String::new());
-        let version = SettingsVersion { version, from: None, at: UnixMillis(1), by, why, lost: false };
-        SettingsView { version: Some(version), text: text.to_owned(), own: Vec::new() }
+        let version = SettingsId::new(version).unwrap();
+        let by = String::new();
+        let why = String::new();
+        let version = SettingsVersion {
+            version,
+            from: None,
+            at: UnixMillis(1),
+            by,
+            why,
+            lost: false,
+        };
+        SettingsView {
+            version: Some(version),
+            text: text.to_owned(),
+            own: Vec::new(),
+        }
     }
 
     #[test]
     fn file_saved_before_a_user_was_removed_is_refused_with_a_diff_unless_forced() {
-        let (base, current) = (settings("1-a", &[ANNA, BOB].concat()), settings("2-a", ANNA));
+        let base = settings("1-a", &[ANNA, BOB].concat());
+        let current = settings("2-a", ANNA);
         for with_secrets in [false, true] {
             let file = SettingsFile::parse(&render(&base, with_secrets));
             let error = file.resolve(&current, Some(&base.text), false).unwrap_err();
             assert_eq!(crate::command::exit::of(&error), Some(Exit::Refused));
             assert!(
-                error.to_string().contains("\n+name = \"bob\"\n") && !error.to_string().contains("s3cret"),
+                error.to_string().contains("\n+name = \"bob\"\n")
+                    && !error.to_string().contains("s3cret"),
                 "{error}"
             );
-            assert_eq!(file.resolve(&current, Some(&base.text), true).unwrap(), base.text);
+            assert_eq!(
+                file.resolve(&current, Some(&base.text), true).unwrap(),
+                base.text
+            );
         }
     }
 
     #[test]
     fn file_is_accepted_if_it_is_current_has_no_version_or_changes_nothing() {
         let current = settings("2-a", ANNA);
-        let resolve = |file: &str| SettingsFile::parse(file).resolve(&current, None, false).unwrap();
-        assert_eq!(resolve(&(render(&current, false) + BOB)), [ANNA, BOB].concat());
+        let resolve = |file: &str| {
+            SettingsFile::parse(file)
+                .resolve(&current, None, false)
+                .unwrap()
+        };
+        assert_eq!(
+            resolve(&(render(&current, false) + BOB)),
+            [ANNA, BOB].concat()
+        );
         assert_eq!(resolve(BOB), BOB);
-        assert_eq!(resolve(&render(&settings("1-a", &ANNA.replace("s3cret", "older")), false)), ANNA);
+        assert_eq!(
+            resolve(&render(
+                &settings("1-a", &ANNA.replace("s3cret", "older")),
+                false
+            )),
+            ANNA
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Hides the secrets in the fleet settings for display, and puts them back when the edited text is submitted.
+//! Hides the secrets in the fleet settings for display, and puts them back when the edited text is
+//! submitted.
 
 use anyhow::bail;
 use toml_edit::visit_mut::VisitMut;
@@ -10,7 +11,9 @@ const SECRET_KEYS: [&str; 4] = ["password", "token", "worker_token", "secret"];
 
 /// Returns the text with a placeholder for each secret. Comments and layout stay as they are.
 pub(super) fn hide(text: &str) -> String {
-    let Ok(mut document) = text.parse::<DocumentMut>() else { return String::new() };
+    let Ok(mut document) = text.parse::<DocumentMut>() else {
+        return String::new();
+    };
     Hiding.visit_document_mut(&mut document);
     document.to_string()
 }
@@ -19,15 +22,20 @@ struct Hiding;
 
 impl VisitMut for Hiding {
     fn visit_table_like_kv_mut(&mut self, key: KeyMut<'_>, item: &mut Item) {
-        if let Some(value) =
-            item.as_value_mut().filter(|value| SECRET_KEYS.contains(&key.get()) && !value.is_inline_table())
+        if let Some(value) = item
+            .as_value_mut()
+            .filter(|value| SECRET_KEYS.contains(&key.get()) && !value.is_inline_table())
         {
             replace(value, HIDDEN.into());
         } else if let Some(value) = item.as_value_mut()
-            && let Some(url) = value.as_str().map(url_secrets::hide).filter(|url| url_secrets::has_placeholder(url))
+            && let Some(url) = value
+                .as_str()
+                .map(url_secrets::hide)
+                .filter(|url| url_secrets::has_placeholder(url))
         {
             replace(value, url.into());
         }
+
         self.visit_item_mut(item);
     }
 }
@@ -38,47 +46,75 @@ fn replace(value: &mut Value, mut new: Value) {
     *value = new;
 }
 
-/// Replaces each placeholder with the secret at the same place in the first of `sources` that has one.
+/// Replaces each placeholder with the secret at the same place in the first of `sources` that has
+/// one.
 ///
 /// # Errors
 /// Fails if no source has a secret for a placeholder.
 pub(super) fn restore(text: &str, sources: &[&str]) -> anyhow::Result<String> {
     // The agent reports syntax errors, with their line numbers.
-    let Some(mut document) = text.parse::<DocumentMut>().ok().filter(|_| text.contains(HIDDEN)) else {
+    let Some(mut document) = text
+        .parse::<DocumentMut>()
+        .ok()
+        .filter(|_| text.contains(HIDDEN))
+    else {
         return Ok(text.to_owned());
     };
+
     let mut missing = Vec::new();
     for source in sources {
         missing.clear();
         let source = source.parse::<DocumentMut>().unwrap_or_default();
-        fill(document.as_table_mut(), Some(source.as_table()), "", &mut missing);
+        fill(
+            document.as_table_mut(),
+            Some(source.as_table()),
+            "",
+            &mut missing,
+        );
     }
+
     if !missing.is_empty() {
         bail!(
-            "the placeholder {HIDDEN:?} keeps a secret's current value, but there is no current value for {keys}; \
-             replace the placeholder with the real secret",
+            "the placeholder {HIDDEN:?} keeps a secret's current value, but there is no current \
+             value for {keys}; replace the placeholder with the real secret",
             keys = missing.join(", ")
         );
     }
     Ok(document.to_string())
 }
 
-fn fill(table: &mut dyn TableLike, source: Option<&dyn TableLike>, path: &str, missing: &mut Vec<String>) {
+fn fill(
+    table: &mut dyn TableLike,
+    source: Option<&dyn TableLike>,
+    path: &str,
+    missing: &mut Vec<String>,
+) {
     for (key, item) in table.iter_mut() {
-        let (old, path) = (source.and_then(|source| source.get(key.get())), format!("{path}{}", key.get()));
+        let old = source.and_then(|source| source.get(key.get()));
+        let path = format!("{path}{}", key.get());
         if SECRET_KEYS.contains(&key.get()) && item.as_str() == Some(HIDDEN) {
             match item.as_value_mut().zip(old.and_then(Item::as_value)) {
                 Some((value, secret)) => replace(value, secret.clone()),
                 None => missing.push(path),
             }
-        } else if let Some(url) = item.as_str().filter(|text| url_secrets::has_placeholder(text)) {
-            let restored = old.and_then(Item::as_str).and_then(|old| url_secrets::restore(url, old));
+        } else if let Some(url) = item
+            .as_str()
+            .filter(|text| url_secrets::has_placeholder(text))
+        {
+            let restored = old
+                .and_then(Item::as_str)
+                .and_then(|old| url_secrets::restore(url, old));
             match item.as_value_mut().zip(restored) {
                 Some((value, url)) => replace(value, url.into()),
                 None => missing.push(path),
             }
         } else if let Some(inner) = item.as_table_like_mut() {
-            fill(inner, old.and_then(Item::as_table_like), &format!("{path}."), missing);
+            fill(
+                inner,
+                old.and_then(Item::as_table_like),
+                &format!("{path}."),
+                missing,
+            );
         } else {
             let old = old.map(entries).unwrap_or_default();
             let origins = find_origins(&entries(item), &old);
@@ -90,37 +126,61 @@ fn fill(table: &mut dyn TableLike, source: Option<&dyn TableLike>, path: &str, m
     }
 }
 
-/// Finds the old entry that each user, camera or webhook came from. Entries may have been reordered, added, removed or renamed.
+/// Finds the old entry that each user, camera or webhook came from. Entries may have been
+/// reordered, added, removed or renamed.
 fn find_origins(new: &[&dyn TableLike], old: &[&dyn TableLike]) -> Vec<Option<usize>> {
     let describe = |entries: &[&dyn TableLike]| -> Vec<_> {
-        entries.iter().map(|entry| (identity(*entry), other_fields(*entry))).collect()
+        entries
+            .iter()
+            .map(|entry| (identity(*entry), other_fields(*entry)))
+            .collect()
     };
-    let (new, old) = (describe(new), describe(old));
-    let (mut origins, mut used) = (vec![None; new.len()], vec![false; old.len()]);
-    // Pair the unchanged entries first. Names alone are ambiguous, because a user has several entries while an old
-    // password is still valid.
+    let new = describe(new);
+    let old = describe(old);
+    let mut origins = vec![None; new.len()];
+    let mut used = vec![false; old.len()];
+
+    // Pair the unchanged entries first. Names alone are ambiguous, because a user has several
+    // entries while an old password is still valid.
     for must_be_unchanged in [true, false] {
-        for (entry, origin) in new.iter().zip(&mut origins).filter(|(_, origin)| origin.is_none()) {
-            *origin = (0..old.len())
-                .find(|&at| !used[at] && old[at].0 == entry.0 && (!must_be_unchanged || old[at].1 == entry.1));
+        for (entry, origin) in new
+            .iter()
+            .zip(&mut origins)
+            .filter(|(_, origin)| origin.is_none())
+        {
+            *origin = (0..old.len()).find(|&at| {
+                !used[at] && old[at].0 == entry.0 && (!must_be_unchanged || old[at].1 == entry.1)
+            });
             origin.iter().for_each(|&at| used[at] = true);
         }
     }
-    for (entry, origin) in new.iter().zip(&mut origins).filter(|(_, origin)| origin.is_none()) {
-        let only = |matches: &dyn Fn(usize) -> bool| match Vec::from_iter((0..old.len()).filter(|&at| matches(at)))[..]
+
+    for (entry, origin) in new
+        .iter()
+        .zip(&mut origins)
+        .filter(|(_, origin)| origin.is_none())
+    {
+        let only = |matches: &dyn Fn(usize) -> bool| match Vec::from_iter(
+            (0..old.len()).filter(|&at| matches(at)),
+        )[..]
         {
             [at] => Some(at),
             _ => None,
         };
-        // Match the entry to the only old entry with the same name. Failing that, assume a rename, and match it to the
-        // only unused old entry whose other fields are equal.
-        *origin = only(&|at| old[at].0 == entry.0).or_else(|| only(&|at| !used[at] && old[at].1 == entry.1));
+
+        // Match the entry to the only old entry with the same name. Failing that, assume a rename,
+        // and match it to the only unused old entry whose other fields are equal.
+        *origin = only(&|at| old[at].0 == entry.0)
+            .or_else(|| only(&|at| !used[at] && old[at].1 == entry.1));
         origin.iter().for_each(|&at| used[at] = true);
     }
-    // Webhooks may differ only in a hidden part of their URLs. If one of them was removed, it is unknown which.
+
+    // Webhooks may differ only in a hidden part of their URLs. If one of them was removed, it is
+    // unknown which.
     for (entry, origin) in new.iter().zip(&mut origins) {
         let count = |entries: &[_]| entries.iter().filter(|other| *other == entry).count();
-        if entry.0.as_deref().is_some_and(url_secrets::has_placeholder) && count(&old) > count(&new) {
+        if entry.0.as_deref().is_some_and(url_secrets::has_placeholder) && count(&old) > count(&new)
+        {
             *origin = None;
         }
     }
@@ -128,20 +188,38 @@ fn find_origins(new: &[&dyn TableLike], old: &[&dyn TableLike]) -> Vec<Option<us
 }
 
 fn identity_key(entry: &dyn TableLike) -> &'static str {
-    if entry.contains_key("name") { "name" } else { "url" }
+    if entry.contains_key("name") {
+        "name"
+    } else {
+        "url"
+    }
 }
 
 fn identity(entry: &dyn TableLike) -> Option<String> {
-    entry.get(identity_key(entry))?.as_str().map(url_secrets::hide)
+    entry
+        .get(identity_key(entry))?
+        .as_str()
+        .map(url_secrets::hide)
 }
 
 /// The fields other than the identity and the secrets, without whitespace and in a fixed order.
 fn other_fields(entry: &dyn TableLike) -> Vec<String> {
-    let others = entry.iter().filter(|(key, _)| *key != identity_key(entry) && !SECRET_KEYS.contains(key));
+    let others = entry
+        .iter()
+        .filter(|(key, _)| *key != identity_key(entry) && !SECRET_KEYS.contains(key));
     let field = |(key, item): (&str, &Item)| {
         let value = item.as_value()?.clone().decorated("", "");
-        Some(format!("{key}={}", value.as_str().map_or_else(|| value.to_string(), url_secrets::hide)).replace(' ', ""))
+        Some(
+            format!(
+                "{key}={}",
+                value
+                    .as_str()
+                    .map_or_else(|| value.to_string(), url_secrets::hide)
+            )
+            .replace(' ', ""),
+        )
     };
+
     let mut fields: Vec<String> = others.filter_map(field).collect();
     fields.sort();
     fields
@@ -151,9 +229,11 @@ fn other_fields(entry: &dyn TableLike) -> Vec<String> {
 fn entries(item: &Item) -> Vec<&dyn TableLike> {
     match item {
         Item::ArrayOfTables(tables) => tables.iter().map(|table| table as _).collect(),
-        Item::Value(Value::Array(values)) => {
-            values.iter().filter_map(Value::as_inline_table).map(|table| table as _).collect()
-        }
+        Item::Value(Value::Array(values)) => values
+            .iter()
+            .filter_map(Value::as_inline_table)
+            .map(|table| table as _)
+            .collect(),
         _ => Vec::new(),
     }
 }
@@ -161,9 +241,11 @@ fn entries(item: &Item) -> Vec<&dyn TableLike> {
 fn entries_mut(item: &mut Item) -> Vec<&mut dyn TableLike> {
     match item {
         Item::ArrayOfTables(tables) => tables.iter_mut().map(|table| table as _).collect(),
-        Item::Value(Value::Array(values)) => {
-            values.iter_mut().filter_map(Value::as_inline_table_mut).map(|table| table as _).collect()
-        }
+        Item::Value(Value::Array(values)) => values
+            .iter_mut()
+            .filter_map(Value::as_inline_table_mut)
+            .map(|table| table as _)
+            .collect(),
         _ => Vec::new(),
     }
 }
@@ -182,21 +264,43 @@ mod tests {
     #[test]
     fn hidden_text_has_no_secrets_and_restores_to_the_original() {
         let shown = hide(SETTINGS);
-        assert!(!shown.contains("s3cret") && shown.matches(HIDDEN).count() == 4, "{shown}");
-        assert!(shown.starts_with("# ours\n") && shown.contains("name = \"gate\" # north"), "{shown}");
+        assert!(
+            !shown.contains("s3cret") && shown.matches(HIDDEN).count() == 4,
+            "{shown}"
+        );
+        assert!(
+            shown.starts_with("# ours\n") && shown.contains("name = \"gate\" # north"),
+            "{shown}"
+        );
         assert_eq!(restore(&shown, &[SETTINGS]).unwrap(), SETTINGS);
     }
 
     #[test]
     fn each_entry_keeps_its_own_secret_when_entries_are_reordered_removed_edited_or_renamed() {
-        let (until, gate, yard) = ("until = \"2999-01-01T00:00:00Z\"", "watch = [\"gate\"]", "watch = [\"yard\"]");
-        let before =
-            [user("anna", "old", until), user("anna", "new", ""), user("bob", "b", gate), user("eve", "e", yard)]
-                .concat();
+        let until = "until = \"2999-01-01T00:00:00Z\"";
+        let gate = "watch = [\"gate\"]";
+        let yard = "watch = [\"yard\"]";
+        let before = [
+            user("anna", "old", until),
+            user("anna", "new", ""),
+            user("bob", "b", gate),
+            user("eve", "e", yard),
+        ]
+        .concat();
         for after in [
             [user("eve", "e", yard), user("anna", "new", "")].concat(),
-            [user("anna", "new", gate), user("anna", "old", until), user("bob", "b", yard)].concat(),
-            [user("robert", "b", gate), user("eve", "e", yard), user("eve", "e", "")].concat(),
+            [
+                user("anna", "new", gate),
+                user("anna", "old", until),
+                user("bob", "b", yard),
+            ]
+            .concat(),
+            [
+                user("robert", "b", gate),
+                user("eve", "e", yard),
+                user("eve", "e", ""),
+            ]
+            .concat(),
         ] {
             assert_eq!(restore(&hide(&after), &[&before]).unwrap(), after);
         }
@@ -205,8 +309,12 @@ mod tests {
     #[test]
     fn placeholder_of_a_new_entry_is_an_error() {
         let before = user("anna", "a", "");
-        let error = restore(&hide(&(before.clone() + &user("bob", "b", ""))), &[&before]).unwrap_err();
-        assert!(error.to_string().contains("access.user[bob].password"), "{error}");
+        let error =
+            restore(&hide(&(before.clone() + &user("bob", "b", ""))), &[&before]).unwrap_err();
+        assert!(
+            error.to_string().contains("access.user[bob].password"),
+            "{error}"
+        );
     }
 
     #[test]

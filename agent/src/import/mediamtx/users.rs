@@ -1,4 +1,5 @@
-//! Turns MediaMTX's authentication settings into `[access]`. No client gains a permission that it did not have.
+//! Turns MediaMTX's authentication settings into `[access]`. No client gains a permission that it
+//! did not have.
 
 use mediamtx_config::{Map, Network, Yaml};
 use mtxfleet_auth::settings::{name as check_user_name, streams as check_streams};
@@ -37,14 +38,26 @@ pub(super) fn import(root: &Map, paths: &[Path<'_>], options: Options, source: &
             ("access.jwt_audience", "authJWTAudience"),
         ]),
         "internal" => return import_accounts(root, paths, options, source),
-        other => return source.errors.push(format!("authMethod: {other:?} is not valid; use internal, http or jwt")),
+        other => {
+            return source.errors.push(format!(
+                "authMethod: {other:?} is not valid; use internal, http or jwt"
+            ));
+        }
     }
-    source.notes.push("Every node must be able to reach the authentication server at the URL above.".to_owned());
-    for key in ["authHTTPExclude", "authJWTExclude", "authHTTPFingerprint", "authJWTJWKSFingerprint"] {
+
+    source.notes.push(
+        "Every node must be able to reach the authentication server at the URL above.".to_owned(),
+    );
+    for key in [
+        "authHTTPExclude",
+        "authJWTExclude",
+        "authHTTPFingerprint",
+        "authJWTJWKSFingerprint",
+    ] {
         if root.get(key).is_some_and(is_set) {
             source.skipped.push(format!(
-                "The setting {key} is not imported. The fleet authenticates every client, and always \
-                 verifies the TLS certificate of the authentication server."
+                "The setting {key} is not imported. The fleet authenticates every client, and \
+                 always verifies the TLS certificate of the authentication server."
             ));
         }
     }
@@ -59,45 +72,86 @@ fn import_accounts(root: &Map, paths: &[Path<'_>], options: Options, source: &mu
         match convert(&account, options, &mut source.skipped) {
             Ok(Some(user)) => add(&mut source.users, user),
             Ok(None) => {}
-            Err(problem) => source.errors.push(format!("user {}: {problem}", account.user)),
+            Err(problem) => source
+                .errors
+                .push(format!("user {}: {problem}", account.user)),
         }
     }
+
     source.skipped.dedup();
 }
 
 /// Merges entries that differ only in their permissions.
 fn add(users: &mut Vec<UserEntry>, new: UserEntry) {
-    let Some(same) = users.iter_mut().find(|user| user.credentials == new.credentials && user.networks == new.networks)
+    let Some(same) = users
+        .iter_mut()
+        .find(|user| user.credentials == new.credentials && user.networks == new.networks)
     else {
         return users.push(new);
     };
+
     for (streams, more) in same.permissions.iter_mut().zip(new.permissions) {
-        let more: Vec<String> = more.into_iter().filter(|pattern| !streams.contains(pattern)).collect();
+        let more: Vec<String> = more
+            .into_iter()
+            .filter(|pattern| !streams.contains(pattern))
+            .collect();
         streams.extend(more);
     }
 }
 
 fn accounts<'a>(root: &'a Map, paths: &[Path<'a>]) -> Result<Vec<Account<'a>>, String> {
-    const LEGACY: [[&str; 4]; 2] =
-        [["publish", "publishUser", "publishPass", "publishIPs"], ["read", "readUser", "readPass", "readIPs"]];
-    if paths.iter().any(|path| LEGACY.iter().flat_map(|keys| &keys[1..]).any(|key| path.get(key).is_some())) {
+    const LEGACY: [[&str; 4]; 2] = [
+        ["publish", "publishUser", "publishPass", "publishIPs"],
+        ["read", "readUser", "readPass", "readIPs"],
+    ];
+
+    if paths.iter().any(|path| {
+        LEGACY
+            .iter()
+            .flat_map(|keys| &keys[1..])
+            .any(|key| path.get(key).is_some())
+    }) {
         let of_path = |path: &Path<'a>, [action, user, pass, ips]: [&'static str; 4]| {
-            let streams = if ["all", "all_others"].contains(&path.name) { "" } else { path.name };
-            let (user, pass, ips) = (path.text(user).unwrap_or("any"), path.text(pass), list(path.get(ips), ips)?);
-            Ok(Account { user, pass, ips, permissions: vec![(action, streams)] })
+            let streams = if ["all", "all_others"].contains(&path.name) {
+                ""
+            } else {
+                path.name
+            };
+            let user = path.text(user).unwrap_or("any");
+            let pass = path.text(pass);
+            let ips = list(path.get(ips), ips)?;
+            Ok(Account {
+                user,
+                pass,
+                ips,
+                permissions: vec![(action, streams)],
+            })
         };
-        return paths.iter().flat_map(|path| LEGACY.map(|keys| of_path(path, keys))).collect();
+
+        return paths
+            .iter()
+            .flat_map(|path| LEGACY.map(|keys| of_path(path, keys)))
+            .collect();
     }
+
     let Some(entries) = root.get("authInternalUsers") else {
         let permissions = ACTIONS.map(|action| (action, "")).to_vec();
-        return Ok(vec![Account { user: "any", pass: None, ips: &[], permissions }]);
+        return Ok(vec![Account {
+            user: "any",
+            pass: None,
+            ips: &[],
+            permissions,
+        }]);
     };
+
     let account = |entry: &'a Yaml| {
         let Yaml::Map(entry) = entry else {
             return Err("each entry must have the keys user, pass and permissions".to_owned());
         };
         let user = text(entry.get("user")).ok_or("an entry has no user")?;
-        // Reject unknown keys. A misspelled `ips` or `path` would otherwise silently remove a restriction.
+
+        // Reject unknown keys. A misspelled `ips` or `path` would otherwise silently remove a
+        // restriction.
         only_keys(entry, &["user", "pass", "ips", "permissions"], user)?;
         let permission = |permission: &'a Yaml| match permission {
             Yaml::Map(permission) => {
@@ -107,53 +161,85 @@ fn accounts<'a>(root: &'a Map, paths: &[Path<'a>]) -> Result<Vec<Account<'a>>, S
                     Some(Yaml::Text(path) | Yaml::Number(path)) => path,
                     Some(_) => {
                         return Err(format!(
-                            "a permission of user {user} has a path that is not a string; put the path in quotes"
+                            "a permission of user {user} has a path that is not a string; put \
+                             the path in quotes"
                         ));
                     }
                 };
                 Ok((text(permission.get("action")).unwrap_or_default(), path))
             }
-            _ => Err(format!("each permission of user {user} must have an action")),
+            _ => Err(format!(
+                "each permission of user {user} must have an action"
+            )),
         };
-        let permissions =
-            list(entry.get("permissions"), "permissions")?.iter().map(permission).collect::<Result<_, _>>()?;
-        Ok(Account { user, pass: text(entry.get("pass")), ips: list(entry.get("ips"), "ips")?, permissions })
+
+        let permissions = list(entry.get("permissions"), "permissions")?
+            .iter()
+            .map(permission)
+            .collect::<Result<_, _>>()?;
+        Ok(Account {
+            user,
+            pass: text(entry.get("pass")),
+            ips: list(entry.get("ips"), "ips")?,
+            permissions,
+        })
     };
+
     list(Some(entries), "it")?.iter().map(account).collect()
 }
 
 fn only_keys(map: &Map, known: &[&str], user: &str) -> Result<(), String> {
     match map.entries().find(|(key, _)| !known.contains(key)) {
-        Some((key, _)) => {
-            Err(format!("user {user} has the unknown key {key:?}; use {valid_keys}", valid_keys = known.join(", ")))
-        }
+        Some((key, _)) => Err(format!(
+            "user {user} has the unknown key {key:?}; use {valid_keys}",
+            valid_keys = known.join(", ")
+        )),
         None => Ok(()),
     }
 }
 
 /// Returns `None` for an account that the fleet cannot represent, or that has no access to streams.
-fn convert(account: &Account<'_>, options: Options, skipped: &mut Vec<String>) -> Result<Option<UserEntry>, String> {
-    let Account { user, pass, ips, .. } = *account;
+fn convert(
+    account: &Account<'_>,
+    options: Options,
+    skipped: &mut Vec<String>,
+) -> Result<Option<UserEntry>, String> {
+    let Account {
+        user, pass, ips, ..
+    } = *account;
     let mut permissions: [Vec<String>; 3] = Default::default();
     for (action, path) in &account.permissions {
-        match (ACTIONS.iter().position(|known| known == action), pattern(path)) {
+        match (
+            ACTIONS.iter().position(|known| known == action),
+            pattern(path),
+        ) {
             (Some(index), Some(pattern)) => permissions[index].push(pattern),
             (Some(_), None) => skipped.push(format!(
-                "The permission of {user} for {path:?} is not imported, because that path is neither a stream name \
-                 nor a supported regular expression."
+                "The permission of {user} for {path:?} is not imported, because that path is \
+                 neither a stream name nor a supported regular expression."
             )),
             (None, _) if ["api", "metrics", "pprof"].contains(action) => {}
-            (None, _) => return Err(format!("{action:?} is not an action; use publish, read or playback")),
+            (None, _) => {
+                return Err(format!(
+                    "{action:?} is not an action; use publish, read or playback"
+                ));
+            }
         }
     }
-    let networks =
-        ips.iter().map(|ip| text(Some(ip)).unwrap_or_default().parse::<Network>().map(|network| network.to_string()));
+
+    let networks = ips.iter().map(|ip| {
+        text(Some(ip))
+            .unwrap_or_default()
+            .parse::<Network>()
+            .map(|network| network.to_string())
+    });
     let mut networks = networks.collect::<Result<Vec<_>, _>>()?;
     let covers = |all: &str| networks.iter().any(|network| network == all);
     let is_everywhere = networks.is_empty() || covers("0.0.0.0/0") || covers("::/0");
     if covers("0.0.0.0/0") && covers("::/0") {
         networks.clear();
     }
+
     let mut skip = |message: String| {
         skipped.push(message);
         Ok(None)
@@ -161,32 +247,41 @@ fn convert(account: &Account<'_>, options: Options, skipped: &mut Vec<String>) -
     let credentials = match pass {
         _ if permissions.iter().all(Vec::is_empty) && user == "any" => return Ok(None),
         _ if permissions.iter().all(Vec::is_empty) => {
-            return skip(format!("User {user} is not imported, because the user has no access to streams."));
+            return skip(format!(
+                "User {user} is not imported, because the user has no access to streams."
+            ));
         }
         Some(_) if user == "any" => {
-            return Err("the user `any` matches every client, so it cannot have a password; rename the user".to_owned());
+            return Err(
+                "the user `any` matches every client, so it cannot have a password; rename the \
+                 user"
+                    .to_owned(),
+            );
         }
         None if user == "any" && is_everywhere && !options.allow_anonymous => {
             return skip(
-                "The rule that allows clients without credentials from any address is not imported. To keep it, pass \
-                 --allow-anonymous."
+                "The rule that allows clients without credentials from any address is not \
+                 imported. To keep it, pass --allow-anonymous."
                     .to_owned(),
             );
         }
         None if user == "any" => None,
         _ if password::is_hash(user) => {
             return skip(
-                "A user whose name is stored as a hash in mediamtx.yml is not imported. Add that user with `mtxfleet \
-                 user add --password-stdin`."
+                "A user whose name is stored as a hash in mediamtx.yml is not imported. Add \
+                 that user with `mtxfleet user add --password-stdin`."
                     .to_owned(),
             );
         }
         _ if check_user_name(user).is_err() => {
-            return skip(format!("User {user:?} is not imported, because the fleet does not allow that name."));
+            return skip(format!(
+                "User {user:?} is not imported, because the fleet does not allow that name."
+            ));
         }
         None => {
             return skip(format!(
-                "User {user} has no password and is not imported. Add the user with `mtxfleet user add`."
+                "User {user} has no password and is not imported. Add the user with `mtxfleet \
+                 user add`."
             ));
         }
         Some(pass) if password::is_hash(pass) && password::check(pass).is_err() => {
@@ -194,7 +289,12 @@ fn convert(account: &Account<'_>, options: Options, skipped: &mut Vec<String>) -
         }
         Some(pass) => Some((user.to_owned(), pass.to_owned())),
     };
-    Ok(Some(UserEntry { credentials, networks, permissions }))
+
+    Ok(Some(UserEntry {
+        credentials,
+        networks,
+        permissions,
+    }))
 }
 
 /// Converts a permission's path to a stream pattern of the fleet.
@@ -209,13 +309,18 @@ fn pattern(path: &str) -> Option<String> {
     check_streams(&pattern).is_ok().then_some(pattern)
 }
 
-/// Returns the `*` pattern that matches exactly the same names as `regex`, if there is one. Wildcards are easier to
-/// read, and agents of earlier releases understand them.
+/// Returns the `*` pattern that matches exactly the same names as `regex`, if there is one.
+/// Wildcards are easier to read, and agents of earlier releases understand them.
 fn wildcard(regex: &str) -> Option<String> {
-    let (start, rest) = regex.strip_prefix('^').map_or(("*", regex), |rest| ("", rest));
-    let (end, rest) = rest.strip_suffix('$').map_or(("*", rest), |rest| ("", rest));
+    let (start, rest) = regex
+        .strip_prefix('^')
+        .map_or(("*", regex), |rest| ("", rest));
+    let (end, rest) = rest
+        .strip_suffix('$')
+        .map_or(("*", rest), |rest| ("", rest));
     let rest = rest.replace("(.*)", ".*");
-    let (mut pattern, mut chars) = (start.to_owned(), rest.chars());
+    let mut pattern = start.to_owned();
+    let mut chars = rest.chars();
     while let Some(c) = chars.next() {
         pattern.push(match c {
             '.' => chars.next().filter(|next| *next == '*')?,
@@ -224,6 +329,7 @@ fn wildcard(regex: &str) -> Option<String> {
             _ => return None,
         });
     }
+
     Some((pattern + end).replace("**", "*")).filter(|pattern| !pattern.is_empty())
 }
 

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::rows::Row;
 use crate::import::camera::transliterate;
 
-/// The accepted column headings for each camera key, in normalized form. If a file has several headings for one key,
-/// the heading that is listed first here wins.
+/// The accepted column headings for each camera key, in normalized form. If a file has several
+/// headings for one key, the heading that is listed first here wins.
 #[rustfmt::skip]
 const HEADINGS: [(&str, &[&str]); 11] = [
     ("name", &[
@@ -37,9 +37,12 @@ const HEADINGS: [(&str, &[&str]); 11] = [
 ];
 
 /// Words that may precede any heading, as in `Cam Pass` and `RTSP Login`.
-const QUALIFIERS: [&str; 7] = ["camera", "kamera", "cam", "device", "stream", "rtsp", "onvif"];
+const QUALIFIERS: [&str; 7] = [
+    "camera", "kamera", "cam", "device", "stream", "rtsp", "onvif",
+];
 
-/// The search for the header covers this many rows above the first camera, and this many filled cells of each.
+/// The search for the header covers this many rows above the first camera, and this many filled
+/// cells of each.
 const SEARCH_LIMIT: usize = 50;
 
 /// Longer text is not a heading.
@@ -72,15 +75,28 @@ fn normalize(heading: &str) -> String {
     heading.chars().map(letter).collect()
 }
 
-/// Returns the position of the heading in `spellings`. A remark in brackets, as in `Name (unique)`, is ignored. A heading
-/// that matches only without one of the [`QUALIFIERS`] ranks after all that match exactly.
+/// Returns the position of the heading in `spellings`. A remark in brackets, as in `Name (unique)`,
+/// is ignored. A heading that matches only without one of the [`QUALIFIERS`] ranks after all that
+/// match exactly.
 fn rank(heading: &str, spellings: &[&str]) -> Option<usize> {
     let without_remark = heading.split(['(', '[']).next().unwrap_or_default();
     let position = |heading: &str| spellings.iter().position(|known| *known == heading);
-    let [whole, short] = [heading, without_remark]
-        .map(|text| if text.len() > MAX_HEADING_BYTES { String::new() } else { normalize(text) });
-    let qualified = || QUALIFIERS.iter().find_map(|qualifier| position(short.strip_prefix(qualifier)?));
-    position(&whole).or_else(|| position(&short)).or_else(|| Some(spellings.len() + qualified()?))
+    let [whole, short] = [heading, without_remark].map(|text| {
+        if text.len() > MAX_HEADING_BYTES {
+            String::new()
+        } else {
+            normalize(text)
+        }
+    });
+    let qualified = || {
+        QUALIFIERS
+            .iter()
+            .find_map(|qualifier| position(short.strip_prefix(qualifier)?))
+    };
+
+    position(&whole)
+        .or_else(|| position(&short))
+        .or_else(|| Some(spellings.len() + qualified()?))
 }
 
 impl Header {
@@ -90,16 +106,24 @@ impl Header {
     /// Fails if there is no header, or if it is ambiguous.
     pub(super) fn find(rows: &[Row]) -> Result<Option<Self>, String> {
         let has_url = |row: &Row| row.filled().count() > 1 && row.filled().any(is_url);
-        let Some(first_camera) = rows.iter().position(has_url) else { return Ok(None) };
+        let Some(first_camera) = rows.iter().position(has_url) else {
+            return Ok(None);
+        };
+
         let known = |row: &Row| {
             HEADINGS
                 .iter()
-                .filter(|(_, all)| row.filled().take(SEARCH_LIMIT).any(|cell| rank(cell, all).is_some()))
+                .filter(|(_, all)| {
+                    row.filled()
+                        .take(SEARCH_LIMIT)
+                        .any(|cell| rank(cell, all).is_some())
+                })
                 .count()
         };
         let candidates = rows[first_camera.saturating_sub(SEARCH_LIMIT)..first_camera]
             .iter()
             .filter(|row| row.filled().count() > 1 && known(row) > 0);
+
         match candidates.max_by_key(|row| known(row)) {
             Some(row) => Self::of(row, &rows[first_camera..]).map(Some),
             None => Self::implied(&rows[first_camera]).map(Some),
@@ -107,59 +131,80 @@ impl Header {
     }
 
     fn of(row: &Row, cameras: &[Row]) -> Result<Self, String> {
-        let cells = cameras.iter().flat_map(|camera| camera.cells.iter().take(row.cells.len()).enumerate());
-        let url_columns: BTreeSet<usize> = cells.filter(|(_, cell)| is_url(cell)).map(|(column, _)| column).collect();
+        let cells = cameras
+            .iter()
+            .flat_map(|camera| camera.cells.iter().take(row.cells.len()).enumerate());
+        let url_columns: BTreeSet<usize> = cells
+            .filter(|(_, cell)| is_url(cell))
+            .map(|(column, _)| column)
+            .collect();
         let mut columns = BTreeMap::new();
         for (key, spellings) in HEADINGS {
-            // Headings such as `Stream` and `Address` are ambiguous, so also check the cells. The `url` column must
-            // contain URLs, and the other columns must not.
+            // Headings such as `Stream` and `Address` are ambiguous, so also check the cells. The
+            // `url` column must contain URLs, and the other columns must not.
             let fits = |column: &usize| url_columns.contains(column) == (key == "url");
             let ranked = (0..row.cells.len())
                 .filter(fits)
                 .filter_map(|column| Some((rank(row.cell(column), spellings)?, column)));
             let mut ranked: Vec<(usize, usize)> = ranked.collect();
             ranked.sort_unstable();
+
             if let [(best, first), (next, second), ..] = ranked[..]
                 && best == next
             {
-                let (first, second) = (row.cell(first), row.cell(second));
+                let first = row.cell(first);
+                let second = row.cell(second);
                 return Err(format!(
-                    "line {number}: both {first:?} and {second:?} could be the {key} column; rename one of these \
-                     headings",
+                    "line {number}: both {first:?} and {second:?} could be the {key} column; \
+                     rename one of these headings",
                     number = row.line
                 ));
             }
             columns.extend(ranked.first().map(|(_, column)| (key, *column)));
         }
+
         if let [only] = Vec::from_iter(url_columns)[..] {
             columns.entry("url").or_insert(only);
         }
-        if let Some(missing) = ["name", "url"].iter().find(|key| !columns.contains_key(*key)) {
+        if let Some(missing) = ["name", "url"]
+            .iter()
+            .find(|key| !columns.contains_key(*key))
+        {
             return Err(format!(
-                "line {number}: cannot tell which column has the camera's {missing}; give that column the heading \
-                 {missing:?}",
+                "line {number}: cannot tell which column has the camera's {missing}; give that \
+                 column the heading {missing:?}",
                 number = row.line
             ));
         }
-        Ok(Self { row: Some(row.clone()), columns })
+
+        Ok(Self {
+            row: Some(row.clone()),
+            columns,
+        })
     }
 
-    /// Infers the columns of a file without a header from its first row. Only a name column and a URL column can be
-    /// recognized this way.
+    /// Infers the columns of a file without a header from its first row. Only a name column and a
+    /// URL column can be recognized this way.
     fn implied(first: &Row) -> Result<Self, String> {
-        let filled: Vec<usize> = (0..first.cells.len()).filter(|column| !first.cell(*column).is_empty()).collect();
+        let filled: Vec<usize> = (0..first.cells.len())
+            .filter(|column| !first.cell(*column).is_empty())
+            .collect();
         let (name, url) = match filled[..] {
             [a, b] if is_url(first.cell(a)) => (b, a),
             [a, b] => (a, b),
             _ => {
                 return Err(format!(
-                    "line {number}: there is no header above the first camera; add a row that names the columns, \
-                     such as name,url,user,password",
+                    "line {number}: there is no header above the first camera; add a row that \
+                     names the columns, such as name,url,user,password",
                     number = first.line
                 ));
             }
         };
-        Ok(Self { row: None, columns: [("name", name), ("url", url)].into() })
+
+        Ok(Self {
+            row: None,
+            columns: [("name", name), ("url", url)].into(),
+        })
     }
 
     /// Returns the headings of the columns that are not imported.
@@ -175,7 +220,10 @@ impl Header {
     /// Returns the unit that the heading gives for plain numbers, as in `Retention (days)`.
     pub(super) fn unit(&self, key: &str) -> Option<&'static str> {
         let heading = normalize(self.row.as_ref()?.cell(*self.columns.get(key)?));
-        [("days", "d"), ("hours", "h")].into_iter().find(|(word, _)| heading.ends_with(word)).map(|(_, unit)| unit)
+        [("days", "d"), ("hours", "h")]
+            .into_iter()
+            .find(|(word, _)| heading.ends_with(word))
+            .map(|(_, unit)| unit)
     }
 
     /// Returns the number of columns that a row may have.

@@ -6,12 +6,12 @@ use mtxfleet_leader::simulation::{Comparison, Outcome, World};
 use serde_json::json;
 
 use crate::terminal::table::Table;
-/// The overload levels at which the autoscalers' costs are compared, each as the fraction of viewer-seconds over
-/// capacity.
+/// The overload levels at which the autoscalers' costs are compared, each as the fraction of
+/// viewer-seconds over capacity.
 const LEVELS: [f64; 3] = [0.001, 0.0005, 0.0001];
 
-/// A cost difference below this fraction is not significant. It comes from the step size with which each autoscaler's
-/// parameter is varied.
+/// A cost difference below this fraction is not significant. It comes from the step size with which
+/// each autoscaler's parameter is varied.
 const COST_TOLERANCE: f64 = 0.0015;
 
 #[derive(Debug)]
@@ -23,19 +23,35 @@ pub(super) struct Report<'a> {
 
 impl Report<'_> {
     fn node_hours(&self, named: &str) -> f64 {
-        self.of.outcome(named).map_or(0.0, |outcome| outcome.node_hours)
+        self.of
+            .outcome(named)
+            .map_or(0.0, |outcome| outcome.node_hours)
     }
 
     pub(super) fn text(&self) -> String {
-        let Comparison { what, unit, trace, world: World { per_node, lead, .. }, frontiers, .. } = self.of;
-        let (peak, lead) = (trace.peak(), units::show_duration(*lead));
-        let mut text =
-            format!("{what}, peak {peak:.0}; {per_node} {unit} per node, lead time {lead}\n\n{}", self.rules());
+        let Comparison {
+            what,
+            unit,
+            trace,
+            world: World { per_node, lead, .. },
+            frontiers,
+            ..
+        } = self.of;
+        let peak = trace.peak();
+        let lead = units::show_duration(*lead);
+        let mut text = format!(
+            "{what}, peak {peak:.0}; {per_node} {unit} per node, lead time {lead}\n\n{}",
+            self.rules()
+        );
+
         if let [own, .., _] = frontiers {
             text += &format!(
-                "\nCost at the same level of service, relative to an ideal autoscaler that knows the future load (clairvoyant):\n\n{}",
+                "\n\
+                 Cost at the same level of service, relative to an ideal autoscaler that knows the future load (clairvoyant):\n\n\
+                 {}",
                 self.levels()
             );
+
             for peer in frontiers.iter().filter(|peer| peer.setting != own.setting) {
                 text += &format!("\n{}", against(own, peer));
             }
@@ -44,11 +60,13 @@ impl Report<'_> {
                      docs/ref/simulate.md):\n\n";
             text += &self.points().to_string();
         }
+
         text
     }
 
     fn rules(&self) -> Table {
-        let (bound, fixed) = (self.node_hours("clairvoyant"), self.node_hours("fixed"));
+        let bound = self.node_hours("clairvoyant");
+        let fixed = self.node_hours("fixed");
         let mut table = Table::new(&[
             "RULE",
             "NODE-HOURS",
@@ -62,6 +80,7 @@ impl Report<'_> {
             "CANCELLED",
             "MOVED",
         ]);
+
         for (name, outcome) in self.of.rows {
             let saved = fixed - outcome.node_hours;
             table.row(vec![
@@ -78,6 +97,7 @@ impl Report<'_> {
                 format!("{:.0}", outcome.moved),
             ]);
         }
+
         table
     }
 
@@ -86,11 +106,19 @@ impl Report<'_> {
         let mut table = Table::new(&["RULE", &heading[0], &heading[1], &heading[2]]);
         for frontier in self.of.frontiers {
             let cell = |level: f64| match frontier.at(level) {
-                Some(point) => format!("{:.2} ({} {:.2})", point.cost, frontier.setting, point.setting),
+                Some(point) => format!(
+                    "{:.2} ({} {:.2})",
+                    point.cost, frontier.setting, point.setting
+                ),
                 None => "outside the simulated range".to_owned(),
             };
-            table.row(std::iter::once(frontier.name.to_owned()).chain(LEVELS.map(cell)).collect());
+            table.row(
+                std::iter::once(frontier.name.to_owned())
+                    .chain(LEVELS.map(cell))
+                    .collect(),
+            );
         }
+
         table
     }
 
@@ -115,7 +143,8 @@ impl Report<'_> {
     ///
     /// Does not fail in practice, because all values are plain numbers and strings.
     pub(super) fn json(&self) -> serde_json::Result<String> {
-        let (bound, fixed) = (self.node_hours("clairvoyant"), self.node_hours("fixed"));
+        let bound = self.node_hours("clairvoyant");
+        let fixed = self.node_hours("fixed");
         let rule = |(name, outcome): &(String, Outcome)| {
             json!({
                 "rule": name,
@@ -133,6 +162,7 @@ impl Report<'_> {
                 "moved": outcome.moved,
             })
         };
+
         let point = |point: &Point| json!({ "setting": point.setting, "cost": point.cost, "over": point.over });
         let frontier = |frontier: &Frontier| {
             let points: Vec<_> = frontier.points.iter().map(point).collect();
@@ -147,12 +177,13 @@ impl Report<'_> {
             "rules": self.of.rows.iter().map(rule).collect::<Vec<_>>(),
             "frontiers": self.of.frontiers.iter().map(frontier).collect::<Vec<_>>(),
         });
+
         serde_json::to_string_pretty(&report)
     }
 }
 
-/// Summarizes how often the autoscaler `own` is cheaper than `peer` at the same level of overload, and where it does
-/// worst.
+/// Summarizes how often the autoscaler `own` is cheaper than `peer` at the same level of overload,
+/// and where it does worst.
 fn against(own: &Frontier, peer: &Frontier) -> String {
     let points = own.against(peer);
     let Some(worst) = points.iter().max_by(|a, b| a.cost.total_cmp(&b.cost)) else {
@@ -161,12 +192,16 @@ fn against(own: &Frontier, peer: &Frontier) -> String {
             other = peer.name
         );
     };
+
     let cheaper = points.iter().filter(|point| point.cost < 1.0).count();
-    let costlier = points.iter().filter(|point| point.cost > 1.0 + COST_TOLERANCE).count();
+    let costlier = points
+        .iter()
+        .filter(|point| point.cost > 1.0 + COST_TOLERANCE)
+        .count();
     format!(
-        "Of {total} comparisons with {other} at equal overload, {autoscaler} is cheaper in {cheaper} and more than \
-         {tolerance:.2} % costlier in {costlier}. In the worst case it costs {ratio:.3} times as much, with \
-         {overload:.5} % of the load over capacity.",
+        "Of {total} comparisons with {other} at equal overload, {autoscaler} is cheaper in \
+         {cheaper} and more than {tolerance:.2} % costlier in {costlier}. In the worst case it \
+         costs {ratio:.3} times as much, with {overload:.5} % of the load over capacity.",
         total = points.len(),
         other = peer.name,
         autoscaler = own.name,
@@ -178,12 +213,25 @@ fn against(own: &Frontier, peer: &Frontier) -> String {
 
 /// Returns an empty table to which [`seed`] adds one row per seed.
 pub(super) fn seeds() -> Table {
-    Table::new(&["SEED", "AT 0.05 % OVER", "HPA", "AT 0.01 % OVER", "HPA", "POINTS", "CHEAPER", "WORST", "AT OVER"])
+    Table::new(&[
+        "SEED",
+        "AT 0.05 % OVER",
+        "HPA",
+        "AT 0.01 % OVER",
+        "HPA",
+        "POINTS",
+        "CHEAPER",
+        "WORST",
+        "AT OVER",
+    ])
 }
 
 pub(super) fn seed(table: &mut Table, seed: &str, own: &Frontier, hpa: &Frontier) {
-    let at =
-        |frontier: &Frontier, level| frontier.at(level).map_or_else(|| "-".to_owned(), |p| format!("{:.2}", p.cost));
+    let at = |frontier: &Frontier, level| {
+        frontier
+            .at(level)
+            .map_or_else(|| "-".to_owned(), |p| format!("{:.2}", p.cost))
+    };
     let points = own.against(hpa);
     let worst = points.iter().max_by(|a, b| a.cost.total_cmp(&b.cost));
     table.row(vec![
@@ -193,7 +241,11 @@ pub(super) fn seed(table: &mut Table, seed: &str, own: &Frontier, hpa: &Frontier
         at(own, LEVELS[2]),
         at(hpa, LEVELS[2]),
         points.len().to_string(),
-        points.iter().filter(|point| point.cost < 1.0).count().to_string(),
+        points
+            .iter()
+            .filter(|point| point.cost < 1.0)
+            .count()
+            .to_string(),
         worst.map_or_else(String::new, |point| format!("{:.3}", point.cost)),
         worst.map_or_else(String::new, |point| format!("{:.5} %", point.over * 100.0)),
     ]);

@@ -1,5 +1,5 @@
-//! The cluster key, which is the one secret that all nodes share. The fleet's internal passwords, tokens and
-//! certificates are derived from it.
+//! The cluster key, which is the one secret that all nodes share. The fleet's internal passwords,
+//! tokens and certificates are derived from it.
 
 use hmac::{Hmac, KeyInit, Mac};
 use sha2::Sha256;
@@ -9,8 +9,8 @@ use super::credentials::Credentials;
 /// The user name of the fleet's internal account on every node's MediaMTX.
 pub const FLEET_USER: &str = "fleet";
 
-/// Each use of the key has its own label, which keeps the derived values independent of each other and of gossip
-/// encryption.
+/// Each use of the key has its own label, which keeps the derived values independent of each other
+/// and of gossip encryption.
 const FLEET_PASSWORD_LABEL: &[u8] = b"mtxfleet fleet password v1";
 
 const AGENT_TOKEN_LABEL: &[u8] = b"mtxfleet agent token v1";
@@ -45,8 +45,12 @@ impl ClusterKey {
     pub fn from_hex(text: &str) -> Result<Self, String> {
         let digits: Option<Vec<u32>> = text.trim().chars().map(|c| c.to_digit(16)).collect();
         let Some(digits) = digits.filter(|digits| digits.len() == 64) else {
-            return Err("must be 64 hexadecimal digits; generate a key with `openssl rand -hex 32`".to_owned());
+            return Err(
+                "must be 64 hexadecimal digits; generate a key with `openssl rand -hex 32`"
+                    .to_owned(),
+            );
         };
+
         let mut bytes = [0; 32];
         for (byte, pair) in bytes.iter_mut().zip(digits.chunks_exact(2)) {
             *byte = (pair[0] * 16 + pair[1]) as u8;
@@ -58,8 +62,8 @@ impl ClusterKey {
         &self.0
     }
 
-    /// Returns the password of [`FLEET_USER`]. It is the first 32 hexadecimal digits of an HMAC-SHA256 (RFC 2104) of a
-    /// label, so it changes with the key but does not reveal it.
+    /// Returns the password of [`FLEET_USER`]. It is the first 32 hexadecimal digits of an
+    /// HMAC-SHA256 (RFC 2104) of a label, so it changes with the key but does not reveal it.
     pub fn fleet_password(&self) -> String {
         self.derived::<16>(&[FLEET_PASSWORD_LABEL])
     }
@@ -69,8 +73,8 @@ impl ClusterKey {
         self.derived::<32>(&[AGENT_TOKEN_LABEL])
     }
 
-    /// Returns a keyed hash of inventory data, as 16 hexadecimal digits. The key prevents guessing camera passwords
-    /// from the published hash.
+    /// Returns a keyed hash of inventory data, as 16 hexadecimal digits. The key prevents guessing
+    /// camera passwords from the published hash.
     pub fn inventory_hash(&self, what: &[u8]) -> String {
         self.derived::<8>(&[INVENTORY_LABEL, what])
     }
@@ -80,8 +84,8 @@ impl ClusterKey {
         self.mac(&[AGENT_TLS_LABEL])
     }
 
-    /// Returns the seed of MediaMTX's TLS certificate. It is separate so that an attacker who compromises the publicly
-    /// exposed MediaMTX cannot impersonate an agent.
+    /// Returns the seed of MediaMTX's TLS certificate. It is separate so that an attacker who
+    /// compromises the publicly exposed MediaMTX cannot impersonate an agent.
     pub fn server_seed(&self) -> [u8; 32] {
         self.mac(&[SERVER_TLS_LABEL])
     }
@@ -98,23 +102,30 @@ impl ClusterKey {
 
     /// Returns the first `BYTES` bytes of the HMAC-SHA256 of `parts`, in hexadecimal.
     fn derived<const BYTES: usize>(&self, parts: &[&[u8]]) -> String {
-        self.mac(parts)[..BYTES].iter().map(|byte| format!("{byte:02x}")).collect()
+        self.mac(parts)[..BYTES]
+            .iter()
+            .map(|byte| format!("{byte:02x}"))
+            .collect()
     }
 
     fn mac(&self, parts: &[&[u8]]) -> [u8; 32] {
-        let mut mac = <Hmac<Sha256> as KeyInit>::new_from_slice(&self.0).expect("HMAC takes keys of any length");
+        let mut mac = <Hmac<Sha256> as KeyInit>::new_from_slice(&self.0)
+            .expect("HMAC takes keys of any length");
         parts.iter().for_each(|part| mac.update(part));
         mac.finalize().into_bytes().into()
     }
 
-    /// Returns the 128-bit password of a ticket, which is the substitute credential that balancers use for a user.
-    /// `hash` is the hash of the user's real password.
+    /// Returns the 128-bit password of a ticket, which is the substitute credential that balancers
+    /// use for a user. `hash` is the hash of the user's real password.
     pub fn ticket_password(&self, user: &str, hash: &str) -> String {
         self.derived::<16>(&[TICKET_LABEL, user.as_bytes(), b":", hash.as_bytes()])
     }
 
     pub fn fleet_credentials(&self) -> Credentials {
-        Credentials { user: FLEET_USER.to_owned(), password: self.fleet_password() }
+        Credentials {
+            user: FLEET_USER.to_owned(),
+            password: self.fleet_password(),
+        }
     }
 }
 
@@ -131,16 +142,28 @@ mod tests {
     #[test]
     fn the_fleet_password_is_the_hmac_of_its_label() {
         let key = ClusterKey::from_hex(&"0f".repeat(32)).unwrap();
-        // The expected value is the start of the output of `printf 'mtxfleet fleet password v1' | openssl dgst -sha256
-        // -mac HMAC -macopt hexkey:0f0f...`.
+        // The expected value is the start of the output of `printf 'mtxfleet fleet password v1' |
+        // openssl dgst -sha256 -mac HMAC -macopt hexkey:0f0f...`.
         assert_eq!(key.fleet_password(), "c5e94fe135603cb902cfb39059ba10a1");
-        assert_ne!(ClusterKey::new([1; 32]).fleet_password(), key.fleet_password());
-        assert_eq!(key.agent_token(), "d4c7ab4d472b2254a78b18007b15b7469222f37b1809d991d04fe6d5a37f85d3");
+        assert_ne!(
+            ClusterKey::new([1; 32]).fleet_password(),
+            key.fleet_password()
+        );
+        assert_eq!(
+            key.agent_token(),
+            "d4c7ab4d472b2254a78b18007b15b7469222f37b1809d991d04fe6d5a37f85d3"
+        );
     }
 
     #[test]
     fn a_key_is_64_hexadecimal_digits_and_never_shown() {
-        for wrong in ["", "0f", &"0g".repeat(32), &"0f".repeat(33), &"é".repeat(64)] {
+        for wrong in [
+            "",
+            "0f",
+            &"0g".repeat(32),
+            &"0f".repeat(33),
+            &"é".repeat(64),
+        ] {
             assert!(ClusterKey::from_hex(wrong).is_err(), "{wrong}");
         }
         assert!(!format!("{:?}", ClusterKey::new([0xab; 32])).contains("ab"));

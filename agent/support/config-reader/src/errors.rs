@@ -3,7 +3,8 @@
 /// One error, with its location and a suggested fix.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConfigError {
-    /// The line number, starting at 1. It is `None` if the error has no location, such as a missing section.
+    /// The line number, starting at 1. It is `None` if the error has no location, such as a missing
+    /// section.
     pub line: Option<usize>,
     /// The dotted key, such as `drain.worker_deadline`. It is empty for TOML syntax errors.
     pub key: String,
@@ -21,7 +22,11 @@ impl ConfigError {
     /// Replaces the line number with `location`, for text that did not come from a file.
     pub fn with_location(self, location: &str) -> Self {
         let key = self.key.strip_prefix("camera.").unwrap_or(&self.key);
-        Self { line: None, key: format!("{location}: {key}"), ..self }
+        Self {
+            line: None,
+            key: format!("{location}: {key}"),
+            ..self
+        }
     }
 }
 
@@ -35,13 +40,22 @@ pub struct ConfigErrors {
 impl ConfigErrors {
     pub fn new(file: &str, mut errors: Vec<ConfigError>) -> Self {
         errors.sort_by_key(|error| (error.in_fleet_settings, error.line.unwrap_or(usize::MAX)));
-        Self { file: file.to_owned(), errors }
+        Self {
+            file: file.to_owned(),
+            errors,
+        }
     }
 
     pub fn one(file: &str, problem: String) -> Self {
         Self::new(
             file,
-            vec![ConfigError { line: None, key: String::new(), problem, missing: false, in_fleet_settings: false }],
+            vec![ConfigError {
+                line: None,
+                key: String::new(),
+                problem,
+                missing: false,
+                in_fleet_settings: false,
+            }],
         )
     }
 
@@ -60,9 +74,21 @@ impl ConfigErrors {
     /// Formats each error as `FILE:LINE: KEY: PROBLEM`.
     pub fn lines(&self) -> impl Iterator<Item = String> {
         self.errors.iter().map(|error| {
-            let line = error.line.map(|line| format!(":{line}")).unwrap_or_default();
-            let key = if error.key.is_empty() { String::new() } else { format!("{}: ", error.key) };
-            let file = if error.in_fleet_settings { FLEET_SETTINGS_LABEL } else { &self.file };
+            let line = error
+                .line
+                .map(|line| format!(":{line}"))
+                .unwrap_or_default();
+            let key = if error.key.is_empty() {
+                String::new()
+            } else {
+                format!("{}: ", error.key)
+            };
+            let file = if error.in_fleet_settings {
+                FLEET_SETTINGS_LABEL
+            } else {
+                &self.file
+            };
+
             format!("{file}{line}: {key}{}", error.problem)
         })
     }

@@ -1,5 +1,5 @@
-//! Reads an operator's files within size limits. A parsed TOML document can need several hundred times the memory of
-//! its text, so its structure is limited as well as its length.
+//! Reads an operator's files within size limits. A parsed TOML document can need several hundred
+//! times the memory of its text, so its structure is limited as well as its length.
 
 use std::cell::Cell;
 use std::io::{self, Read as _};
@@ -10,7 +10,8 @@ use toml_parser::Source;
 use toml_parser::lexer::TokenKind;
 use toml_parser::parser::{Event, EventKind, RecursionGuard, ValidateWhitespace, parse_document};
 
-// These limits fit the largest fleet settings and an inventory of 20,000 cameras together, as a backup holds them.
+// These limits fit the largest fleet settings and an inventory of 20,000 cameras together, as a
+// backup holds them.
 const MAX_BYTES: usize = 18 << 20;
 const MAX_TOKENS: usize = 2_000_000;
 const MAX_VALUES: usize = 400_000;
@@ -28,7 +29,9 @@ const MAX_DEPTH: u32 = 80;
 /// Fails if the file is unreadable, too large or not text.
 pub fn read_text(path: impl AsRef<Path>) -> io::Result<String> {
     let mut bytes = Vec::new();
-    std::fs::File::open(path)?.take(MAX_BYTES as u64 + 1).read_to_end(&mut bytes)?;
+    std::fs::File::open(path)?
+        .take(MAX_BYTES as u64 + 1)
+        .read_to_end(&mut bytes)?;
     check_length(&bytes)?;
     decode_text(bytes)
 }
@@ -54,14 +57,21 @@ pub fn check_toml_size(text: &str) -> io::Result<()> {
     for (tokens, token) in Source::new(text).lex().enumerate() {
         match token.kind() {
             TokenKind::Equals | TokenKind::Comma => values += 1,
-            TokenKind::Dot | TokenKind::LeftCurlyBracket | TokenKind::LeftSquareBracket => tables += 1,
+            TokenKind::Dot | TokenKind::LeftCurlyBracket | TokenKind::LeftSquareBracket => {
+                tables += 1
+            }
             _ => {}
         }
         check(tokens, MAX_TOKENS, "TOML tokens")?;
         check(values, MAX_VALUES, "values")?;
         check(tables, MAX_TABLES, "tables and arrays")?;
     }
-    check(count_syntax_errors(Source::new(text)), MAX_SYNTAX_ERRORS, "syntax errors")
+
+    check(
+        count_syntax_errors(Source::new(text)),
+        MAX_SYNTAX_ERRORS,
+        "syntax errors",
+    )
 }
 
 fn count_syntax_errors(source: Source<'_>) -> usize {
@@ -73,17 +83,28 @@ fn count_syntax_errors(source: Source<'_>) -> usize {
         _ => {}
     };
     let mut validate = ValidateWhitespace::new(&mut decode, source);
-    parse_document(&Vec::from_iter(source.lex()), &mut RecursionGuard::new(&mut validate, MAX_DEPTH), &mut count);
+    parse_document(
+        &Vec::from_iter(source.lex()),
+        &mut RecursionGuard::new(&mut validate, MAX_DEPTH),
+        &mut count,
+    );
     errors.get()
 }
 
 fn check_length(bytes: &[u8]) -> io::Result<()> {
-    check(bytes.len().div_ceil(1 << 20), MAX_BYTES >> 20, "MiB of text")
+    check(
+        bytes.len().div_ceil(1 << 20),
+        MAX_BYTES >> 20,
+        "MiB of text",
+    )
 }
 
 fn check(count: usize, max: usize, unit: &str) -> io::Result<()> {
     if count > max {
-        return Err(io::Error::new(io::ErrorKind::FileTooLarge, format!("the file has more than {max} {unit}")));
+        return Err(io::Error::new(
+            io::ErrorKind::FileTooLarge,
+            format!("the file has more than {max} {unit}"),
+        ));
     }
     Ok(())
 }
@@ -94,14 +115,25 @@ mod tests {
 
     #[test]
     fn largest_inventory_fits() {
-        let camera = format!("[[camera]]\n{}\n", "  key = \"a.b, [c]\" # Note.\n".repeat(9));
+        let camera = format!(
+            "[[camera]]\n{}\n",
+            "  key = \"a.b, [c]\" # Note.\n".repeat(9)
+        );
         check_toml_size(&camera.repeat(20_000)).unwrap();
     }
 
     #[test]
     fn errors_inside_one_token_are_counted() {
-        for text in [format!("a = \"{}\"", r"\q".repeat(2000)), format!("#{}", "\u{1}".repeat(2000))] {
-            assert!(check_toml_size(&text).unwrap_err().to_string().contains("syntax errors"));
+        for text in [
+            format!("a = \"{}\"", r"\q".repeat(2000)),
+            format!("#{}", "\u{1}".repeat(2000)),
+        ] {
+            assert!(
+                check_toml_size(&text)
+                    .unwrap_err()
+                    .to_string()
+                    .contains("syntax errors")
+            );
         }
     }
 }

@@ -1,7 +1,8 @@
-//! Reads a TOML configuration key by key and collects all errors, each with its line and a suggested fix. Every
-//! component uses this crate to read and document its own section.
+//! Reads a TOML configuration key by key and collects all errors, each with its line and a
+//! suggested fix. Every component uses this crate to read and document its own section.
 //!
-//! The crate also defines common value types: quantities with units, addresses, secrets and the cluster key.
+//! The crate also defines common value types: quantities with units, addresses, secrets and the
+//! cluster key.
 
 pub mod addresses;
 pub mod cluster_key;

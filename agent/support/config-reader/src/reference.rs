@@ -1,5 +1,5 @@
-//! The descriptions of configuration keys, collected from the code that reads them. `docs/ref/config.md` and
-//! `docs/ref/agent.toml` are generated from these types.
+//! The descriptions of configuration keys, collected from the code that reads them.
+//! `docs/ref/config.md` and `docs/ref/agent.toml` are generated from these types.
 
 /// All sections, in the order in which they are read.
 #[derive(Debug, Default)]
@@ -41,14 +41,26 @@ pub enum Unset {
 impl Reference {
     /// Returns all dotted key names, such as `drain.notice`.
     pub fn keys(&self) -> impl Iterator<Item = String> {
-        self.0.iter().flat_map(|section| section.keys.iter().map(|key| format!("{}.{}", section.path, key.name)))
+        self.0.iter().flat_map(|section| {
+            section
+                .keys
+                .iter()
+                .map(|key| format!("{}.{}", section.path, key.name))
+        })
     }
 
     pub(crate) fn section(&mut self, path: &str) -> &mut SectionEntry {
-        let at = self.0.iter().position(|section| section.path == path).unwrap_or_else(|| {
-            self.0.push(SectionEntry { path: path.to_owned(), ..SectionEntry::default() });
-            self.0.len() - 1
-        });
+        let at = self
+            .0
+            .iter()
+            .position(|section| section.path == path)
+            .unwrap_or_else(|| {
+                self.0.push(SectionEntry {
+                    path: path.to_owned(),
+                    ..SectionEntry::default()
+                });
+                self.0.len() - 1
+            });
         &mut self.0[at]
     }
 }

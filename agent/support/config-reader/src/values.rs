@@ -8,8 +8,8 @@ use std::hash::{DefaultHasher, Hash, Hasher as _};
 pub struct Values(BTreeMap<String, u64>);
 
 impl Values {
-    /// Adds `text` to the key's hash. A key is recorded several times for an array of tables, and for the contents of a
-    /// secret file.
+    /// Adds `text` to the key's hash. A key is recorded several times for an array of tables, and
+    /// for the contents of a secret file.
     pub fn note(&mut self, key: String, text: &str) {
         let mut hasher = DefaultHasher::new();
         (self.0.get(&key), text).hash(&mut hasher);
@@ -19,7 +19,11 @@ impl Values {
     /// Returns the keys that were added, removed or changed in `new`.
     pub fn changed_keys<'a>(&'a self, new: &'a Self) -> impl Iterator<Item = &'a str> {
         let gone = self.0.keys().filter(move |key| !new.0.contains_key(*key));
-        let other = new.0.iter().filter(move |(key, value)| self.0.get(*key) != Some(*value)).map(|(key, _)| key);
+        let other = new
+            .0
+            .iter()
+            .filter(move |(key, value)| self.0.get(*key) != Some(*value))
+            .map(|(key, _)| key);
         gone.chain(other).map(String::as_str)
     }
 

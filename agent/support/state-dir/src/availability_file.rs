@@ -22,13 +22,17 @@ pub struct AvailabilityFile {
 
 impl AvailabilityFile {
     pub fn new(dir: &StateDir) -> Self {
-        Self { path: dir.path.join("availability.json.zst"), writing: None }
+        Self {
+            path: dir.path.join("availability.json.zst"),
+            writing: None,
+        }
     }
 
-    /// Loads the record. An unreadable file is logged and renamed, and the record starts empty, because the agent must
-    /// be able to start without it.
+    /// Loads the record. An unreadable file is logged and renamed, and the record starts empty,
+    /// because the agent must be able to start without it.
     pub fn load(&self) -> Option<Record> {
-        let read = || -> io::Result<Record> { Ok(state_dir::state(&state_dir::content(&self.path)?)?) };
+        let read =
+            || -> io::Result<Record> { Ok(state_dir::state(&state_dir::content(&self.path)?)?) };
         match read() {
             Ok(record) => Some(record),
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
@@ -44,12 +48,17 @@ impl AvailabilityFile {
         }
     }
 
-    /// Writes the record in the background. Does nothing while an earlier write is still in progress, for example on a
-    /// hung disk.
+    /// Writes the record in the background. Does nothing while an earlier write is still in
+    /// progress, for example on a hung disk.
     pub fn save(&mut self, record: Record) {
-        if self.writing.as_ref().is_some_and(|writing| !writing.is_finished()) {
+        if self
+            .writing
+            .as_ref()
+            .is_some_and(|writing| !writing.is_finished())
+        {
             return;
         }
+
         let path = self.path.clone();
         self.writing = Some(tokio::task::spawn_blocking(move || {
             if let Err(error) = write(&path, &record) {
@@ -90,21 +99,37 @@ mod tests {
     #[tokio::test]
     async fn record_survives_a_restart_and_a_damaged_file_is_moved_aside() {
         let dir = tempfile::tempdir().expect("temporary directory");
-        let writer = state_dir::Writer { node: "n".parse().expect("valid"), instance: None };
+        let writer = state_dir::Writer {
+            node: "n".parse().expect("valid"),
+            instance: None,
+        };
         let mut file = AvailabilityFile::new(&StateDir::open(dir.path(), writer).expect("made"));
         assert_eq!(file.load(), None);
+
         let mut kept = Availabilities::new(None, UnixMillis(0));
         for second in 0..20 {
             let seen = [(AvailabilitySubject::Node("a".into()), true)];
-            kept.sample(Mono(Duration::from_secs(second)), UnixMillis(second * 1_000), seen);
+            kept.sample(
+                Mono(Duration::from_secs(second)),
+                UnixMillis(second * 1_000),
+                seen,
+            );
         }
+
         file.flush(kept.record(), Duration::from_secs(10)).await;
         assert_eq!(file.load(), Some(kept.record()));
-        for damage in [&b"not zstd"[..], &zstd::bulk::compress(b"{\"version\":", 1).expect("compressed")] {
+        for damage in [
+            &b"not zstd"[..],
+            &zstd::bulk::compress(b"{\"version\":", 1).expect("compressed"),
+        ] {
             std::fs::write(dir.path().join("availability.json.zst"), damage).expect("written");
             assert_eq!(file.load(), None);
-            assert!(!dir.path().join("availability.json.zst").exists(), "put aside");
+            assert!(
+                !dir.path().join("availability.json.zst").exists(),
+                "put aside"
+            );
         }
+
         file.flush(kept.record(), Duration::from_secs(10)).await;
         assert_eq!(file.load(), Some(kept.record()));
     }

@@ -1,5 +1,8 @@
 //! The only place where the agent reads a clock.
-#![expect(clippy::disallowed_methods, reason = "this module is the agent's only source of time")]
+#![expect(
+    clippy::disallowed_methods,
+    reason = "this module is the agent's only source of time"
+)]
 
 use std::time::{Instant, SystemTime};
 
@@ -13,7 +16,9 @@ pub struct Clock {
 
 impl Clock {
     pub fn start() -> Self {
-        Self { started: Instant::now() }
+        Self {
+            started: Instant::now(),
+        }
     }
 
     pub fn mono(&self) -> Mono {
@@ -22,7 +27,9 @@ impl Clock {
 
     /// Returns the wall-clock time, or 0 if the system clock is before 1970.
     pub fn wall() -> UnixMillis {
-        let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let since_epoch = SystemTime::now()
+            .duration_since(SystemTime::UNIX_EPOCH)
+            .unwrap_or_default();
         UnixMillis(since_epoch.as_millis() as u64)
     }
 }

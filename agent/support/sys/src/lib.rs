@@ -1,5 +1,5 @@
-//! Utilities that the agent's adapters share: the clock, disk space, TLS setup and HTTP clients for other agents. It
-//! also defines the types with which adapters report metrics and problems.
+//! Utilities that the agent's adapters share: the clock, disk space, TLS setup and HTTP clients for
+//! other agents. It also defines the types with which adapters report metrics and problems.
 
 pub mod agent_credentials;
 pub mod clock;

@@ -1,7 +1,8 @@
-//! The types and macro with which each component declares its Prometheus metrics and supplies samples to `/metrics`.
+//! The types and macro with which each component declares its Prometheus metrics and supplies
+//! samples to `/metrics`.
 
-/// The definition of a metric. Names follow Prometheus conventions: the prefix `mtxfleet_`, base units, and `_total`
-/// for counters.
+/// The definition of a metric. Names follow Prometheus conventions: the prefix `mtxfleet_`, base
+/// units, and `_total` for counters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Metric {
     pub name: &'static str,
@@ -13,26 +14,45 @@ pub struct Metric {
 impl Metric {
     /// Defines a metric whose value can go up and down.
     pub const fn gauge(name: &'static str, help: &'static str) -> Self {
-        Self { name, help, is_counter: false }
+        Self {
+            name,
+            help,
+            is_counter: false,
+        }
     }
 
     /// Defines a metric whose value only increases while the process runs.
     pub const fn counter(name: &'static str, help: &'static str) -> Self {
-        Self { name, help, is_counter: true }
+        Self {
+            name,
+            help,
+            is_counter: true,
+        }
     }
 
     pub const fn sample(&'static self, value: f64) -> Sample {
-        Sample { metric: self, labels: Vec::new(), value }
+        Sample {
+            metric: self,
+            labels: Vec::new(),
+            value,
+        }
     }
 
     pub fn labelled(&'static self, labels: &[(&'static str, &str)], value: f64) -> Sample {
-        let labels = labels.iter().map(|(name, value)| (*name, (*value).to_owned())).collect();
-        Sample { metric: self, labels, value }
+        let labels = labels
+            .iter()
+            .map(|(name, value)| (*name, (*value).to_owned()))
+            .collect();
+        Sample {
+            metric: self,
+            labels,
+            value,
+        }
     }
 }
 
-/// Declares metrics as statics, plus a list of them for the reference page. The input is the list's name and one line
-/// per metric, such as `METRICS; gauge NAME = "mtxfleet_name", "Description.";`.
+/// Declares metrics as statics, plus a list of them for the reference page. The input is the list's
+/// name and one line per metric, such as `METRICS; gauge NAME = "mtxfleet_name", "Description.";`.
 #[macro_export]
 macro_rules! metrics {
     ($list:ident; $($kind:ident $name:ident = $text:literal, $help:literal;)*) => {

@@ -1,12 +1,16 @@
-//! Parses RFC 3339 timestamps as Go and MediaMTX write them, with up to nine decimals and any UTC offset.
+//! Parses RFC 3339 timestamps as Go and MediaMTX write them, with up to nine decimals and any UTC
+//! offset.
 
 use jiff::civil::date;
 use jiff::fmt::temporal::Pieces;
 use mtxfleet_wire::UnixMillis;
 
-/// Parses an RFC 3339 timestamp. Returns `None` if the text is not valid or the time is before 1970.
+/// Parses an RFC 3339 timestamp. Returns `None` if the text is not valid or the time is before
+/// 1970.
 pub fn parse(text: &str) -> Option<UnixMillis> {
-    millis(text).and_then(|since_1970| u64::try_from(since_1970).ok()).map(UnixMillis)
+    millis(text)
+        .and_then(|since_1970| u64::try_from(since_1970).ok())
+        .map(UnixMillis)
 }
 
 /// Whether the text is a valid RFC 3339 timestamp. Times before 1970 count as valid.
@@ -15,14 +19,23 @@ pub fn is_time(text: &str) -> bool {
 }
 
 fn millis(text: &str) -> Option<i64> {
-    // jiff accepts more ISO 8601 forms than MediaMTX does, and these strings are passed on to MediaMTX.
+    // jiff accepts more ISO 8601 forms than MediaMTX does, and these strings are passed on to
+    // MediaMTX.
     let (to_the_second, rest) = text.split_at_checked("2026-11-23T15:22:33".len())?;
     let zone = rest.trim_start_matches(|c: char| c == '.' || c.is_ascii_digit());
     let is_rfc3339 = matches!(to_the_second.as_bytes(), [_, _, _, _, b'-', .., b':', _, _])
-        && matches!(zone.as_bytes(), [b'Z' | b'z'] | [b'+' | b'-', _, _, b':', _, _]);
-    // Avoid jiff's `Timestamp`, whose range ends before 9999-12-31. Users write that date to mean "never".
+        && matches!(
+            zone.as_bytes(),
+            [b'Z' | b'z'] | [b'+' | b'-', _, _, b':', _, _]
+        );
+
+    // Avoid jiff's `Timestamp`, whose range ends before 9999-12-31. Users write that date to mean
+    // "never".
     let pieces = Pieces::parse(text).ok().filter(|_| is_rfc3339)?;
-    let local = pieces.date().to_datetime(pieces.time()?).duration_since(date(1970, 1, 1).into());
+    let local = pieces
+        .date()
+        .to_datetime(pieces.time()?)
+        .duration_since(date(1970, 1, 1).into());
     Some(local.as_millis() as i64 - i64::from(pieces.to_numeric_offset()?.seconds()) * 1000)
 }
 

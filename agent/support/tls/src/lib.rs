@@ -1,5 +1,6 @@
-//! TLS between a fleet's machines without a certificate authority. Every node derives the same certificates from the
-//! cluster key, and advertises their fingerprints in encrypted gossip. Clients pin those fingerprints.
+//! TLS between a fleet's machines without a certificate authority. Every node derives the same
+//! certificates from the cluster key, and advertises their fingerprints in encrypted gossip.
+//! Clients pin those fingerprints.
 
 mod identity;
 mod trust;
@@ -10,14 +11,17 @@ use rustls::pki_types::pem::PemObject as _;
 pub use identity::Identity;
 pub use trust::{Trusted, trusting};
 
-/// Returns the certificate's SHA-256 hash in lowercase hexadecimal, the format of MediaMTX's `sourceFingerprint`.
+/// Returns the certificate's SHA-256 hash in lowercase hexadecimal, the format of MediaMTX's
+/// `sourceFingerprint`.
 pub fn fingerprint(der: &[u8]) -> String {
     hex(ring::digest::digest(&ring::digest::SHA256, der).as_ref())
 }
 
 /// Returns the fingerprints of all certificates in a PEM text, in order.
 pub fn fingerprints(pem: &[u8]) -> impl Iterator<Item = String> {
-    CertificateDer::pem_slice_iter(pem).map_while(Result::ok).map(|certificate| fingerprint(&certificate))
+    CertificateDer::pem_slice_iter(pem)
+        .map_while(Result::ok)
+        .map(|certificate| fingerprint(&certificate))
 }
 
 fn hex(bytes: &[u8]) -> String {

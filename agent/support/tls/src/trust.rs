@@ -1,4 +1,5 @@
-//! Verifies server certificates by pinned fingerprint, optionally falling back to the system's certificate authorities.
+//! Verifies server certificates by pinned fingerprint, optionally falling back to the system's
+//! certificate authorities.
 
 use std::sync::{Arc, LazyLock};
 
@@ -10,24 +11,33 @@ use rustls_platform_verifier::Verifier;
 
 static RING: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| Arc::new(ring::default_provider()));
 
-/// The system's certificate authorities. They are loaded on first use, because a minimal container has none.
-static AUTHORITIES: LazyLock<Result<Verifier, Error>> = LazyLock::new(|| Verifier::new(Arc::clone(&RING)));
+/// The system's certificate authorities. They are loaded on first use, because a minimal container
+/// has none.
+static AUTHORITIES: LazyLock<Result<Verifier, Error>> =
+    LazyLock::new(|| Verifier::new(Arc::clone(&RING)));
 
-/// The server certificates that a client accepts. In every case the server must prove that it has the private key.
+/// The server certificates that a client accepts. In every case the server must prove that it has
+/// the private key.
 #[derive(Debug, Clone)]
 pub enum Trusted {
     Any,
-    /// Accepts only the certificate with this [`fingerprint`](crate::fingerprint), regardless of its host names.
+    /// Accepts only the certificate with this [`fingerprint`](crate::fingerprint), regardless of
+    /// its host names.
     Only(String),
-    /// Accepts the certificates with these fingerprints, and also any certificate that the system's certificate
-    /// authorities have issued.
+    /// Accepts the certificates with these fingerprints, and also any certificate that the system's
+    /// certificate authorities have issued.
     Also(Vec<String>),
 }
 
 pub fn trusting(trusted: Trusted) -> ClientConfig {
-    let builder = ClientConfig::builder_with_provider(Arc::clone(&RING)).with_safe_default_protocol_versions();
-    let builder = builder.expect("ring supports the default protocol versions").dangerous();
-    builder.with_custom_certificate_verifier(Arc::new(trusted)).with_no_client_auth()
+    let builder = ClientConfig::builder_with_provider(Arc::clone(&RING))
+        .with_safe_default_protocol_versions();
+    let builder = builder
+        .expect("ring supports the default protocol versions")
+        .dangerous();
+    builder
+        .with_custom_certificate_verifier(Arc::new(trusted))
+        .with_no_client_auth()
 }
 
 impl ServerCertVerifier for Trusted {
@@ -41,9 +51,9 @@ impl ServerCertVerifier for Trusted {
     ) -> Result<ServerCertVerified, Error> {
         let fingerprint = crate::fingerprint(presented);
         match self {
-            Self::Only(trusted) if *trusted != fingerprint => {
-                Err(Error::General("the server's certificate does not match the pinned fingerprint".to_owned()))
-            }
+            Self::Only(trusted) if *trusted != fingerprint => Err(Error::General(
+                "the server's certificate does not match the pinned fingerprint".to_owned(),
+            )),
             Self::Also(trusted) if !trusted.contains(&fingerprint) => AUTHORITIES
                 .as_ref()
                 .map_err(Clone::clone)?
@@ -58,7 +68,12 @@ impl ServerCertVerifier for Trusted {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls12_signature(message, certificate, signature, &RING.signature_verification_algorithms)
+        verify_tls12_signature(
+            message,
+            certificate,
+            signature,
+            &RING.signature_verification_algorithms,
+        )
     }
 
     fn verify_tls13_signature(
@@ -67,7 +82,12 @@ impl ServerCertVerifier for Trusted {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, certificate, signature, &RING.signature_verification_algorithms)
+        verify_tls13_signature(
+            message,
+            certificate,
+            signature,
+            &RING.signature_verification_algorithms,
+        )
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -83,29 +103,44 @@ mod tests {
     use crate::Identity;
 
     fn handshake_succeeds(trusted: Trusted, server: &Identity) -> bool {
-        let client = ClientConnection::new(Arc::new(trusting(trusted)), "localhost".try_into().unwrap()).unwrap();
-        let mut ends = [Connection::from(client), ServerConnection::new(server.server()).unwrap().into()];
+        let client =
+            ClientConnection::new(Arc::new(trusting(trusted)), "localhost".try_into().unwrap())
+                .unwrap();
+        let mut ends = [
+            Connection::from(client),
+            ServerConnection::new(server.server()).unwrap().into(),
+        ];
         while ends.iter().any(|end| end.is_handshaking()) {
             let mut sent = Vec::new();
             ends[0].write_tls(&mut sent).unwrap();
-            assert!(ends[1].read_tls(&mut &sent[..]).unwrap() > 0, "the handshake is deadlocked");
+            assert!(
+                ends[1].read_tls(&mut &sent[..]).unwrap() > 0,
+                "the handshake is deadlocked"
+            );
             if ends[1].process_new_packets().is_err() {
                 return false;
             }
             ends.reverse();
         }
+
         true
     }
 
     #[test]
     fn certificate_of_another_fleet_is_rejected() {
-        let (ours, other) = (Identity::of(&[1; 32]), Identity::of(&[2; 32]));
-        for trusted in [Trusted::Only(ours.fingerprint()), Trusted::Also(vec![ours.fingerprint()])] {
+        let ours = Identity::of(&[1; 32]);
+        let other = Identity::of(&[2; 32]);
+        for trusted in [
+            Trusted::Only(ours.fingerprint()),
+            Trusted::Also(vec![ours.fingerprint()]),
+        ] {
             assert!(
-                handshake_succeeds(trusted.clone(), &ours) && !handshake_succeeds(trusted.clone(), &other),
+                handshake_succeeds(trusted.clone(), &ours)
+                    && !handshake_succeeds(trusted.clone(), &other),
                 "{trusted:?}"
             );
         }
+
         assert!(handshake_succeeds(Trusted::Any, &other));
     }
 }

@@ -1,8 +1,10 @@
-//! Splits CSV text into rows and cells. It detects the encoding, the line endings and the separator.
+//! Splits CSV text into rows and cells. It detects the encoding, the line endings and the
+//! separator.
 
 use super::{MAX_CELLS, MAX_LINES, TraceError};
 
-/// The candidate separators in order of preference. The comma is last because it also appears inside numbers.
+/// The candidate separators in order of preference. The comma is last because it also appears
+/// inside numbers.
 const SEPARATORS: [char; 3] = ['\t', ';', ','];
 
 #[derive(Debug)]
@@ -24,9 +26,16 @@ pub(super) struct Row {
 impl Table {
     /// Parses a table. Lines that begin with `#` are comments.
     pub(super) fn read(text: &str) -> Result<Self, TraceError> {
-        let text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n").replace('\r', "\n");
+        let text = text
+            .trim_start_matches('\u{feff}')
+            .replace("\r\n", "\n")
+            .replace('\r', "\n");
+
         // Excel can name the separator in a first line such as `sep=;`.
-        let declared = text.lines().next().and_then(|line| line.trim_matches('"').strip_prefix("sep="));
+        let declared = text
+            .lines()
+            .next()
+            .and_then(|line| line.trim_matches('"').strip_prefix("sep="));
         let separator = declared
             .and_then(|declared| declared.chars().next())
             .filter(char::is_ascii)
@@ -35,22 +44,31 @@ impl Table {
         if lines > MAX_LINES || lines + text.matches(separator).count() > MAX_CELLS {
             return Err(TraceError::TooLarge);
         }
-        let rows = text.lines().enumerate().skip(usize::from(declared.is_some()));
-        let rows = rows.filter(|(_, line)| !line.trim().is_empty() && !line.starts_with('#')).map(|(at, line)| Row {
-            line: at + 1,
-            cells: cells(line, separator),
-            text: line.chars().take(80).collect(),
-        });
+
+        let rows = text
+            .lines()
+            .enumerate()
+            .skip(usize::from(declared.is_some()));
+        let rows = rows
+            .filter(|(_, line)| !line.trim().is_empty() && !line.starts_with('#'))
+            .map(|(at, line)| Row {
+                line: at + 1,
+                cells: cells(line, separator),
+                text: line.chars().take(80).collect(),
+            });
         let rows = rows.collect();
+
         Ok(Self { separator, rows })
     }
 }
 
-/// Splits a line into cells. Within quotes, separators are literal and a doubled quote is one quote (RFC 4180). Cells
-/// cannot span lines, which numbers never need.
+/// Splits a line into cells. Within quotes, separators are literal and a doubled quote is one quote
+/// (RFC 4180). Cells cannot span lines, which numbers never need.
 fn cells(line: &str, separator: char) -> Vec<String> {
-    let (mut cells, mut cell) = (Vec::new(), String::new());
-    let (mut is_quoted, mut last) = (false, separator);
+    let mut cells = Vec::new();
+    let mut cell = String::new();
+    let mut is_quoted = false;
+    let mut last = separator;
     for character in line.chars() {
         if character == '"' {
             if !is_quoted && last == '"' {
@@ -64,6 +82,7 @@ fn cells(line: &str, separator: char) -> Vec<String> {
         }
         last = character;
     }
+
     cells.push(cell);
     cells.iter().map(|cell| cell.trim().to_owned()).collect()
 }
@@ -74,19 +93,27 @@ impl Row {
     }
 
     pub(super) fn unreadable(&self) -> TraceError {
-        TraceError::NotNumbers { line: self.line, text: self.text.clone() }
+        TraceError::NotNumbers {
+            line: self.line,
+            text: self.text.clone(),
+        }
     }
 }
 
 /// Returns the first candidate separator that appears in most lines, or a comma if none does.
 fn separator(text: &str) -> char {
-    let lines = || text.lines().filter(|line| !line.trim().is_empty() && !line.starts_with('#'));
-    let is_in_most = |mark: &char| 2 * lines().filter(|line| line.contains(*mark)).count() > lines().count();
+    let lines = || {
+        text.lines()
+            .filter(|line| !line.trim().is_empty() && !line.starts_with('#'))
+    };
+    let is_in_most =
+        |mark: &char| 2 * lines().filter(|line| line.contains(*mark)).count() > lines().count();
     SEPARATORS.into_iter().find(is_in_most).unwrap_or(',')
 }
 
-/// Decodes UTF-8 or UTF-16, and falls back to Latin-1. Other Western encodings have the same digits and separators as
-/// Latin-1.
+/// Decodes UTF-8 or UTF-16, and falls back to Latin-1. Other Western encodings have the same digits
+/// and separators as Latin-1.
 pub(super) fn decoded(bytes: &[u8]) -> String {
-    mtxfleet_wire::decode_text(bytes.to_vec()).unwrap_or_else(|_| bytes.iter().map(|byte| char::from(*byte)).collect())
+    mtxfleet_wire::decode_text(bytes.to_vec())
+        .unwrap_or_else(|_| bytes.iter().map(|byte| char::from(*byte)).collect())
 }

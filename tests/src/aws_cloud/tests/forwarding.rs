@@ -34,13 +34,19 @@ async fn connections_survive_deregistration_unless_termination_is_enabled() {
             held.push(stream);
         }
     });
+
     let mut cloud = Cloud::new(1, UnixMillis(0));
     let arn = cloud.create_target_group(TargetGroup::new("rtsp", BalancerKind::Network, 8554));
     let now = cloud.now();
     let registered = cloud.targets.0.get_mut(&arn).expect("it exists");
-    ["i-1", "i-2"].iter().for_each(|id| registered.register(id, None, now));
+    ["i-1", "i-2"]
+        .iter()
+        .for_each(|id| registered.register(id, None, now));
+
     let server = Arc::new(Server::start(cloud).await.expect("a port"));
-    let balancer = Balancer::start(Arc::clone(&server), &arn, Arc::new(One(address))).await.expect("a port");
+    let balancer = Balancer::start(Arc::clone(&server), &arn, Arc::new(One(address)))
+        .await
+        .expect("a port");
 
     let greeted = async || {
         let mut stream = TcpStream::connect(balancer.address).await?;
@@ -48,14 +54,42 @@ async fn connections_survive_deregistration_unless_termination_is_enabled() {
         stream.read_exact(&mut hello).await?;
         std::io::Result::Ok(stream)
     };
-    let mut stream = wait_for("a greeting through the balancer", TIMEOUT, greeted).await.expect("healthy soon");
-    server.cloud().targets.0.get_mut(&arn).expect("it exists").deregister("i-1", None, now);
+    let mut stream = wait_for("a greeting through the balancer", TIMEOUT, greeted)
+        .await
+        .expect("healthy soon");
+    server
+        .cloud()
+        .targets
+        .0
+        .get_mut(&arn)
+        .expect("it exists")
+        .deregister("i-1", None, now);
+
     server.cloud().advance(Duration::from_secs(400));
     let mut more = [0; 1];
     let silence = tokio::time::timeout(Duration::from_millis(500), stream.read(&mut more)).await;
-    assert!(silence.is_err(), "the connection must stay open: {silence:?}");
-    let group = server.cloud().targets.0.get_mut(&arn).expect("it exists").clone();
-    server.cloud().targets.0.insert(arn.clone(), TargetGroup { cuts_drained: true, ..group });
-    let cut = tokio::time::timeout(TIMEOUT, stream.read(&mut more)).await.expect("in time");
+    assert!(
+        silence.is_err(),
+        "the connection must stay open: {silence:?}"
+    );
+
+    let group = server
+        .cloud()
+        .targets
+        .0
+        .get_mut(&arn)
+        .expect("it exists")
+        .clone();
+    server.cloud().targets.0.insert(
+        arn.clone(),
+        TargetGroup {
+            cuts_drained: true,
+            ..group
+        },
+    );
+
+    let cut = tokio::time::timeout(TIMEOUT, stream.read(&mut more))
+        .await
+        .expect("in time");
     assert!(matches!(cut, Ok(0) | Err(_)), "{cut:?}");
 }

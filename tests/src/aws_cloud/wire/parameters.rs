@@ -10,8 +10,13 @@ pub(super) struct Parameters(BTreeMap<String, String>);
 impl Parameters {
     /// Reads fields from both the query string and the body.
     pub(super) fn parse(query: &str, body: &[u8]) -> Self {
-        let fields = url::form_urlencoded::parse(query.as_bytes()).chain(url::form_urlencoded::parse(body));
-        Self(fields.map(|(name, value)| (name.into_owned(), value.into_owned())).collect())
+        let fields =
+            url::form_urlencoded::parse(query.as_bytes()).chain(url::form_urlencoded::parse(body));
+        Self(
+            fields
+                .map(|(name, value)| (name.into_owned(), value.into_owned()))
+                .collect(),
+        )
     }
 
     pub(super) fn all(self) -> BTreeMap<String, String> {
@@ -27,17 +32,24 @@ impl Parameters {
             let mut field = name.to_owned();
             field[..1].make_ascii_lowercase();
             return refuse(format!(
-                "1 validation error detected: Value null at '{field}' failed to satisfy constraint: Member must not be null"
+                "1 validation error detected: Value null at '{field}' failed to satisfy \
+                 constraint: Member must not be null"
             ));
         };
         Ok(value)
     }
 
     pub(super) fn number(&self, name: &str) -> Result<Option<i64>, AwsError> {
-        let Some(text) = self.optional(name) else { return Ok(None) };
+        let Some(text) = self.optional(name) else {
+            return Ok(None);
+        };
         match text.parse() {
             Ok(number) => Ok(Some(number)),
-            Err(_) => Err(AwsError::new(400, "MalformedInput", format!("{name} must be a number, but is {text}"))),
+            Err(_) => Err(AwsError::new(
+                400,
+                "MalformedInput",
+                format!("{name} must be a number, but is {text}"),
+            )),
         }
     }
 
@@ -46,9 +58,11 @@ impl Parameters {
             None => Ok(None),
             Some("true") => Ok(Some(true)),
             Some("false") => Ok(Some(false)),
-            Some(other) => {
-                Err(AwsError::new(400, "MalformedInput", format!("{name} must be true or false, but is {other}")))
-            }
+            Some(other) => Err(AwsError::new(
+                400,
+                "MalformedInput",
+                format!("{name} must be true or false, but is {other}"),
+            )),
         }
     }
 
@@ -63,14 +77,14 @@ impl Parameters {
         (1..).map_while(nth).collect()
     }
 
-    /// Reads the list `NAME.member.1`, `NAME.member.2` and so on, as [`Self::list`] does, but rejects a list with more
-    /// than `max` entries.
+    /// Reads the list `NAME.member.1`, `NAME.member.2` and so on, as [`Self::list`] does, but
+    /// rejects a list with more than `max` entries.
     pub(super) fn list_of(&self, name: &str, max: usize) -> Result<Vec<String>, AwsError> {
         let list = self.list(name);
         if list.len() > max {
             return refuse(format!(
-                "1 validation error detected: Value at '{name}' failed to satisfy constraint: Member must have length less \
-                 than or equal to {max}"
+                "1 validation error detected: Value at '{name}' failed to satisfy constraint: \
+                 Member must have length less than or equal to {max}"
             ));
         }
         Ok(list)
@@ -80,24 +94,46 @@ impl Parameters {
     pub(super) fn structures(&self, name: &str, field: &str) -> Vec<Structure<'_>> {
         let nth = |number: usize| {
             let prefix = format!("{name}.member.{number}.");
-            self.0.contains_key(&format!("{prefix}{field}")).then_some(Structure { of: self, prefix })
+            self.0
+                .contains_key(&format!("{prefix}{field}"))
+                .then_some(Structure { of: self, prefix })
         };
         (1..).map_while(nth).collect()
     }
 
     /// Returns the requested page of `all` and the token of the next page.
-    pub(super) fn page<'a, T>(&self, all: &'a [T], default_size: usize) -> Result<(&'a [T], Option<String>), AwsError> {
+    pub(super) fn page<'a, T>(
+        &self,
+        all: &'a [T],
+        default_size: usize,
+    ) -> Result<(&'a [T], Option<String>), AwsError> {
         let size = self.number("MaxRecords")?.unwrap_or(default_size as i64);
         if !(1..=100).contains(&size) {
-            return refuse(format!("The number of records must be from 1 to 100, and is {size}."));
+            return refuse(format!(
+                "The number of records must be from 1 to 100, and is {size}."
+            ));
         }
-        let from = match self.optional("NextToken").map(|token| token.strip_prefix("page-").map(str::parse::<usize>)) {
+
+        let from = match self
+            .optional("NextToken")
+            .map(|token| token.strip_prefix("page-").map(str::parse::<usize>))
+        {
             None => 0,
             Some(Some(Ok(from))) if from <= all.len() => from,
-            Some(_) => return Err(AwsError::new(400, "InvalidNextToken", "The NextToken value is not valid.")),
+            Some(_) => {
+                return Err(AwsError::new(
+                    400,
+                    "InvalidNextToken",
+                    "The NextToken value is not valid.",
+                ));
+            }
         };
+
         let end = all.len().min(from + size as usize);
-        Ok((&all[from..end], (end < all.len()).then(|| format!("page-{end}"))))
+        Ok((
+            &all[from..end],
+            (end < all.len()).then(|| format!("page-{end}")),
+        ))
     }
 }
 

@@ -8,7 +8,11 @@ pub(super) struct Xml(String);
 impl Xml {
     /// Writes `<NAME>value</NAME>`.
     pub(super) fn field(&mut self, name: &str, value: impl Display) -> &mut Self {
-        let value = value.to_string().replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
+        let value = value
+            .to_string()
+            .replace('&', "&amp;")
+            .replace('<', "&lt;")
+            .replace('>', "&gt;");
         _ = write!(self.0, "<{name}>{value}</{name}>");
         self
     }
@@ -43,7 +47,11 @@ impl Xml {
     }
 
     /// Writes a list of strings.
-    pub(super) fn texts(&mut self, name: &str, items: impl IntoIterator<Item = impl Display>) -> &mut Self {
+    pub(super) fn texts(
+        &mut self,
+        name: &str,
+        items: impl IntoIterator<Item = impl Display>,
+    ) -> &mut Self {
         self.inside(name, |list| {
             for item in items {
                 list.field("member", item);
@@ -65,7 +73,10 @@ impl Xml {
         all.inside("ErrorResponse", |response| {
             response.inside("Error", |error| {
                 let kind = if by_sender { "Sender" } else { "Receiver" };
-                error.field("Type", kind).field("Code", code).field("Message", message);
+                error
+                    .field("Type", kind)
+                    .field("Code", code)
+                    .field("Message", message);
             });
             response.field("RequestId", id);
         });

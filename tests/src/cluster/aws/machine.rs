@@ -1,4 +1,5 @@
-//! One simulated EC2 machine. It runs a media server and an agent, and restarts the agent as a service manager would.
+//! One simulated EC2 machine. It runs a media server and an agent, and restarts the agent as a
+//! service manager would.
 
 use std::path::PathBuf;
 
@@ -22,34 +23,71 @@ pub(super) struct Machine {
 }
 
 impl Machine {
-    /// Starts the agent, configured with the model's metadata and API endpoints. The state directory may remain from an
-    /// earlier boot.
-    pub(super) fn boot(slot: &Slot, image: &Image, instance: &str, metadata: &str, services: &str) -> Result<Self> {
+    /// Starts the agent, configured with the model's metadata and API endpoints. The state
+    /// directory may remain from an earlier boot.
+    pub(super) fn boot(
+        slot: &Slot,
+        image: &Image,
+        instance: &str,
+        metadata: &str,
+        services: &str,
+    ) -> Result<Self> {
         let dir = image.dir.join(instance);
         std::fs::create_dir_all(&dir)?;
         let config = dir.join("agent.toml");
-        let text = slot.config.replace("{state}", &dir.join("state").display().to_string())
+        let text = slot
+            .config
+            .replace("{state}", &dir.join("state").display().to_string())
             + &format!(
                 "[cloud]\ndriver = \"aws\"\npoll_every = \"1s\"\n[cloud.aws]\nmetadata_url = \"{metadata}\"\n\
                  autoscaling_url = \"{services}\"\nelb_url = \"{services}\"\n"
             );
         std::fs::write(&config, text).with_context(|| config.display().to_string())?;
-        let spec = ProcessSpec::new(instance, &image.agent).args(["agent", "--config", &config.display().to_string()]);
-        // This environment variable stops the agent from contacting the real AWS if an endpoint is missing from its
-        // configuration.
-        let agent = spec.env("MTXFLEET_ASKS_THIS_MACHINE_ONLY", "true").start(&image.logs)?;
-        let api =
-            Api { node: NodeId::new(instance)?, url: format!("http://{}", slot.http), token: image.token.clone() };
-        Ok(Self { slot: slot.name.clone(), api, at: slot.at, dir, agent, server: None })
+
+        let spec = ProcessSpec::new(instance, &image.agent).args([
+            "agent",
+            "--config",
+            &config.display().to_string(),
+        ]);
+
+        // This environment variable stops the agent from contacting the real AWS if an endpoint is
+        // missing from its configuration.
+        let agent = spec
+            .env("MTXFLEET_ASKS_THIS_MACHINE_ONLY", "true")
+            .start(&image.logs)?;
+        let api = Api {
+            node: NodeId::new(instance)?,
+            url: format!("http://{}", slot.http),
+            token: image.token.clone(),
+        };
+        Ok(Self {
+            slot: slot.name.clone(),
+            api,
+            at: slot.at,
+            dir,
+            agent,
+            server: None,
+        })
     }
 
     /// Starts the media server unless it is already running.
     pub(super) fn start_server(&mut self, image: &Image) -> Result<()> {
         if self.server.is_none() {
-            let (node, role) = (&self.api.node, Role::Distribution);
-            let (fleet, dir) = (&image.credential, &self.dir);
-            self.server = Some(MediaServer::start(&image.server, node, role, self.at, fleet, dir, &image.logs)?);
+            let node = &self.api.node;
+            let role = Role::Distribution;
+            let fleet = &image.credential;
+            let dir = &self.dir;
+            self.server = Some(MediaServer::start(
+                &image.server,
+                node,
+                role,
+                self.at,
+                fleet,
+                dir,
+                &image.logs,
+            )?);
         }
+
         Ok(())
     }
 
@@ -64,8 +102,8 @@ impl Machine {
         }
     }
 
-    /// Kills both processes immediately. Returns the drain record from the state file, because the agent can no longer
-    /// be asked.
+    /// Kills both processes immediately. Returns the drain record from the state file, because the
+    /// agent can no longer be asked.
     pub(super) fn power_off(mut self) -> Option<DrainRecord> {
         if let Some(server) = &mut self.server {
             server.process.kill();

@@ -1,4 +1,5 @@
-//! Finds and waits for the nodes that the local cloud has launched, using the fleet's own membership list.
+//! Finds and waits for the nodes that the local cloud has launched, using the fleet's own
+//! membership list.
 
 use std::time::Duration;
 
@@ -27,7 +28,9 @@ impl TestCluster {
     /// # Errors
     /// Fails if the test cluster was built without a cloud.
     pub fn cloud(&self) -> Result<&CloudGroup> {
-        self.groups.first().context("this test cluster has no cloud; build it with Builder::cloud")
+        self.groups
+            .first()
+            .context("this test cluster has no cloud; build it with Builder::cloud")
     }
 
     /// Returns the API of any running agent.
@@ -40,11 +43,19 @@ impl TestCluster {
         }
         for url in self.groups.iter().flat_map(CloudGroup::agent_urls) {
             // The ID of the node at this address is not known until its agent responds.
-            let api = Api { node: NodeId::new("unknown")?, url, token: self.token.clone() };
+            let api = Api {
+                node: NodeId::new("unknown")?,
+                url,
+                token: self.token.clone(),
+            };
             if let Ok(member) = api.member().await {
-                return Ok(Api { node: member.node, ..api });
+                return Ok(Api {
+                    node: member.node,
+                    ..api
+                });
             }
         }
+
         anyhow::bail!("no agent responds")
     }
 
@@ -57,7 +68,8 @@ impl TestCluster {
         self.nodes_of(self.cloud()?).await
     }
 
-    /// Returns the live nodes that the cloud launched in this group, as one of the agents sees them.
+    /// Returns the live nodes that the cloud launched in this group, as one of the agents sees
+    /// them.
     ///
     /// # Errors
     /// Fails if no agent responds.
@@ -65,14 +77,29 @@ impl TestCluster {
         let fleet = self.any_agent().await?.fleet().await?;
         let node = |member: mtxfleet_wire::MemberView| {
             let is_own = self.nodes.iter().any(|own| own.id == member.node);
-            let facts = member.facts.filter(|facts| facts.role == cloud.settings.role)?;
+            let facts = member
+                .facts
+                .filter(|facts| facts.role == cloud.settings.role)?;
             if is_own || member.liveness != Liveness::Alive {
                 return None;
             }
-            let api = Api { node: member.node.clone(), url: facts.http, token: self.token.clone() };
-            let (id, rtsp) = (member.node, facts.rtsp);
-            Some(CloudNode { id, instance: facts.instance?, state: member.load?.state, rtsp, api })
+
+            let api = Api {
+                node: member.node.clone(),
+                url: facts.http,
+                token: self.token.clone(),
+            };
+            let id = member.node;
+            let rtsp = facts.rtsp;
+            Some(CloudNode {
+                id,
+                instance: facts.instance?,
+                state: member.load?.state,
+                rtsp,
+                api,
+            })
         };
+
         Ok(fleet.members.into_iter().filter_map(node).collect())
     }
 
@@ -82,7 +109,11 @@ impl TestCluster {
     /// # Errors
     ///
     /// Fails on timeout.
-    pub async fn wait_cloud_nodes(&self, count: usize, timeout: Duration) -> Result<Vec<CloudNode>> {
+    pub async fn wait_cloud_nodes(
+        &self,
+        count: usize,
+        timeout: Duration,
+    ) -> Result<Vec<CloudNode>> {
         self.wait_nodes_of(self.cloud()?, count, timeout).await
     }
 
@@ -90,24 +121,51 @@ impl TestCluster {
     ///
     /// # Errors
     /// Fails on timeout.
-    pub async fn wait_nodes_of(&self, cloud: &CloudGroup, count: usize, timeout: Duration) -> Result<Vec<CloudNode>> {
-        let what = format!("{count} {} nodes of the cloud in service", cloud.settings.role);
+    pub async fn wait_nodes_of(
+        &self,
+        cloud: &CloudGroup,
+        count: usize,
+        timeout: Duration,
+    ) -> Result<Vec<CloudNode>> {
+        let what = format!(
+            "{count} {} nodes of the cloud in service",
+            cloud.settings.role
+        );
         wait_for(what, timeout, async || -> Result<Vec<CloudNode>> {
             let nodes = self.nodes_of(cloud).await?;
             let mut active = Vec::new();
-            for node in nodes.into_iter().filter(|node| node.state == NodeState::Active) {
+            for node in nodes
+                .into_iter()
+                .filter(|node| node.state == NodeState::Active)
+            {
                 let member = node.api.member().await?;
-                let up = member.load.is_some_and(|load| load.server == ServerHealth::Up);
-                let balancer = self.balancer.statistics().server(cloud.settings.role, &cloud.slot_of(&node)?).await?;
+                let up = member
+                    .load
+                    .is_some_and(|load| load.server == ServerHealth::Up);
+                let balancer = self
+                    .balancer
+                    .statistics()
+                    .server(cloud.settings.role, &cloud.slot_of(&node)?)
+                    .await?;
                 if up && balancer.status == "UP" {
                     active.push(node);
                 }
             }
-            ensure!(active.len() == count, "{:?}", active.iter().map(|node| &node.id).collect::<Vec<_>>());
+
+            ensure!(
+                active.len() == count,
+                "{:?}",
+                active.iter().map(|node| &node.id).collect::<Vec<_>>()
+            );
             Ok(active)
         })
         .await
-        .with_context(|| format!("last lines of the local cloud's log:\n{}", process::tail(&cloud.log)))
+        .with_context(|| {
+            format!(
+                "last lines of the local cloud's log:\n{}",
+                process::tail(&cloud.log)
+            )
+        })
     }
 
     /// Returns the orchestrator of the local cloud's first group, using [`TestCluster::leader_of`].
@@ -127,10 +185,16 @@ impl TestCluster {
         let nodes = self.nodes_of(cloud).await?;
         for node in &nodes {
             let leader = node.api.orchestrator(cloud.settings.role).await?.leader;
-            if let Some(found) = leader.and_then(|leader| nodes.iter().find(|node| node.id == leader)) {
+            if let Some(found) =
+                leader.and_then(|leader| nodes.iter().find(|node| node.id == leader))
+            {
                 return Ok(found.clone());
             }
         }
-        anyhow::bail!("none of {:?} knows of a leader", nodes.iter().map(|node| &node.id).collect::<Vec<_>>())
+
+        anyhow::bail!(
+            "none of {:?} knows of a leader",
+            nodes.iter().map(|node| &node.id).collect::<Vec<_>>()
+        )
     }
 }

@@ -31,14 +31,20 @@ paths:
 "#;
 
 fn fleet() -> Credentials {
-    Credentials { user: "fleet".to_owned(), pass: "secret".to_owned() }
+    Credentials {
+        user: "fleet".to_owned(),
+        pass: "secret".to_owned(),
+    }
 }
 
 #[test]
 fn regex_source_substitutes_group_and_query() {
     let config = Config::parse(DISTRIBUTION).unwrap();
     let (path, source) = config.path("site/cam1", "a=b").unwrap();
-    assert_eq!(source.unwrap(), "rtsp://fleet:secret@127.0.0.1:8700/site/cam1?a=b");
+    assert_eq!(
+        source.unwrap(),
+        "rtsp://fleet:secret@127.0.0.1:8700/site/cam1?a=b"
+    );
     assert_eq!(path.close_after, Duration::from_secs(90));
     assert_eq!(
         config.path("door", "").unwrap().0.source,
@@ -59,7 +65,10 @@ fn unsupported_protocols_are_listed() {
 fn permissions_bind_user_password_action_and_path() {
     let config = Config::parse(DISTRIBUTION).unwrap();
     let ip = IpAddr::from([127, 0, 0, 1]);
-    let wrong = Credentials { pass: "Secret".to_owned(), ..fleet() };
+    let wrong = Credentials {
+        pass: "Secret".to_owned(),
+        ..fleet()
+    };
     assert!(config.allows(Action::Read, "x", None, ip));
     assert!(!config.allows(Action::Api, "", None, ip));
     assert!(config.allows(Action::Api, "", Some(&fleet()), ip));
@@ -83,8 +92,14 @@ fn networks_and_hashed_passwords_are_understood() {
     assert!(!contains("10.1.0.0/16", IpAddr::from([10, 2, 2, 3])));
     assert!(contains("0.0.0.0/0", IpAddr::from([10, 2, 2, 3])));
     assert!(!contains("nonsense/99", IpAddr::from([10, 2, 2, 3])));
-    assert!(matches("sha256:ungWv48Bz+pBQUDeXa4iI7ADYaOWF3qctBD/YfIAFa0=", "abc"));
-    assert_eq!(Credentials::from_header("Basic ZmxlZXQ6c2VjcmV0"), Some(fleet()));
+    assert!(matches(
+        "sha256:ungWv48Bz+pBQUDeXa4iI7ADYaOWF3qctBD/YfIAFa0=",
+        "abc"
+    ));
+    assert_eq!(
+        Credentials::from_header("Basic ZmxlZXQ6c2VjcmV0"),
+        Some(fleet())
+    );
     assert_eq!(Credentials::from_header("Basic !!"), None);
 }
 
@@ -110,11 +125,19 @@ fn files_rendered_for_the_fleet_are_understood() {
             include_str!(concat!("../../../../mediamtx-config/tests/golden/", $file))
         };
     }
-    for rendered in [golden!("ingestion.yml"), golden!("ingestion_full.yml"), golden!("distribution.yml")] {
+
+    for rendered in [
+        golden!("ingestion.yml"),
+        golden!("ingestion_full.yml"),
+        golden!("distribution.yml"),
+    ] {
         let config = Config::parse(rendered).unwrap();
         assert!(config.path("site/cam1", "").is_some());
         assert!(config.api_address.is_some() && config.metrics_address.is_some());
     }
-    let external = Config::parse(golden!("distribution_full.yml")).unwrap_err().to_string();
+
+    let external = Config::parse(golden!("distribution_full.yml"))
+        .unwrap_err()
+        .to_string();
     assert!(external.contains("authMethod http"), "{external}");
 }

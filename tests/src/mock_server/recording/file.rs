@@ -34,13 +34,22 @@ pub(super) struct Segment {
 
 impl Segment {
     fn name(&self) -> String {
-        format!("{}_{}_{}.mp4", self.start.as_micros(), self.stream.simple(), self.number)
+        format!(
+            "{}_{}_{}.mp4",
+            self.start.as_micros(),
+            self.stream.simple(),
+            self.number
+        )
     }
 
     fn of_name(name: &str) -> Option<Self> {
         let mut parts = name.strip_suffix(".mp4")?.split('_');
         let start = Duration::from_micros(parts.next()?.parse().ok()?);
-        Some(Self { start, stream: parts.next()?.parse().ok()?, number: parts.next()?.parse().ok()? })
+        Some(Self {
+            start,
+            stream: parts.next()?.parse().ok()?,
+            number: parts.next()?.parse().ok()?,
+        })
     }
 
     pub(super) fn continues(&self, before: &Self) -> bool {
@@ -82,22 +91,42 @@ pub(super) struct Writer {
 }
 
 impl Writer {
-    pub(super) fn create(directory: &Path, segment: &Segment, header: &Header) -> anyhow::Result<Self> {
+    pub(super) fn create(
+        directory: &Path,
+        segment: &Segment,
+        header: &Header,
+    ) -> anyhow::Result<Self> {
         fs::create_dir_all(directory).with_context(|| directory.display().to_string())?;
         let mut file = File::create(directory.join(segment.name()))?;
         let begin = i128::from(header.begin) * 1_000_000_000 / i128::from(header.clock_rate);
-        let own = mp4::segment(segment.stream.as_bytes(), segment.number, begin as i64, segment.start);
-        file.write_all(&mp4::file_header(header, &serde_json::to_vec(header)?, &own))?;
-        Ok(Self { file, begin: header.begin, parts: 0 })
+        let own = mp4::segment(
+            segment.stream.as_bytes(),
+            segment.number,
+            begin as i64,
+            segment.start,
+        );
+        file.write_all(&mp4::file_header(
+            header,
+            &serde_json::to_vec(header)?,
+            &own,
+        ))?;
+        Ok(Self {
+            file,
+            begin: header.begin,
+            parts: 0,
+        })
     }
 
-    /// Appends the access units to the segment file as one MP4 fragment, in a single write. `next` is the decode time
-    /// of the following access unit, if known.
+    /// Appends the access units to the segment file as one MP4 fragment, in a single write. `next`
+    /// is the decode time of the following access unit, if known.
     pub(super) fn append(&mut self, units: Vec<Timed>, next: Option<i64>) -> anyhow::Result<()> {
-        let Some(first) = units.first().map(|unit| unit.dts) else { return Ok(()) };
+        let Some(first) = units.first().map(|unit| unit.dts) else {
+            return Ok(());
+        };
         let mut times: Vec<i64> = units.iter().map(|unit| unit.dts).collect();
         let last_step = times.windows(2).last().map_or(1, |pair| pair[1] - pair[0]);
         times.push(next.unwrap_or(times[times.len() - 1] + last_step));
+
         let mut entries = Vec::new();
         for (at, Timed { unit, pts, dts }) in units.into_iter().enumerate() {
             let mut data = Vec::new();
@@ -105,10 +134,21 @@ impl Writer {
                 data.extend_from_slice(&u32::try_from(nal.len())?.to_be_bytes());
                 data.extend_from_slice(nal);
             }
+
             let duration = u32::try_from(times[at + 1] - dts).unwrap_or(0);
-            entries.push(Entry { duration, pts_offset: i32::try_from(pts - dts)?, keyframe: unit.keyframe, data });
+            entries.push(Entry {
+                duration,
+                pts_offset: i32::try_from(pts - dts)?,
+                keyframe: unit.keyframe,
+                data,
+            });
         }
-        let part = mp4::fragment(self.parts, u64::try_from(first - self.begin).unwrap_or(0), &entries);
+
+        let part = mp4::fragment(
+            self.parts,
+            u64::try_from(first - self.begin).unwrap_or(0),
+            &entries,
+        );
         self.parts += 1;
         Ok(self.file.write_all(&part)?)
     }
@@ -116,21 +156,32 @@ impl Writer {
 
 /// Lists the segments, oldest first. A missing directory has no segments.
 pub(super) fn segments(directory: &Path) -> Vec<Segment> {
-    let names = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.file_name());
-    let mut found: Vec<Segment> = names.filter_map(|name| Segment::of_name(name.to_str()?)).collect();
+    let names = fs::read_dir(directory)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|entry| entry.file_name());
+    let mut found: Vec<Segment> = names
+        .filter_map(|name| Segment::of_name(name.to_str()?))
+        .collect();
     found.sort_by_key(|segment| (segment.start, segment.number));
     found
 }
 
 pub(super) fn delete_older(directory: &Path, than: Duration) {
-    for segment in segments(directory).iter().filter(|segment| segment.start < than) {
+    for segment in segments(directory)
+        .iter()
+        .filter(|segment| segment.start < than)
+    {
         let _ = fs::remove_file(directory.join(segment.name()));
     }
 }
 
 pub(super) fn read(directory: &Path, segment: &Segment) -> anyhow::Result<(Header, Vec<Sample>)> {
     let bytes = fs::read(directory.join(segment.name()))?;
-    let header = mp4::boxes(&bytes).find(|(kind, _)| kind == b"skip").context("no header")?;
+    let header = mp4::boxes(&bytes)
+        .find(|(kind, _)| kind == b"skip")
+        .context("no header")?;
     let header: Header = serde_json::from_slice(header.1)?;
     let mut samples = Vec::new();
     let mut part = None;
@@ -138,12 +189,19 @@ pub(super) fn read(directory: &Path, segment: &Segment) -> anyhow::Result<(Heade
         match &kind {
             b"moof" => part = mp4::entries(body),
             b"mdat" => {
-                let (mut dts, entries) = part.take().context("mdat box without a preceding moof")?;
+                let (mut dts, entries) =
+                    part.take().context("mdat box without a preceding moof")?;
                 let mut rest = body;
                 for (entry, size) in entries {
-                    let (data, after) = rest.split_at_checked(size).context("the mdat box is too short")?;
+                    let (data, after) = rest
+                        .split_at_checked(size)
+                        .context("the mdat box is too short")?;
                     let pts = header.begin + dts + i64::from(entry.pts_offset);
-                    samples.push(Sample { pts, keyframe: entry.keyframe, data: data.to_vec() });
+                    samples.push(Sample {
+                        pts,
+                        keyframe: entry.keyframe,
+                        data: data.to_vec(),
+                    });
                     dts += i64::from(entry.duration);
                     rest = after;
                 }
@@ -151,5 +209,6 @@ pub(super) fn read(directory: &Path, segment: &Segment) -> anyhow::Result<(Heade
             _ => {}
         }
     }
+
     Ok((header, samples))
 }

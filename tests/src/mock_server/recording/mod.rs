@@ -4,9 +4,10 @@
 //!  RTP of the first H.264 or H.265 track -> access_units -> parts -> a file for each segment -> playback: /list, /get
 //! ```
 //!
-//! The behaviour follows MediaMTX 1.20.1 (`internal/recorder`, `internal/playback`). A recording starts at a keyframe,
-//! and each keyframe carries its parameter sets. A part is written once it is complete, so a crash loses the current
-//! part. Agents can read the files as they read MediaMTX's, but the files contain only video.
+//! The behaviour follows MediaMTX 1.20.1 (`internal/recorder`, `internal/playback`). A recording
+//! starts at a keyframe, and each keyframe carries its parameter sets. A part is written once it is
+//! complete, so a crash loses the current part. Agents can read the files as they read MediaMTX's,
+//! but the files contain only video.
 
 mod access_units;
 mod file;
@@ -24,8 +25,8 @@ use super::media::{Codec, Track};
 use access_units::{AccessUnit, AccessUnits, ParameterSets};
 use file::{Header, Segment, Timed, Writer};
 
-/// The maximum number of access units in one MP4 fragment (a recording "part" in MediaMTX), regardless of their
-/// timestamps.
+/// The maximum number of access units in one MP4 fragment (a recording "part" in MediaMTX),
+/// regardless of their timestamps.
 const PART_UNITS: usize = 1_000;
 
 /// The `record...` settings of `mediamtx.yml`.
@@ -39,7 +40,8 @@ pub(super) struct Settings {
 }
 
 impl Settings {
-    /// Returns the recording directory of a path, or `None` if the name would escape the base directory.
+    /// Returns the recording directory of a path, or `None` if the name would escape the base
+    /// directory.
     pub(super) fn directory_of(&self, path: &str) -> Option<PathBuf> {
         let leads_out = path.split('/').any(|part| matches!(part, "" | "." | ".."));
         (!leads_out).then(|| PathBuf::from(self.directory.replace("%path", path)))
@@ -83,7 +85,9 @@ struct Unwrapped {
 
 impl Unwrapped {
     fn at(&mut self, timestamp: u32) -> i64 {
-        let time = self.last.map_or(0, |(last, time)| time + i64::from(timestamp.wrapping_sub(last) as i32));
+        let time = self.last.map_or(0, |(last, time)| {
+            time + i64::from(timestamp.wrapping_sub(last) as i32)
+        });
         self.last = Some((timestamp, time));
         time
     }
@@ -92,8 +96,8 @@ impl Unwrapped {
 /// The maximum reordering depth in frames. Cameras use at most two B-frames in a row.
 const REORDERED: usize = 2;
 
-/// Derives decode times from presentation times. An access unit's decode time is the presentation time that is
-/// `REORDERED` positions earlier in display order.
+/// Derives decode times from presentation times. An access unit's decode time is the presentation
+/// time that is `REORDERED` positions earlier in display order.
 #[derive(Debug, Default)]
 struct DecodeClock {
     times: Vec<i64>,
@@ -117,7 +121,9 @@ impl DecodeClock {
 impl Recorder {
     /// Creates a recorder, or returns `None` if the stream cannot be recorded.
     pub(super) fn new(settings: &Settings, path: &str, tracks: &[Track]) -> Option<Self> {
-        let track = tracks.iter().position(|track| matches!(track.codec, Codec::H264 | Codec::H265))?;
+        let track = tracks
+            .iter()
+            .position(|track| matches!(track.codec, Codec::H264 | Codec::H265))?;
         let of_track = &tracks[track];
         Some(Self {
             directory: settings.directory_of(path)?,
@@ -141,7 +147,10 @@ impl Recorder {
         if self.failed {
             return;
         }
-        let Some(mut unit) = self.units.push(timestamp, marker, payload) else { return };
+        let Some(mut unit) = self.units.push(timestamp, marker, payload) else {
+            return;
+        };
+
         self.parameters.take_from(&mut unit, self.units.is_h265);
         if unit.nals.is_empty() {
             return;
@@ -151,9 +160,15 @@ impl Recorder {
         } else if self.open.is_none() && self.part.is_empty() {
             return;
         }
+
         let pts = self.clock.at(unit.timestamp);
         let dts = self.decode_clock.decode_time(pts);
-        if let Err(error) = self.add(Recorded { unit, pts, dts, arrived: SystemTime::now() }) {
+        if let Err(error) = self.add(Recorded {
+            unit,
+            pts,
+            dts,
+            arrived: SystemTime::now(),
+        }) {
             // As in MediaMTX, a recording error does not affect readers.
             tracing::error!("recording into {}: {error:#}", self.directory.display());
             self.failed = true;
@@ -162,8 +177,14 @@ impl Recorder {
 
     fn add(&mut self, new: Recorded) -> anyhow::Result<()> {
         let passed = |since: i64| ticks_to_duration(new.pts - since, self.clock_rate);
-        let segment_over = self.open.as_ref().is_some_and(|(_, began)| passed(*began) >= self.settings.segment);
-        let part_over = self.part.first().is_some_and(|first| passed(first.pts) >= self.settings.part);
+        let segment_over = self
+            .open
+            .as_ref()
+            .is_some_and(|(_, began)| passed(*began) >= self.settings.segment);
+        let part_over = self
+            .part
+            .first()
+            .is_some_and(|first| passed(first.pts) >= self.settings.part);
         let ends_segment = segment_over && new.unit.keyframe;
         if part_over || ends_segment || self.part.len() >= PART_UNITS {
             self.flush(Some(new.dts))?;
@@ -171,25 +192,40 @@ impl Recorder {
         if ends_segment {
             self.open = None;
         }
+
         self.part.push(new);
         Ok(())
     }
 
     fn flush(&mut self, next: Option<i64>) -> anyhow::Result<()> {
-        let Some(first) = self.part.first() else { return Ok(()) };
+        let Some(first) = self.part.first() else {
+            return Ok(());
+        };
         if self.open.is_none() {
             let start = first.arrived.duration_since(UNIX_EPOCH).unwrap_or_default();
-            let segment = Segment { start, stream: self.stream, number: self.segments };
+            let segment = Segment {
+                start,
+                stream: self.stream,
+                number: self.segments,
+            };
             self.segments += 1;
+
             let header = Header {
                 is_h265: self.units.is_h265,
                 clock_rate: self.clock_rate,
                 parameters: self.parameters.all().to_vec(),
                 begin: first.dts,
             };
-            file::delete_older(&self.directory, start.saturating_sub(self.settings.delete_after));
-            self.open = Some((Writer::create(&self.directory, &segment, &header)?, first.pts));
+            file::delete_older(
+                &self.directory,
+                start.saturating_sub(self.settings.delete_after),
+            );
+            self.open = Some((
+                Writer::create(&self.directory, &segment, &header)?,
+                first.pts,
+            ));
         }
+
         if let Some((writer, _)) = &mut self.open {
             let timed = |Recorded { unit, pts, dts, .. }| Timed { unit, pts, dts };
             writer.append(self.part.drain(..).map(timed).collect(), next)?;

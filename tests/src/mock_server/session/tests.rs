@@ -4,7 +4,9 @@ use super::*;
 
 fn request(method: Method, url: &str) -> Request<Vec<u8>> {
     let url = Url::parse(url).unwrap();
-    Request::builder(method, Version::V1_0).request_uri(url).build(Vec::new())
+    Request::builder(method, Version::V1_0)
+        .request_uri(url)
+        .build(Vec::new())
 }
 
 #[test]
@@ -19,6 +21,7 @@ fn track_suffix_is_stripped_from_path_or_query() {
     ] {
         assert_eq!(target(&request(Method::Setup, url)), both, "{url}");
     }
+
     assert_eq!(track_id("rtsp://h:1/site/cam1?worker=w/trackID=3"), Some(3));
     assert_eq!(track_id("rtsp://h:1/cam1/trackID=3?a=b"), Some(3));
     assert_eq!(track_id("rtsp://h:1/cam1/trackID=x"), None);
@@ -26,7 +29,12 @@ fn track_suffix_is_stripped_from_path_or_query() {
 
 #[test]
 fn invalid_path_names_are_rejected() {
-    for url in ["rtsp://h:1/", "rtsp://h:1/a%00b", "rtsp://h:1/a%20b", &format!("rtsp://h:1/{}", "a".repeat(600))] {
+    for url in [
+        "rtsp://h:1/",
+        "rtsp://h:1/a%00b",
+        "rtsp://h:1/a%20b",
+        &format!("rtsp://h:1/{}", "a".repeat(600)),
+    ] {
         assert_eq!(target(&request(Method::Describe, url)), None, "{url}");
     }
 }

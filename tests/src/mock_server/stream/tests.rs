@@ -29,15 +29,27 @@ fn reader(queue: usize) -> (Reader, mpsc::Receiver<Outgoing>, Arc<Counters>) {
     let (sender, receiver) = mpsc::channel(queue);
     let counters = Arc::<Counters>::default();
     let session = Uuid::new_v4();
-    (Reader { session, channels: vec![Some((4, 5))], queue: sender, counters: counters.clone() }, receiver, counters)
+    (
+        Reader {
+            session,
+            channels: vec![Some((4, 5))],
+            queue: sender,
+            counters: counters.clone(),
+        },
+        receiver,
+        counters,
+    )
 }
 
 /// Empties the queue and returns its RTP sequence numbers and RTCP packets.
 fn drain(queue: &mut mpsc::Receiver<Outgoing>) -> (Vec<u16>, Vec<Bytes>) {
-    let (mut sequences, mut reports) = (Vec::new(), Vec::new());
+    let mut sequences = Vec::new();
+    let mut reports = Vec::new();
     while let Ok(message) = queue.try_recv() {
         match message {
-            Outgoing::Data { channel: 4, data } => sequences.push(u16::from_be_bytes([data[2], data[3]])),
+            Outgoing::Data { channel: 4, data } => {
+                sequences.push(u16::from_be_bytes([data[2], data[3]]))
+            }
             Outgoing::Data { channel: 5, data } => reports.push(data),
             other => panic!("{other:?}"),
         }
@@ -76,7 +88,10 @@ async fn only_the_ssrc_of_a_packet_changes() {
     stream.add_reader(to);
     let original = packet(7, 100, true, &[0x41, 1, 2, 3]);
     stream.write_rtp(0, original.clone());
-    let Ok(Outgoing::Data { data, .. }) = queue.try_recv() else { panic!("nothing sent") };
+
+    let Ok(Outgoing::Data { data, .. }) = queue.try_recv() else {
+        panic!("nothing sent")
+    };
     assert_eq!(data[..8], original[..8]);
     assert_eq!(data[8..12], stream.ssrc(0).to_be_bytes());
     assert_eq!(data[12..], original[12..]);
@@ -89,12 +104,14 @@ async fn a_full_queue_discards_and_counts() {
     let (to, mut queue, counters) = reader(3);
     let session = to.session;
     stream.add_reader(to);
+
     for n in 0..5 {
         stream.write_rtp(0, packet(n, u32::from(n), false, &[0x41]));
     }
     assert_eq!(drain(&mut queue).0, [0, 1]);
     assert_eq!(counters.outbound_discarded.load(Relaxed), 3);
     assert_eq!(counters.outbound_rtp.load(Relaxed), 2);
+
     stream.remove_reader(session);
     stream.write_rtp(0, packet(9, 9, false, &[0x41]));
     assert_eq!(drain(&mut queue).0, [0u16; 0]);
@@ -120,16 +137,25 @@ async fn absolute_timestamps_wait_for_and_use_the_source_clock() {
     let (to, mut queue, _) = reader(10);
     stream.add_reader(to);
     stream.write_rtp(0, packet(1, 90_000, false, &[0x65]));
+
     let mut report = vec![0x80, 200, 0, 6, 0, 0, 0, 1];
     report.extend_from_slice(&(1000u64 << 32).to_be_bytes());
     report.extend_from_slice(&90_000u32.to_be_bytes());
     report.extend_from_slice(&[0; 8]);
     stream.write_rtcp(0, &report);
+
     // As with a B-frame, this timestamp is half a second before the report's.
     stream.write_rtp(0, packet(2, 45_000, true, &[0x41]));
     let (sequences, reports) = drain(&mut queue);
-    assert_eq!(sequences, [2], "the first packet arrived before the source's time was known");
-    assert_eq!(u64::from_be_bytes(*reports[0][8..].first_chunk().unwrap()), (1000u64 << 32) - (1 << 31));
+    assert_eq!(
+        sequences,
+        [2],
+        "the first packet arrived before the source's time was known"
+    );
+    assert_eq!(
+        u64::from_be_bytes(*reports[0][8..].first_chunk().unwrap()),
+        (1000u64 << 32) - (1 << 31)
+    );
 }
 
 #[tokio::test]

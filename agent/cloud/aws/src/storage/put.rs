@@ -1,6 +1,6 @@
-//! Uploads a file, using a multipart upload if it is large. S3 accepts up to 5 GB per request and 10,000 parts
-//! ([AWS](https://docs.aws.amazon.com/AmazonS3/latest/userguide/qfacts.html)). After an interruption, only the current
-//! part is sent again.
+//! Uploads a file, using a multipart upload if it is large. S3 accepts up to 5 GB per request and
+//! 10,000 parts ([AWS](https://docs.aws.amazon.com/AmazonS3/latest/userguide/qfacts.html)). After
+//! an interruption, only the current part is sent again.
 
 use std::fs::File;
 use std::io::{self, Read as _, Seek as _, SeekFrom};
@@ -41,37 +41,62 @@ impl Storage {
         if length <= self.part {
             return self.send(&url, file, 0, length).await.map(|_| ());
         }
-        let text = self.send_text(Method::POST, &format!("{url}?uploads="), String::new()).await?;
-        let upload = element(&text, "UploadId").ok_or_else(|| unexpected_response("without an UploadId"))?;
-        let whole =
-            format!("{url}?uploadId={}", url::form_urlencoded::byte_serialize(upload.as_bytes()).collect::<String>());
+
+        let text = self
+            .send_text(Method::POST, &format!("{url}?uploads="), String::new())
+            .await?;
+        let upload =
+            element(&text, "UploadId").ok_or_else(|| unexpected_response("without an UploadId"))?;
+        let whole = format!(
+            "{url}?uploadId={}",
+            url::form_urlencoded::byte_serialize(upload.as_bytes()).collect::<String>()
+        );
         let done = self.send_parts(&whole, file, length).await;
         if done.is_err() {
-            // Abort the upload, because stored parts are billed. If that fails, a bucket lifecycle rule removes them.
-            _ = self.call(ABORT, Method::DELETE, &whole, |request| request.timeout(PUT_TIMEOUT)).await;
+            // Abort the upload, because stored parts are billed. If that fails, a bucket lifecycle
+            // rule removes them.
+            _ = self
+                .call(ABORT, Method::DELETE, &whole, |request| {
+                    request.timeout(PUT_TIMEOUT)
+                })
+                .await;
         }
+
         done
     }
 
     async fn send_parts(&self, whole: &str, file: &Path, length: u64) -> Result<(), StorageError> {
         let mut parts = String::new();
         for (number, begin) in (1..).zip((0..length).step_by(self.part as usize)) {
-            let (url, size) = (format!("{whole}&partNumber={number}"), self.part.min(length - begin));
+            let url = format!("{whole}&partNumber={number}");
+            let size = self.part.min(length - begin);
             let mut tries = 1;
             let answer = loop {
                 match self.send(&url, file, begin, size).await {
                     Err(StorageError::Unreachable(..)) if tries < TRIES => tries += 1,
-                    Err(StorageError::Refused(_, response)) if response.status.is_server_error() && tries < TRIES => {
+                    Err(StorageError::Refused(_, response))
+                        if response.status.is_server_error() && tries < TRIES =>
+                    {
                         tries += 1
                     }
                     answer => break answer?,
                 }
                 tokio::time::sleep(PAUSE).await;
             };
-            let tag = answer.headers().get("etag").and_then(|tag| tag.to_str().ok());
-            let tag = tag.ok_or_else(|| unexpected_response("without an ETag"))?.trim_matches('"').to_owned();
-            parts += &format!("<Part><PartNumber>{number}</PartNumber><ETag>&quot;{tag}&quot;</ETag></Part>");
+
+            let tag = answer
+                .headers()
+                .get("etag")
+                .and_then(|tag| tag.to_str().ok());
+            let tag = tag
+                .ok_or_else(|| unexpected_response("without an ETag"))?
+                .trim_matches('"')
+                .to_owned();
+            parts += &format!(
+                "<Part><PartNumber>{number}</PartNumber><ETag>&quot;{tag}&quot;</ETag></Part>"
+            );
         }
+
         let parts = format!("<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>");
         let text = self.send_text(Method::POST, whole, parts).await?;
         // S3 sends status 200 before it knows the result, so an error can appear in the body.
@@ -79,39 +104,80 @@ impl Storage {
         code.map_or(Ok(()), |code| Err(unexpected_response(code)))
     }
 
-    /// Uploads one range of a file, with a checksum if the store requires one. Buckets with Object Lock reject uploads
-    /// without a checksum.
-    async fn send(&self, url: &str, file: &Path, begin: u64, length: u64) -> Result<Response, StorageError> {
+    /// Uploads one range of a file, with a checksum if the store requires one. Buckets with Object
+    /// Lock reject uploads without a checksum.
+    async fn send(
+        &self,
+        url: &str,
+        file: &Path,
+        begin: u64,
+        length: u64,
+    ) -> Result<Response, StorageError> {
         let mut has_sum = self.needs_checksums.load(Relaxed);
         loop {
-            let sum = if has_sum { Some(sum(file, begin, length).await?) } else { None };
-            let with = |request: RequestBuilder| {
-                let request = sum.iter().fold(request, |request, sum| request.header("content-md5", sum));
-                let body = Body::wrap_stream(pieces(file.to_owned(), begin, length));
-                request.header("content-length", length).timeout(PUT_TIMEOUT).body(body)
+            let sum = if has_sum {
+                Some(sum(file, begin, length).await?)
+            } else {
+                None
             };
+            let with = |request: RequestBuilder| {
+                let request = sum
+                    .iter()
+                    .fold(request, |request, sum| request.header("content-md5", sum));
+                let body = Body::wrap_stream(pieces(file.to_owned(), begin, length));
+                request
+                    .header("content-length", length)
+                    .timeout(PUT_TIMEOUT)
+                    .body(body)
+            };
+
             match self.call(PUT, Method::PUT, url, with).await {
-                Err(StorageError::Refused(_, refusal)) if refusal.status == StatusCode::BAD_REQUEST && !has_sum => {
+                Err(StorageError::Refused(_, refusal))
+                    if refusal.status == StatusCode::BAD_REQUEST && !has_sum =>
+                {
                     has_sum = true;
                 }
                 answer => {
-                    self.needs_checksums.fetch_or(has_sum && answer.is_ok(), Relaxed);
+                    self.needs_checksums
+                        .fetch_or(has_sum && answer.is_ok(), Relaxed);
                     return answer;
                 }
             }
         }
     }
 
-    async fn send_text(&self, method: Method, url: &str, body: String) -> Result<String, StorageError> {
+    async fn send_text(
+        &self,
+        method: Method,
+        url: &str,
+        body: String,
+    ) -> Result<String, StorageError> {
         // reqwest omits a Content-Length of 0, but Google Cloud Storage requires it for POST.
-        let with = |request: RequestBuilder| request.header("content-length", body.len()).body(body.clone());
-        let answer = self.call(PUT, method, url, |request| with(request).timeout(PUT_TIMEOUT)).await?;
-        answer.text().await.map_err(|error| super::unreachable_error(PUT, error))
+        let with = |request: RequestBuilder| {
+            request
+                .header("content-length", body.len())
+                .body(body.clone())
+        };
+        let answer = self
+            .call(PUT, method, url, |request| {
+                with(request).timeout(PUT_TIMEOUT)
+            })
+            .await?;
+        answer
+            .text()
+            .await
+            .map_err(|error| super::unreachable_error(PUT, error))
     }
 }
 
 fn unexpected_response(what: &str) -> StorageError {
-    StorageError::Refused(PUT, ErrorResponse { status: StatusCode::OK, code: what.to_owned() })
+    StorageError::Refused(
+        PUT,
+        ErrorResponse {
+            status: StatusCode::OK,
+            code: what.to_owned(),
+        },
+    )
 }
 
 fn pieces(path: PathBuf, begin: u64, length: u64) -> impl Stream<Item = io::Result<Vec<u8>>> {
@@ -132,7 +198,8 @@ fn pieces(path: PathBuf, begin: u64, length: u64) -> impl Stream<Item = io::Resu
 async fn sum(file: &Path, begin: u64, length: u64) -> io::Result<String> {
     let file = file.to_owned();
     let summed = tokio::task::spawn_blocking(move || {
-        let (mut file, mut sum) = (File::open(file)?, Md5::new());
+        let mut file = File::open(file)?;
+        let mut sum = Md5::new();
         file.seek(SeekFrom::Start(begin))?;
         io::copy(&mut file.take(length), &mut sum)?;
         Ok(BASE64_STANDARD.encode(sum.finalize()))

@@ -1,4 +1,5 @@
-//! Tests the storage client against an in-memory store that can imitate the quirks of different providers.
+//! Tests the storage client against an in-memory store that can imitate the quirks of different
+//! providers.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -35,13 +36,31 @@ type Shared = Arc<Mutex<Bucket>>;
 async fn start(bucket: Bucket, path: &str) -> (Shared, Storage) {
     _ = rustls::crypto::ring::default_provider().install_default();
     let shared = Arc::new(Mutex::new(bucket));
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let url = format!("http://{}{path}", listener.local_addr().expect("bound")).parse().expect("a URL");
-    let router = Router::new().fallback(answer).with_state(Arc::clone(&shared));
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0")
+        .await
+        .expect("a port");
+    let url = format!("http://{}{path}", listener.local_addr().expect("bound"))
+        .parse()
+        .expect("a URL");
+    let router = Router::new()
+        .fallback(answer)
+        .with_state(Arc::clone(&shared));
     tokio::spawn(async move { axum::serve(listener, router).await });
-    let keys = Keys::Fixed { id: "id".to_owned(), secret: "secret".to_owned() };
-    let storage = Storage::new(&url, "us-east-1".to_owned(), keys, || UnixMillis(1_577_836_800_000));
-    (shared, Storage { part: 10, ..storage.expect("on this machine") })
+
+    let keys = Keys::Fixed {
+        id: "id".to_owned(),
+        secret: "secret".to_owned(),
+    };
+    let storage = Storage::new(&url, "us-east-1".to_owned(), keys, || {
+        UnixMillis(1_577_836_800_000)
+    });
+    (
+        shared,
+        Storage {
+            part: 10,
+            ..storage.expect("on this machine")
+        },
+    )
 }
 
 type Answer = (StatusCode, [(&'static str, String); 1], String);
@@ -66,7 +85,9 @@ async fn answer(
     match method {
         Method::GET => bucket.list(uri.path(), &query["prefix"]),
         Method::PUT => {
-            let sum = headers.get("content-md5").map(|sum| *sum == BASE64_STANDARD.encode(Md5::digest(&body)));
+            let sum = headers
+                .get("content-md5")
+                .map(|sum| *sum == BASE64_STANDARD.encode(Md5::digest(&body)));
             bucket.sums += usize::from(sum.is_some());
             if sum == Some(false) || bucket.needs_checksums && sum.is_none() {
                 return refuses(StatusCode::BAD_REQUEST, "InvalidRequest");
@@ -76,23 +97,47 @@ async fn answer(
         Method::POST if bucket.wants_lengths && !headers.contains_key("content-length") => {
             respond(StatusCode::LENGTH_REQUIRED, "")
         }
-        _ => bucket.upload(uri.path(), &method, query.get("uploadId"), &String::from_utf8_lossy(&body)),
+        _ => bucket.upload(
+            uri.path(),
+            &method,
+            query.get("uploadId"),
+            &String::from_utf8_lossy(&body),
+        ),
     }
 }
 
 impl Bucket {
     fn list(&self, path: &str, prefix: &str) -> Answer {
         match (self.by_host, path) {
-            (false, "/") => respond(StatusCode::OK, "<ListAllMyBucketsResult></ListAllMyBucketsResult>"),
+            (false, "/") => respond(
+                StatusCode::OK,
+                "<ListAllMyBucketsResult></ListAllMyBucketsResult>",
+            ),
             (false, "/recordings") | (true, "/") => {
                 let found = self.objects.iter().filter_map(|(path, body)| {
-                    let key = path.trim_start_matches(if self.by_host { "/" } else { "/recordings/" });
+                    let key =
+                        path.trim_start_matches(if self.by_host { "/" } else { "/recordings/" });
                     let size = body.len();
-                    key.starts_with(prefix).then(|| format!("<Contents><Key>{key}</Key><Size>{size}</Size></Contents>"))
+                    key.starts_with(prefix).then(|| {
+                        format!("<Contents><Key>{key}</Key><Size>{size}</Size></Contents>")
+                    })
                 });
-                respond(StatusCode::OK, &format!("<ListBucketResult>{}</ListBucketResult>", found.collect::<String>()))
+                respond(
+                    StatusCode::OK,
+                    &format!(
+                        "<ListBucketResult>{}</ListBucketResult>",
+                        found.collect::<String>()
+                    ),
+                )
             }
-            _ => refuses(StatusCode::NOT_FOUND, if self.by_host { "NoSuchKey" } else { "NoSuchBucket" }),
+            _ => refuses(
+                StatusCode::NOT_FOUND,
+                if self.by_host {
+                    "NoSuchKey"
+                } else {
+                    "NoSuchBucket"
+                },
+            ),
         }
     }
 
@@ -110,25 +155,37 @@ impl Bucket {
         if part == "2" && std::mem::take(&mut self.is_busy) {
             return refuses(StatusCode::SERVICE_UNAVAILABLE, "SlowDown");
         }
+
         self.parts.insert(part.clone(), body.into());
-        (StatusCode::OK, [("etag", format!("\"of{part}\""))], String::new())
+        (
+            StatusCode::OK,
+            [("etag", format!("\"of{part}\""))],
+            String::new(),
+        )
     }
 
     fn upload(&mut self, path: &str, method: &Method, id: Option<&String>, parts: &str) -> Answer {
         let Some(id) = id else {
             self.parts.insert("begun".to_owned(), Vec::new());
-            return respond(StatusCode::OK, "<InitiateResult><UploadId>a/b+c</UploadId></InitiateResult>");
+            return respond(
+                StatusCode::OK,
+                "<InitiateResult><UploadId>a/b+c</UploadId></InitiateResult>",
+            );
         };
+
         assert_eq!(id, "a/b+c");
         let held = std::mem::take(&mut self.parts);
         if method == Method::POST {
             let named = |number: &str| {
-                let named = format!("<PartNumber>{number}</PartNumber><ETag>&quot;of{number}&quot;</ETag>");
+                let named =
+                    format!("<PartNumber>{number}</PartNumber><ETag>&quot;of{number}&quot;</ETag>");
                 number == "begun" || parts.contains(&named)
             };
             assert!(held.keys().all(|number| named(number)), "{parts}");
-            self.objects.insert(path.to_owned(), held.into_values().flatten().collect());
+            self.objects
+                .insert(path.to_owned(), held.into_values().flatten().collect());
         }
+
         respond(StatusCode::OK, "")
     }
 }
@@ -142,42 +199,87 @@ fn file(text: &str) -> tempfile::NamedTempFile {
 #[tokio::test]
 async fn checksums_are_sent_only_if_required() {
     for needs_checksums in [false, true] {
-        let (bucket, storage) = start(Bucket { needs_checksums, ..Bucket::default() }, "/recordings/yard").await;
+        let (bucket, storage) = start(
+            Bucket {
+                needs_checksums,
+                ..Bucket::default()
+            },
+            "/recordings/yard",
+        )
+        .await;
         for key in ["1", "2"] {
-            storage.put(key, file("frames").path(), 6).await.expect("taken");
+            storage
+                .put(key, file("frames").path(), 6)
+                .await
+                .expect("taken");
         }
+
         let bucket = bucket.lock().expect("no panic");
-        assert_eq!((bucket.objects.len(), bucket.sums), (2, if needs_checksums { 2 } else { 0 }));
+        assert_eq!(
+            (bucket.objects.len(), bucket.sums),
+            (2, if needs_checksums { 2 } else { 0 })
+        );
         assert_eq!(bucket.objects["/recordings/yard/1"], b"frames");
     }
 }
 
 #[tokio::test]
 async fn large_file_uses_multipart_and_a_failure_aborts_it() {
-    let (bucket, storage) = start(Bucket { needs_checksums: true, ..Bucket::default() }, "/recordings").await;
+    let (bucket, storage) = start(
+        Bucket {
+            needs_checksums: true,
+            ..Bucket::default()
+        },
+        "/recordings",
+    )
+    .await;
     let large = file("the frames of a whole day, and more");
-    storage.put("cam1/day", large.path(), 29).await.expect("taken");
+    storage
+        .put("cam1/day", large.path(), 29)
+        .await
+        .expect("taken");
+
     let refused = storage.put("cam1/refused", large.path(), 29).await;
-    assert!(matches!(refused, Err(StorageError::Refused("s3:PutObject", refusal)) if refusal.code == "AccessDenied"));
+    assert!(
+        matches!(refused, Err(StorageError::Refused("s3:PutObject", refusal)) if refusal.code == "AccessDenied")
+    );
+
     let bucket = bucket.lock().expect("no panic");
-    assert_eq!(bucket.objects["/recordings/cam1/day"], b"the frames of a whole day, an");
+    assert_eq!(
+        bucket.objects["/recordings/cam1/day"],
+        b"the frames of a whole day, an"
+    );
     assert_eq!((bucket.objects.len(), bucket.parts.len()), (1, 0));
 }
 
 async fn assert_multipart_succeeds(bucket: Bucket) {
     let (bucket, storage) = start(bucket, "/recordings").await;
-    storage.put("cam1/day", file("the frames of a whole day").path(), 25).await.expect("taken");
-    assert_eq!(bucket.lock().expect("no panic").objects["/recordings/cam1/day"], b"the frames of a whole day");
+    storage
+        .put("cam1/day", file("the frames of a whole day").path(), 25)
+        .await
+        .expect("taken");
+    assert_eq!(
+        bucket.lock().expect("no panic").objects["/recordings/cam1/day"],
+        b"the frames of a whole day"
+    );
 }
 
 #[tokio::test]
 async fn multipart_works_if_empty_posts_need_a_length() {
-    assert_multipart_succeeds(Bucket { wants_lengths: true, ..Bucket::default() }).await;
+    assert_multipart_succeeds(Bucket {
+        wants_lengths: true,
+        ..Bucket::default()
+    })
+    .await;
 }
 
 #[tokio::test]
 async fn throttled_part_is_retried() {
-    assert_multipart_succeeds(Bucket { is_busy: true, ..Bucket::default() }).await;
+    assert_multipart_succeeds(Bucket {
+        is_busy: true,
+        ..Bucket::default()
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -187,19 +289,55 @@ async fn host_and_path_addressing_are_both_detected() {
         (true, "", "/cam1/1"),
         (false, "/recordings/north", "/recordings/north/cam1/1"),
     ] {
-        let (bucket, storage) = start(Bucket { by_host, ..Bucket::default() }, path).await;
+        let (bucket, storage) = start(
+            Bucket {
+                by_host,
+                ..Bucket::default()
+            },
+            path,
+        )
+        .await;
         assert_eq!(storage.list("cam1", "").await.expect("listed"), []);
-        storage.put("cam1/1", file("frames").path(), 6).await.expect("taken");
-        assert_eq!(storage.list("cam1", "").await.expect("listed"), [Object { key: "cam1/1".to_owned(), size: 6 }]);
-        assert!(bucket.lock().expect("no panic").objects.contains_key(expected), "{expected}");
+
+        storage
+            .put("cam1/1", file("frames").path(), 6)
+            .await
+            .expect("taken");
+        assert_eq!(
+            storage.list("cam1", "").await.expect("listed"),
+            [Object {
+                key: "cam1/1".to_owned(),
+                size: 6
+            }]
+        );
+        assert!(
+            bucket
+                .lock()
+                .expect("no panic")
+                .objects
+                .contains_key(expected),
+            "{expected}"
+        );
     }
+
     let (_bucket, storage) = start(Bucket::default(), "/nowhere/north").await;
-    let refused = storage.list("cam1", "").await.expect_err("the host has other buckets").to_string();
-    assert_eq!(refused, "s3:ListBucket: the object store returned 404 Not Found NoSuchBucket");
+    let refused = storage
+        .list("cam1", "")
+        .await
+        .expect_err("the host has other buckets")
+        .to_string();
+    assert_eq!(
+        refused,
+        "s3:ListBucket: the object store returned 404 Not Found NoSuchBucket"
+    );
 }
 
 #[tokio::test]
 async fn clients_use_the_environments_proxy() {
     let (_bucket, storage) = start(Bucket::default(), "/recordings").await;
-    assert!([&storage.http, &storage.puts].iter().all(|client| format!("{client:?}").contains("proxies")));
+    assert!(
+        [&storage.http, &storage.puts]
+            .iter()
+            .all(|client| format!("{client:?}").contains("proxies"))
+    );
 }

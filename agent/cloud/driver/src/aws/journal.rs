@@ -49,19 +49,29 @@ struct Batch {
 impl Batch {
     fn push(&mut self, line: &str) {
         // Ignore other output of journalctl, such as boot separators.
-        let Ok(entry) = serde_json::from_str::<Entry>(line) else { return };
+        let Ok(entry) = serde_json::from_str::<Entry>(line) else {
+            return;
+        };
+
         let text = match &entry.text {
             Value::String(text) => text.clone(),
             Value::Array(bytes) => {
-                let bytes: Vec<u8> = bytes.iter().filter_map(|byte| byte.as_u64()?.try_into().ok()).collect();
+                let bytes: Vec<u8> = bytes
+                    .iter()
+                    .filter_map(|byte| byte.as_u64()?.try_into().ok())
+                    .collect();
                 String::from_utf8_lossy(&bytes).into_owned()
             }
             _ => String::new(),
         };
         let mut text = format!("{}: {text}", entry.by.as_str().unwrap_or("-"));
+
         text.truncate(text.floor_char_boundary(MAX_ENTRY_BYTES));
         self.bytes += text.len() + logs::BYTES_PER_LINE_OVERHEAD;
-        self.lines.push((UnixMillis(entry.micros.parse::<u64>().unwrap_or_default() / 1_000), text));
+        self.lines.push((
+            UnixMillis(entry.micros.parse::<u64>().unwrap_or_default() / 1_000),
+            text,
+        ));
         self.cursor = entry.cursor;
     }
 
@@ -74,13 +84,19 @@ impl Batch {
     }
 }
 
-/// Follows the journal and sends it. `cursor` is a file that stores the position between runs. Without a saved
-/// position, sending starts at the current boot.
+/// Follows the journal and sends it. `cursor` is a file that stores the position between runs.
+/// Without a saved position, sending starts at the current boot.
 pub(super) async fn send(aws: &Aws, group: &str, cursor: Option<&Path>) -> anyhow::Result<()> {
     let stream = aws.settings().machine.instance.as_str();
     retry(async || aws.open_log(group, stream).await).await?;
-    let sent = cursor.and_then(|file| std::fs::read_to_string(file).ok()).filter(|sent| !sent.is_empty());
-    let from = sent.map_or_else(|| "--boot".to_owned(), |sent| format!("--after-cursor={sent}"));
+    let sent = cursor
+        .and_then(|file| std::fs::read_to_string(file).ok())
+        .filter(|sent| !sent.is_empty());
+    let from = sent.map_or_else(
+        || "--boot".to_owned(),
+        |sent| format!("--after-cursor={sent}"),
+    );
+
     // Without `--all`, journalctl prints `null` for messages over 4,096 bytes.
     let mut journal = Command::new("journalctl")
         .args(["--follow", "--no-tail", "--all", "--output=json", &from])
@@ -88,7 +104,16 @@ pub(super) async fn send(aws: &Aws, group: &str, cursor: Option<&Path>) -> anyho
         .kill_on_drop(true)
         .spawn()
         .context("journalctl")?;
-    forward(aws, group, journal.stdout.take().context("cannot read the output of journalctl")?, cursor).await
+    forward(
+        aws,
+        group,
+        journal
+            .stdout
+            .take()
+            .context("cannot read the output of journalctl")?,
+        cursor,
+    )
+    .await
 }
 
 /// Sends entries from `journal` until it ends.
@@ -98,7 +123,8 @@ pub(super) async fn forward(
     journal: impl AsyncRead + Unpin,
     cursor: Option<&Path>,
 ) -> anyhow::Result<()> {
-    let (stream, mut lines) = (aws.settings().machine.instance.as_str(), BufReader::new(journal).lines());
+    let stream = aws.settings().machine.instance.as_str();
+    let mut lines = BufReader::new(journal).lines();
     loop {
         let mut batch = Batch::default();
         batch.push(&lines.next_line().await?.context("journalctl has exited")?);
@@ -108,24 +134,34 @@ pub(super) async fn forward(
         {
             batch.push(&line);
         }
+
         if batch.lines.is_empty() {
             continue;
         }
+
         // Sort the entries, because the clock may have been set back.
         batch.lines.sort_by_key(|(at, _)| *at);
-        // The last entry may be days later than the others if the machine was stopped, as in a warm pool.
-        for lines in batch.lines.chunk_by(|(one, _), (next, _)| next.0 - one.0 < MAX_BATCH_SPAN_MS) {
+        // The last entry may be days later than the others if the machine was stopped, as in a warm
+        // pool.
+        for lines in batch
+            .lines
+            .chunk_by(|(one, _), (next, _)| next.0 - one.0 < MAX_BATCH_SPAN_MS)
+        {
             retry(async || aws.write_log(group, stream, lines).await).await?;
         }
+
         if let Some(file) = cursor {
-            // Ignore errors when saving the cursor. If the disk is full, sending some entries twice after a restart is
-            // better than sending none. Logging a warning would itself create another journal entry.
+            // Ignore errors when saving the cursor. If the disk is full, sending some entries twice
+            // after a restart is better than sending none. Logging a warning would itself create
+            // another journal entry.
             _ = std::fs::write(file, &batch.cursor);
         }
     }
 }
 
-async fn retry(ask: impl AsyncFn() -> Result<(), mtxfleet_leader::cloud::CloudError>) -> anyhow::Result<()> {
+async fn retry(
+    ask: impl AsyncFn() -> Result<(), mtxfleet_leader::cloud::CloudError>,
+) -> anyhow::Result<()> {
     let mut tried = 0;
     while let Err(error) = ask().await {
         tried += 1;
@@ -152,20 +188,30 @@ mod tests {
         ] {
             batch.push(line);
         }
-        let lines: Vec<(u64, &str)> = batch.lines.iter().map(|(at, line)| (at.0, line.as_str())).collect();
+
+        let lines: Vec<(u64, &str)> = batch
+            .lines
+            .iter()
+            .map(|(at, line)| (at.0, line.as_str()))
+            .collect();
         let expected = [
             (1_700_000_000_123, "mtxfleet: up"),
             (1_700_000_001_000, "-: hi\u{fffd}"),
             (1_700_000_002_000, "kernel: "),
         ];
-        assert_eq!((lines.as_slice(), batch.cursor.as_str()), (expected.as_slice(), "s=1;i=3"));
+        assert_eq!(
+            (lines.as_slice(), batch.cursor.as_str()),
+            (expected.as_slice(), "s=1;i=3")
+        );
     }
 
     #[test]
     fn batch_stays_within_aws_limits() {
         let line = |second: u64, length: usize| {
             let text = "x".repeat(length);
-            format!(r#"{{"__CURSOR":"c","__REALTIME_TIMESTAMP":"{second}000000","MESSAGE":"{text}"}}"#)
+            format!(
+                r#"{{"__CURSOR":"c","__REALTIME_TIMESTAMP":"{second}000000","MESSAGE":"{text}"}}"#
+            )
         };
         let fill = |seconds: u64, length: usize| {
             let mut batch = Batch::default();
@@ -178,9 +224,13 @@ mod tests {
             });
             (taken.count(), batch.bytes)
         };
+
         assert_eq!(fill(0, 10).0, logs::MAX_LINES);
         let (lines, bytes) = fill(0, 300_000);
-        assert!(lines >= 3 && bytes <= logs::MAX_BYTES, "{lines} lines, {bytes} bytes");
+        assert!(
+            lines >= 3 && bytes <= logs::MAX_BYTES,
+            "{lines} lines, {bytes} bytes"
+        );
         assert!(fill(3_600, 10).0 < 24, "a batch spans less than a day");
     }
 }

@@ -1,5 +1,5 @@
-//! The `aws` driver. It makes its calls through the `mtxfleet-aws` crate, and runs background tasks for the instance's
-//! lifecycle and target groups.
+//! The `aws` driver. It makes its calls through the `mtxfleet-aws` crate, and runs background tasks
+//! for the instance's lifecycle and target groups.
 //!
 //! ```text
 //!  start:   machine ------> identity from the metadata service; waits while in a warm pool
@@ -35,11 +35,11 @@ use targets::{DesiredState, TargetGroups};
 pub(super) struct AwsDriver {
     aws: Aws,
     target_groups: TargetGroups,
-    /// True once the instance's launch lifecycle hook is complete, whether this agent process or an earlier one
-    /// completed it.
+    /// True once the instance's launch lifecycle hook is complete, whether this agent process or an
+    /// earlier one completed it.
     launched: watch::Sender<bool>,
-    /// While the instance is out of service, the time until which load balancers may still send it new connections. It
-    /// is `None` until the target groups have been checked.
+    /// While the instance is out of service, the time until which load balancers may still send it
+    /// new connections. It is `None` until the target groups have been checked.
     new_connections_until: watch::Receiver<Option<Instant>>,
 }
 
@@ -57,15 +57,27 @@ impl AwsDriver {
         events: mpsc::Sender<Event>,
     ) -> anyhow::Result<Self> {
         let aws = aws(config, cluster, role)?;
-        let ((state_sender, state), (launched, is_launched)) =
-            (watch::channel(DesiredState::default()), watch::channel(false));
+        let (state_sender, state) = watch::channel(DesiredState::default());
+        let (launched, is_launched) = watch::channel(false);
         let (until, new_connections_until) = watch::channel(None);
         tokio::spawn(lifecycle::follow(aws.clone(), events.clone()));
         if aws.settings().machine.group.is_none() {
             tokio::spawn(lifecycle::follow_tags(aws.clone(), events.clone()));
         }
-        tokio::spawn(targets::follow(aws.clone(), is_launched, state, until, events));
-        Ok(Self { aws, target_groups: TargetGroups(state_sender), launched, new_connections_until })
+
+        tokio::spawn(targets::follow(
+            aws.clone(),
+            is_launched,
+            state,
+            until,
+            events,
+        ));
+        Ok(Self {
+            aws,
+            target_groups: TargetGroups(state_sender),
+            launched,
+            new_connections_until,
+        })
     }
 }
 
@@ -84,21 +96,39 @@ impl Driver for AwsDriver {
         self.aws.call(role, call).await
     }
 
-    /// Delays the termination of a drained instance while load balancers may still send it new connections. Clients
-    /// that are sent to a terminated instance would wait for a long timeout.
+    /// Delays the termination of a drained instance while load balancers may still send it new
+    /// connections. Clients that are sent to a terminated instance would wait for a long timeout.
     async fn answer_hook(&self, ask: HookRequest) -> Result<HookResponse, CloudError> {
         if ask.hook == Hook::Terminate {
             self.launched.send_replace(true);
         }
         let until = *self.new_connections_until.borrow();
-        let left = until.map_or(FIRST_CHECK_TIME, |until| until.saturating_duration_since(Instant::now()));
+        let left = until.map_or(FIRST_CHECK_TIME, |until| {
+            until.saturating_duration_since(Instant::now())
+        });
         if (ask.hook, ask.action) == (Hook::Terminate, HookAction::Continue) && !left.is_zero() {
-            let answer = self.aws.answer_hook(&HookRequest { action: HookAction::Wait, ..ask }).await;
+            let answer = self
+                .aws
+                .answer_hook(&HookRequest {
+                    action: HookAction::Wait,
+                    ..ask
+                })
+                .await;
             let until_then = |wait: Duration| HookResponse::Waits(wait.min(left * 3));
-            return answer.map(|answer| if let HookResponse::Waits(all) = answer { until_then(all) } else { answer });
+            return answer.map(|answer| {
+                if let HookResponse::Waits(all) = answer {
+                    until_then(all)
+                } else {
+                    answer
+                }
+            });
         }
+
         let answer = self.aws.answer_hook(&ask).await;
-        if ask.hook == Hook::Launch && answer == Ok(HookResponse::Over) && ask.action != HookAction::Abandon {
+        if ask.hook == Hook::Launch
+            && answer == Ok(HookResponse::Over)
+            && ask.action != HookAction::Abandon
+        {
             self.launched.send_replace(true);
         }
         answer
@@ -114,19 +144,45 @@ impl Driver for AwsDriver {
 }
 
 pub(super) fn aws(config: &AwsCloud, cluster: &ClusterName, role: Role) -> anyhow::Result<Aws> {
-    let AwsCloud { metadata_url, autoscaling_url, elb_url, target_groups, machine } = config.clone();
-    let endpoints =
-        Endpoints { metadata: metadata_url, autoscaling: autoscaling_url, elb: elb_url, others: None }.resolve()?;
+    let AwsCloud {
+        metadata_url,
+        autoscaling_url,
+        elb_url,
+        target_groups,
+        machine,
+    } = config.clone();
+    let endpoints = Endpoints {
+        metadata: metadata_url,
+        autoscaling: autoscaling_url,
+        elb: elb_url,
+        others: None,
+    }
+    .resolve()?;
+
     let metadata = Metadata::new(&endpoints)?;
-    let Machine { instance, region, zone, address, group, .. } = machine;
+    let Machine {
+        instance,
+        region,
+        zone,
+        address,
+        group,
+        ..
+    } = machine;
     let settings = AwsSettings {
         endpoints,
         cluster: cluster.clone(),
         role,
-        machine: mtxfleet_aws::Machine { instance, region, zone, address, group },
+        machine: mtxfleet_aws::Machine {
+            instance,
+            region,
+            zone,
+            address,
+            group,
+        },
         target_groups,
         wall: Clock::wall,
     };
+
     Ok(Aws::new(settings, metadata))
 }
 
@@ -159,25 +215,74 @@ pub async fn send_logs(group: &str, cursor: Option<&Path>) -> anyhow::Result<()>
 async fn this_machine() -> anyhow::Result<Aws> {
     let endpoints = Endpoints::default().resolve()?;
     let metadata = Metadata::new(&endpoints)?;
-    let machine =
-        lifecycle::retry_for(METADATA_TIMEOUT, async || mtxfleet_aws::Machine::fetch(&metadata).await).await?;
-    let (cluster, role, target_groups) = ("none".parse()?, Role::Distribution, Vec::new());
-    let settings = AwsSettings { endpoints, cluster, role, machine, target_groups, wall: Clock::wall };
+    let machine = lifecycle::retry_for(METADATA_TIMEOUT, async || {
+        mtxfleet_aws::Machine::fetch(&metadata).await
+    })
+    .await?;
+    let cluster = "none".parse()?;
+    let role = Role::Distribution;
+    let target_groups = Vec::new();
+    let settings = AwsSettings {
+        endpoints,
+        cluster,
+        role,
+        machine,
+        target_groups,
+        wall: Clock::wall,
+    };
+
     Ok(Aws::new(settings, metadata))
 }
 
 /// Returns this instance's metadata. Waits until the instance has left any warm pool.
-pub(super) async fn machine(config: &AwsCloud, cluster: &ClusterName, role: Role) -> anyhow::Result<Machine> {
+pub(super) async fn machine(
+    config: &AwsCloud,
+    cluster: &ClusterName,
+    role: Role,
+) -> anyhow::Result<Machine> {
     let bootstrap = aws(config, cluster, role)?;
-    let asked = lifecycle::retry_forever(async || mtxfleet_aws::Machine::fetch(bootstrap.metadata()).await).await;
-    let mtxfleet_aws::Machine { instance, region, zone, address, group } = asked;
-    let get = async |path: &'static str| lifecycle::retry_forever(async || bootstrap.metadata().get(path).await).await;
-    let image = get("meta-data/ami-id").await.and_then(|image| ImageId::new(image.trim()).ok());
-    let mut machine = Machine { instance, region, zone, address, public: None, group, image };
+    let asked =
+        lifecycle::retry_forever(async || mtxfleet_aws::Machine::fetch(bootstrap.metadata()).await)
+            .await;
+    let mtxfleet_aws::Machine {
+        instance,
+        region,
+        zone,
+        address,
+        group,
+    } = asked;
+    let get = async |path: &'static str| {
+        lifecycle::retry_forever(async || bootstrap.metadata().get(path).await).await
+    };
+    let image = get("meta-data/ami-id")
+        .await
+        .and_then(|image| ImageId::new(image.trim()).ok());
+    let mut machine = Machine {
+        instance,
+        region,
+        zone,
+        address,
+        public: None,
+        group,
+        image,
+    };
+
     tracing::info!(instance = %machine.instance, zone = machine.zone, group = machine.group, "running on an AWS instance");
-    lifecycle::leave_warm_pool(&aws(&AwsCloud { machine: machine.clone(), ..config.clone() }, cluster, role)?).await;
-    // Read the public address last, because it changes when an instance wakes from hibernation in the pool.
-    machine.public = get("meta-data/public-ipv4").await.map(|address| address.trim().to_owned());
+    lifecycle::leave_warm_pool(&aws(
+        &AwsCloud {
+            machine: machine.clone(),
+            ..config.clone()
+        },
+        cluster,
+        role,
+    )?)
+    .await;
+
+    // Read the public address last, because it changes when an instance wakes from hibernation in
+    // the pool.
+    machine.public = get("meta-data/public-ipv4")
+        .await
+        .map(|address| address.trim().to_owned());
     Ok(machine)
 }
 

@@ -1,4 +1,5 @@
-//! A minimal client for one namespace of the Kubernetes API. It authenticates with the pod's service account.
+//! A minimal client for one namespace of the Kubernetes API. It authenticates with the pod's
+//! service account.
 
 use std::path::PathBuf;
 
@@ -40,11 +41,23 @@ pub enum ApiError {
 impl ApiError {
     /// Whether the object changed after it was read. The request had no effect.
     pub fn is_conflict(&self) -> bool {
-        matches!(self, Self::Status { status: StatusCode::CONFLICT, .. })
+        matches!(
+            self,
+            Self::Status {
+                status: StatusCode::CONFLICT,
+                ..
+            }
+        )
     }
 
     pub(super) fn is_not_found(&self) -> bool {
-        matches!(self, Self::Status { status: StatusCode::NOT_FOUND, .. })
+        matches!(
+            self,
+            Self::Status {
+                status: StatusCode::NOT_FOUND,
+                ..
+            }
+        )
     }
 }
 
@@ -52,12 +65,19 @@ impl From<ApiError> for CloudError {
     fn from(error: ApiError) -> Self {
         let text = error.to_string();
         match error {
-            ApiError::Status { status: StatusCode::TOO_MANY_REQUESTS, .. } => Self::Throttled(text),
-            ApiError::Status { status: StatusCode::FORBIDDEN | StatusCode::UNPROCESSABLE_ENTITY, .. } => {
-                Self::Refused(text)
-            }
+            ApiError::Status {
+                status: StatusCode::TOO_MANY_REQUESTS,
+                ..
+            } => Self::Throttled(text),
+            ApiError::Status {
+                status: StatusCode::FORBIDDEN | StatusCode::UNPROCESSABLE_ENTITY,
+                ..
+            } => Self::Refused(text),
             // The continuation token of a paginated list has expired.
-            ApiError::Status { status: StatusCode::GONE, .. } => Self::Incomplete(text),
+            ApiError::Status {
+                status: StatusCode::GONE,
+                ..
+            } => Self::Incomplete(text),
             _ => Self::Failed(text),
         }
     }
@@ -66,19 +86,27 @@ impl From<ApiError> for CloudError {
 impl Client {
     pub(super) fn new(settings: &KubernetesSettings) -> anyhow::Result<Self> {
         let url = settings.api_url.as_ref().context(
-            "cannot find the Kubernetes API server because KUBERNETES_SERVICE_HOST is not set; run the agent in a pod, \
-             or set kubernetes.api_url",
+            "cannot find the Kubernetes API server because KUBERNETES_SERVICE_HOST is not set; \
+             run the agent in a pod, or set kubernetes.api_url",
         )?;
         let builder = if url.scheme() == "https" {
             let file = settings.credentials_dir.join("ca.crt");
             let read = || Authorities::from_pem(&std::fs::read(&file)?);
-            let trusted = read().with_context(|| format!("cannot read the API server's CA from {}", file.display()))?;
+            let trusted = read().with_context(|| {
+                format!("cannot read the API server's CA from {}", file.display())
+            })?;
             reqwest::Client::builder().tls_backend_preconfigured(trusted.into_client_config()?)
         } else {
-            // This avoids loading the system's certificate authorities, which a minimal image lacks.
+            // This avoids loading the system's certificate authorities, which a minimal image
+            // lacks.
             reqwest::Client::builder().tls_certs_only(Vec::<reqwest::Certificate>::new())
         };
-        let http = builder.no_proxy().redirect(reqwest::redirect::Policy::none()).timeout(CALL_TIMEOUT).build()?;
+
+        let http = builder
+            .no_proxy()
+            .redirect(reqwest::redirect::Policy::none())
+            .timeout(CALL_TIMEOUT)
+            .build()?;
         Ok(Self {
             http,
             server: url.as_str().trim_end_matches('/').to_owned(),
@@ -93,22 +121,40 @@ impl Client {
         path: &str,
         query: &[(&str, &str)],
     ) -> Result<T, ApiError> {
-        self.send(self.request(Method::GET, group, path).query(query)).await
+        self.send(self.request(Method::GET, group, path).query(query))
+            .await
     }
 
-    /// Applies a JSON merge patch (RFC 7386). If the patch has a `metadata.resourceVersion` and the object has changed
-    /// since, the request fails with a conflict.
-    pub(super) async fn patch(&self, group: &str, path: &str, patch: &serde_json::Value) -> Result<(), ApiError> {
-        let request = self.request(Method::PATCH, group, path).header(CONTENT_TYPE, "application/merge-patch+json");
-        self.send::<IgnoredAny>(request.body(patch.to_string())).await.map(drop)
+    /// Applies a JSON merge patch (RFC 7386). If the patch has a `metadata.resourceVersion` and the
+    /// object has changed since, the request fails with a conflict.
+    pub(super) async fn patch(
+        &self,
+        group: &str,
+        path: &str,
+        patch: &serde_json::Value,
+    ) -> Result<(), ApiError> {
+        let request = self
+            .request(Method::PATCH, group, path)
+            .header(CONTENT_TYPE, "application/merge-patch+json");
+        self.send::<IgnoredAny>(request.body(patch.to_string()))
+            .await
+            .map(drop)
     }
 
     pub(super) async fn delete(&self, group: &str, path: &str) -> Result<(), ApiError> {
-        self.send::<IgnoredAny>(self.request(Method::DELETE, group, path)).await.map(drop)
+        self.send::<IgnoredAny>(self.request(Method::DELETE, group, path))
+            .await
+            .map(drop)
     }
 
     fn request(&self, method: Method, group: &str, path: &str) -> RequestBuilder {
-        self.http.request(method, format!("{}/{group}/namespaces/{}/{path}", self.server, self.namespace))
+        self.http.request(
+            method,
+            format!(
+                "{}/{group}/namespaces/{}/{path}",
+                self.server, self.namespace
+            ),
+        )
     }
 
     async fn send<T: DeserializeOwned>(&self, request: RequestBuilder) -> Result<T, ApiError> {
@@ -118,18 +164,33 @@ impl Client {
         }
 
         // Read the token for each request, because the kubelet replaces it well before it expires.
-        let token = tokio::fs::read_to_string(&self.token_file).await.map_err(|error| {
-            ApiError::Invalid(format!("cannot read the service account token {}: {error}", self.token_file.display()))
-        })?;
-        let unreachable = |error: reqwest::Error| ApiError::Unreachable(with_causes(&error.without_url()));
-        let response = request.bearer_auth(token.trim()).send().await.map_err(unreachable)?;
+        let token = tokio::fs::read_to_string(&self.token_file)
+            .await
+            .map_err(|error| {
+                ApiError::Invalid(format!(
+                    "cannot read the service account token {}: {error}",
+                    self.token_file.display()
+                ))
+            })?;
+        let unreachable =
+            |error: reqwest::Error| ApiError::Unreachable(with_causes(&error.without_url()));
+        let response = request
+            .bearer_auth(token.trim())
+            .send()
+            .await
+            .map_err(unreachable)?;
         let status = response.status();
         let body = response.bytes().await.map_err(unreachable)?;
+
         if !status.is_success() {
             let Status { message } = serde_json::from_slice(&body).unwrap_or_default();
             return Err(ApiError::Status { status, message });
         }
-        serde_json::from_slice(&body)
-            .map_err(|error| ApiError::Invalid(format!("cannot parse the Kubernetes API server's response: {error}")))
+
+        serde_json::from_slice(&body).map_err(|error| {
+            ApiError::Invalid(format!(
+                "cannot parse the Kubernetes API server's response: {error}"
+            ))
+        })
     }
 }

@@ -1,4 +1,5 @@
-//! Reads and writes one key of a Secret. Writes use optimistic concurrency, because every agent may attempt one.
+//! Reads and writes one key of a Secret. Writes use optimistic concurrency, because every agent may
+//! attempt one.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +19,8 @@ pub struct StoredSecret {
     key: &'static str,
 }
 
-/// The value of one key of a Kubernetes Secret, together with the Secret's version when it was read.
+/// The value of one key of a Kubernetes Secret, together with the Secret's version when it was
+/// read.
 pub struct SecretValue {
     /// The key's value, or `None` if the Secret does not have the key.
     pub bytes: Option<Vec<u8>>,
@@ -27,15 +29,25 @@ pub struct SecretValue {
 
 impl std::fmt::Debug for SecretValue {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("SecretValue").field("resource_version", &self.resource_version).finish_non_exhaustive()
+        f.debug_struct("SecretValue")
+            .field("resource_version", &self.resource_version)
+            .finish_non_exhaustive()
     }
 }
 
 impl StoredSecret {
     /// # Errors
     /// Fails if the API server's address or certificate authority is missing.
-    pub fn new(settings: &KubernetesSettings, name: &str, key: &'static str) -> anyhow::Result<Self> {
-        Ok(Self { client: Client::new(settings)?, path: format!("secrets/{name}"), key })
+    pub fn new(
+        settings: &KubernetesSettings,
+        name: &str,
+        key: &'static str,
+    ) -> anyhow::Result<Self> {
+        Ok(Self {
+            client: Client::new(settings)?,
+            path: format!("secrets/{name}"),
+            key,
+        })
     }
 
     /// # Errors
@@ -54,9 +66,18 @@ impl StoredSecret {
         }
 
         let secret: Secret = self.client.get(CORE, &self.path, &[]).await?;
-        let bytes = secret.data.get(self.key).map(|encoded| STANDARD.decode(encoded)).transpose();
-        let bytes = bytes.map_err(|_| ApiError::Invalid(format!("{} of {} is not base64", self.key, self.path)))?;
-        Ok(SecretValue { bytes, resource_version: secret.metadata.resource_version })
+        let bytes = secret
+            .data
+            .get(self.key)
+            .map(|encoded| STANDARD.decode(encoded))
+            .transpose();
+        let bytes = bytes.map_err(|_| {
+            ApiError::Invalid(format!("{} of {} is not base64", self.key, self.path))
+        })?;
+        Ok(SecretValue {
+            bytes,
+            resource_version: secret.metadata.resource_version,
+        })
     }
 
     /// Replaces the value that `previous` was read from.

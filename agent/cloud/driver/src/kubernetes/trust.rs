@@ -1,7 +1,8 @@
 //! Verifies the API server's certificate against the service account's `ca.crt`.
 //!
-//! A small cluster may use one self-signed certificate as both its authority and its server certificate. Kubernetes' own
-//! clients accept that, but the standard verifier of rustls rejects any server certificate that is an authority.
+//! A small cluster may use one self-signed certificate as both its authority and its server
+//! certificate. Kubernetes' own clients accept that, but the standard verifier of rustls rejects
+//! any server certificate that is an authority.
 
 use std::sync::Arc;
 
@@ -25,14 +26,20 @@ impl Authorities {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(certificates.iter().cloned());
         let provider = Arc::new(ring::default_provider());
-        let standard = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build()?;
-        Ok(Self { certificates, standard })
+        let standard =
+            WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build()?;
+        Ok(Self {
+            certificates,
+            standard,
+        })
     }
 
     pub(super) fn into_client_config(self) -> Result<ClientConfig, Error> {
         let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
         let builder = builder.with_safe_default_protocol_versions()?.dangerous();
-        Ok(builder.with_custom_certificate_verifier(Arc::new(self)).with_no_client_auth())
+        Ok(builder
+            .with_custom_certificate_verifier(Arc::new(self))
+            .with_no_client_auth())
     }
 }
 
@@ -45,11 +52,16 @@ impl ServerCertVerifier for Authorities {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        if self.certificates.iter().any(|trusted| trusted.as_ref() == presented.as_ref()) {
+        if self
+            .certificates
+            .iter()
+            .any(|trusted| trusted.as_ref() == presented.as_ref())
+        {
             verify_server_name(&ParsedCertificate::try_from(presented)?, name)?;
             return Ok(ServerCertVerified::assertion());
         }
-        self.standard.verify_server_cert(presented, intermediates, name, ocsp, now)
+        self.standard
+            .verify_server_cert(presented, intermediates, name, ocsp, now)
     }
 
     fn verify_tls12_signature(
@@ -58,7 +70,8 @@ impl ServerCertVerifier for Authorities {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.standard.verify_tls12_signature(message, certificate, signature)
+        self.standard
+            .verify_tls12_signature(message, certificate, signature)
     }
 
     fn verify_tls13_signature(
@@ -67,7 +80,8 @@ impl ServerCertVerifier for Authorities {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.standard.verify_tls13_signature(message, certificate, signature)
+        self.standard
+            .verify_tls13_signature(message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -81,7 +95,8 @@ mod tests {
 
     use super::*;
 
-    /// A self-signed authority, and a server certificate that it has issued. Both name the address 10.96.0.1.
+    /// A self-signed authority, and a server certificate that it has issued. Both name the address
+    /// 10.96.0.1.
     const AUTHORITY: &str = "\
 -----BEGIN CERTIFICATE-----
 MIIBgjCCASigAwIBAgIUKp3Z3Q22SPjfWgd9NTXOmJYZu/IwCgYIKoZIzj0EAwIw
@@ -109,8 +124,12 @@ sQ==
 
     fn accepts(trusted: &str, presented: &str, address: &str) -> bool {
         let presented = CertificateDer::from_pem_slice(presented.as_bytes()).unwrap();
-        let (name, now) = (address.try_into().unwrap(), UnixTime::since_unix_epoch(Duration::from_secs(2_000_000_000)));
-        Authorities::from_pem(trusted.as_bytes()).unwrap().verify_server_cert(&presented, &[], &name, &[], now).is_ok()
+        let name = address.try_into().unwrap();
+        let now = UnixTime::since_unix_epoch(Duration::from_secs(2_000_000_000));
+        Authorities::from_pem(trusted.as_bytes())
+            .unwrap()
+            .verify_server_cert(&presented, &[], &name, &[], now)
+            .is_ok()
     }
 
     #[test]

@@ -9,7 +9,11 @@ use crate::seal::{Opener, Part, Sealer, Sender};
 const KEY: [u8; 32] = [1; 32];
 
 fn sender(node: &str, generation: u64) -> Sender {
-    Sender { node: NodeId::new(node).unwrap(), address: ([127, 0, 0, 1], 7946).into(), generation }
+    Sender {
+        node: NodeId::new(node).unwrap(),
+        address: ([127, 0, 0, 1], 7946).into(),
+        generation,
+    }
 }
 
 /// A sender and a receiver connected without a socket.
@@ -40,10 +44,23 @@ impl Channel {
         let sealer = &mut self.sealer;
         let mut seal = |(index, body): (u16, &[u8])| {
             let mut out = Vec::new();
-            sealer.seal(Part { counter: first + u64::from(index), index, count, raw_length: 0 }, body, &mut out);
+            sealer.seal(
+                Part {
+                    counter: first + u64::from(index),
+                    index,
+                    count,
+                    raw_length: 0,
+                },
+                body,
+                &mut out,
+            );
             out
         };
-        (0..count).zip(bytes.chunks(max_body)).map(&mut seal).collect()
+
+        (0..count)
+            .zip(bytes.chunks(max_body))
+            .map(&mut seal)
+            .collect()
     }
 
     fn receive(&mut self, datagram: &[u8]) -> Result<Option<Vec<u8>>, RejectReason> {
@@ -59,7 +76,13 @@ impl Channel {
 
     fn assert_bounded(&self) {
         assert!(self.senders.partial.len() <= MAX_PARTIAL);
-        let bytes: usize = self.senders.partial.iter().flat_map(|partial| partial.parts.values()).map(Vec::len).sum();
+        let bytes: usize = self
+            .senders
+            .partial
+            .iter()
+            .flat_map(|partial| partial.parts.values())
+            .map(Vec::len)
+            .sum();
         assert!(bytes <= MAX_PARTIAL_BYTES);
     }
 }
@@ -79,7 +102,8 @@ fn older_generation_is_rejected_after_a_newer_one() {
     let from_old = [old.send(b"one"), old.send(b"two")].concat();
     let from_new = new.send(b"three");
     assert!(old.receive(&from_old[0]).is_ok());
-    // A restarted sender has a new generation and restarts its counter. That must not be rejected as a replay.
+    // A restarted sender has a new generation and restarts its counter. That must not be rejected
+    // as a replay.
     assert!(old.receive(&from_new[0]).is_ok());
     assert_eq!(old.receive(&from_old[1]), Err(RejectReason::Replayed));
 }
@@ -101,11 +125,13 @@ fn incomplete_message_expires_and_is_counted() {
     for part in &parts[1..] {
         assert_eq!(channel.receive(part), Ok(None));
     }
+
     channel.now += MAX_AGE + Duration::from_millis(1);
     let other = channel.send(&[8; 2_000]);
     assert_eq!(channel.receive(&other[0]), Ok(None));
     assert_eq!(channel.reassemblies_given_up(), 1);
     assert_eq!(channel.senders.partial.len(), 1);
+
     // The late fragment starts a message that never completes, and is subject to the same limits.
     assert_eq!(channel.receive(&parts[0]), Ok(None));
     channel.assert_bounded();
@@ -116,21 +142,38 @@ fn inconsistent_fragments_drop_the_message() {
     let mut channel = Channel::new(&sender("n1", 1));
     let mut seal = |counter, index, count, raw_length| {
         let mut out = Vec::new();
-        channel.sealer.seal(Part { counter, index, count, raw_length }, b"x", &mut out);
+        channel.sealer.seal(
+            Part {
+                counter,
+                index,
+                count,
+                raw_length,
+            },
+            b"x",
+            &mut out,
+        );
         out
     };
-    let (first, other_count) = (seal(10, 0, 3, 0), seal(11, 1, 4, 0));
-    let (second, other_length) = (seal(20, 0, 2, 100), seal(21, 1, 2, 200));
-    let (outside, before_all) = (seal(30, 5, 5, 0), seal(2, 3, 4, 0));
+
+    let first = seal(10, 0, 3, 0);
+    let other_count = seal(11, 1, 4, 0);
+    let second = seal(20, 0, 2, 100);
+    let other_length = seal(21, 1, 2, 200);
+    let outside = seal(30, 5, 5, 0);
+    let before_all = seal(2, 3, 4, 0);
     let too_many = seal(40, 0, u16::MAX, 0);
     assert_eq!(channel.receive(&first), Ok(None));
     assert_eq!(channel.receive(&other_count), Err(RejectReason::Reassembly));
     assert_eq!(channel.receive(&second), Ok(None));
-    assert_eq!(channel.receive(&other_length), Err(RejectReason::Reassembly));
+    assert_eq!(
+        channel.receive(&other_length),
+        Err(RejectReason::Reassembly)
+    );
     assert_eq!(channel.receive(&outside), Err(RejectReason::Reassembly));
     assert_eq!(channel.receive(&before_all), Err(RejectReason::Reassembly));
     assert_eq!(channel.receive(&too_many), Err(RejectReason::Reassembly));
     assert!(channel.senders.partial.is_empty());
+
     channel.assert_bounded();
 }
 
@@ -142,8 +185,12 @@ fn incomplete_messages_per_sender_are_bounded() {
         assert_eq!(channel.receive(&parts[0]), Ok(None));
         channel.assert_bounded();
     }
+
     assert_eq!(channel.senders.partial.len(), MAX_PARTIAL_PER_SENDER);
-    assert_eq!(channel.reassemblies_given_up(), 100 - MAX_PARTIAL_PER_SENDER as u64);
+    assert_eq!(
+        channel.reassemblies_given_up(),
+        100 - MAX_PARTIAL_PER_SENDER as u64
+    );
 }
 
 #[test]
@@ -165,24 +212,58 @@ fn least_recently_seen_sender_is_evicted() {
     let mut channel = Channel::new(&sender("n", 1));
     let receive_from = |channel: &mut Channel, node: usize| {
         let sender = sender(&format!("n{node}"), 1);
-        let part = Part { counter: 1, index: 0, count: 1, raw_length: 0 };
+        let part = Part {
+            counter: 1,
+            index: 0,
+            count: 1,
+            raw_length: 0,
+        };
         channel.now += Duration::from_millis(1);
-        let opened = Opened { sender, part, body: b"x", key: 0 };
-        channel.senders.take(&opened, channel.now, &channel.counters).map(|_| ())
+
+        let opened = Opened {
+            sender,
+            part,
+            body: b"x",
+            key: 0,
+        };
+        channel
+            .senders
+            .take(&opened, channel.now, &channel.counters)
+            .map(|_| ())
     };
+
     for node in 0..=MAX_SENDERS {
         assert_eq!(receive_from(&mut channel, node), Ok(()));
     }
     assert_eq!(channel.senders.known.len(), MAX_SENDERS);
-    assert_eq!(receive_from(&mut channel, 1), Err(RejectReason::Replayed), "still known");
-    assert_eq!(receive_from(&mut channel, 0), Ok(()), "forgotten, so its first counter is taken as new");
-    assert_eq!(channel.counters.snapshot().datagrams_in, 0, "this test bypasses the socket");
+    assert_eq!(
+        receive_from(&mut channel, 1),
+        Err(RejectReason::Replayed),
+        "still known"
+    );
+    assert_eq!(
+        receive_from(&mut channel, 0),
+        Ok(()),
+        "forgotten, so its first counter is taken as new"
+    );
+    assert_eq!(
+        channel.counters.snapshot().datagrams_in,
+        0,
+        "this test bypasses the socket"
+    );
 }
 
-/// Returns a proptest configuration that runs `usual` cases, unless `PROPTEST_CASES` overrides the number.
+/// Returns a proptest configuration that runs `usual` cases, unless `PROPTEST_CASES` overrides the
+/// number.
 fn cases(usual: u32) -> ProptestConfig {
-    let cases = std::env::var("PROPTEST_CASES").ok().and_then(|cases| cases.parse().ok()).unwrap_or(usual);
-    ProptestConfig { cases, ..ProptestConfig::default() }
+    let cases = std::env::var("PROPTEST_CASES")
+        .ok()
+        .and_then(|cases| cases.parse().ok())
+        .unwrap_or(usual);
+    ProptestConfig {
+        cases,
+        ..ProptestConfig::default()
+    }
 }
 
 proptest! {

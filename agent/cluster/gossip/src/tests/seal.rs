@@ -9,14 +9,33 @@ fn cluster(name: &str) -> ClusterName {
 }
 
 fn sender(node: &str, address: &str) -> Sender {
-    Sender { node: NodeId::new(node).unwrap(), address: address.parse().unwrap(), generation: 17 }
+    Sender {
+        node: NodeId::new(node).unwrap(),
+        address: address.parse().unwrap(),
+        generation: 17,
+    }
 }
 
 fn seal_one(cluster_name: &str, key: u8, body: &[u8]) -> Vec<u8> {
-    let mut sealer = Sealer::new(&cluster(cluster_name), &[key; 32], &sender("n1", "127.0.0.1:7946"), [3; 16]);
+    let mut sealer = Sealer::new(
+        &cluster(cluster_name),
+        &[key; 32],
+        &sender("n1", "127.0.0.1:7946"),
+        [3; 16],
+    );
     let counter = sealer.take_counters(1);
     let mut out = Vec::new();
-    sealer.seal(Part { counter, index: 0, count: 1, raw_length: 0 }, body, &mut out);
+    sealer.seal(
+        Part {
+            counter,
+            index: 0,
+            count: 1,
+            raw_length: 0,
+        },
+        body,
+        &mut out,
+    );
+
     out
 }
 
@@ -25,7 +44,10 @@ fn wrong_key_is_rejected_and_leaves_the_datagram_unchanged() {
     let mut datagram = seal_one("fleet", 1, b"hello");
     let before = datagram.clone();
     let opener = Opener::new(&cluster("fleet"), &[[2; 32], [3; 32]]);
-    assert_eq!(opener.open(&mut datagram).unwrap_err(), RejectReason::Forged);
+    assert_eq!(
+        opener.open(&mut datagram).unwrap_err(),
+        RejectReason::Forged
+    );
     assert_eq!(datagram, before);
 }
 
@@ -33,12 +55,19 @@ fn wrong_key_is_rejected_and_leaves_the_datagram_unchanged() {
 fn other_cluster_with_the_same_key_is_rejected() {
     let opener = Opener::new(&cluster("fleet-b"), &[[1; 32]]);
     let mut datagram = seal_one("fleet-a", 1, b"hello");
-    assert_eq!(opener.open(&mut datagram).unwrap_err(), RejectReason::OtherCluster);
+    assert_eq!(
+        opener.open(&mut datagram).unwrap_err(),
+        RejectReason::OtherCluster
+    );
+
     // The plaintext cluster tag is only a hint. A datagram with a swapped tag fails authentication.
     let mut disguised = seal_one("fleet-a", 1, b"hello");
     let own = seal_one("fleet-b", 1, b"hello");
     disguised[..CLEAR].copy_from_slice(&own[..CLEAR]);
-    assert_eq!(opener.open(&mut disguised).unwrap_err(), RejectReason::Forged);
+    assert_eq!(
+        opener.open(&mut disguised).unwrap_err(),
+        RejectReason::Forged
+    );
 }
 
 #[test]
@@ -58,7 +87,11 @@ fn every_truncation_is_refused() {
     for length in 0..whole.len() {
         let mut cut = whole[..length].to_vec();
         let why = opener.open(&mut cut).unwrap_err();
-        let expected = if length < MIN_DATAGRAM { RejectReason::Truncated } else { RejectReason::Forged };
+        let expected = if length < MIN_DATAGRAM {
+            RejectReason::Truncated
+        } else {
+            RejectReason::Forged
+        };
         assert_eq!(why, expected, "{length} bytes");
     }
 }
@@ -68,16 +101,32 @@ fn oversize_datagram_is_rejected() {
     let opener = Opener::new(&cluster("fleet"), &[[1; 32]]);
     let mut datagram = seal_one("fleet", 1, &[0; 100]);
     datagram.resize(MAX_DATAGRAM + 1, 0);
-    assert_eq!(opener.open(&mut datagram).unwrap_err(), RejectReason::Oversize);
+    assert_eq!(
+        opener.open(&mut datagram).unwrap_err(),
+        RejectReason::Oversize
+    );
 }
 
 #[test]
 fn max_body_fills_the_datagram_for_any_sender() {
-    for (node, address) in [("n", "127.0.0.1:1"), (&"x".repeat(128), "[2001:db8::1]:65535")] {
+    for (node, address) in [
+        ("n", "127.0.0.1:1"),
+        (&"x".repeat(128), "[2001:db8::1]:65535"),
+    ] {
         let mut sealer = Sealer::new(&cluster("fleet"), &[1; 32], &sender(node, address), [3; 16]);
         let body = vec![7; sealer.max_body()];
         let mut out = Vec::new();
-        sealer.seal(Part { counter: 1, index: 0, count: 1, raw_length: 0 }, &body, &mut out);
+        sealer.seal(
+            Part {
+                counter: 1,
+                index: 0,
+                count: 1,
+                raw_length: 0,
+            },
+            &body,
+            &mut out,
+        );
+
         assert_eq!(out.len(), MAX_DATAGRAM);
         assert!(sealer.max_body() >= 984);
         let opener = Opener::new(&cluster("fleet"), &[[1; 32]]);
@@ -87,13 +136,29 @@ fn max_body_fills_the_datagram_for_any_sender() {
 
 #[test]
 fn equal_bodies_are_sealed_differently() {
-    let mut sealer = Sealer::new(&cluster("fleet"), &[1; 32], &sender("n1", "127.0.0.1:7946"), [3; 16]);
+    let mut sealer = Sealer::new(
+        &cluster("fleet"),
+        &[1; 32],
+        &sender("n1", "127.0.0.1:7946"),
+        [3; 16],
+    );
     let mut seal = || {
         let counter = sealer.take_counters(1);
         let mut out = Vec::new();
-        sealer.seal(Part { counter, index: 0, count: 1, raw_length: 0 }, b"same", &mut out);
+        sealer.seal(
+            Part {
+                counter,
+                index: 0,
+                count: 1,
+                raw_length: 0,
+            },
+            b"same",
+            &mut out,
+        );
+
         out
     };
+
     assert_ne!(seal(), seal());
 }
 
@@ -109,7 +174,8 @@ proptest! {
         raw_length in any::<u32>(),
         body in prop::collection::vec(any::<u8>(), 0..900),
     ) {
-        // The IPv6 flow label and scope ID are not transmitted, because they mean nothing on another machine.
+        // The IPv6 flow label and scope ID are not transmitted, because they mean nothing on
+        // another machine.
         let address = SocketAddr::new(address.ip(), address.port());
         let sender = Sender { node: NodeId::new(node).unwrap(), address, generation };
         let part = Part { counter, index, count, raw_length };

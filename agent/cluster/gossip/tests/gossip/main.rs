@@ -1,5 +1,5 @@
-//! Integration tests that run several gossip nodes in one process over loopback UDP. They are a separate test binary
-//! because they measure time, and tests in the same binary run concurrently.
+//! Integration tests that run several gossip nodes in one process over loopback UDP. They are a
+//! separate test binary because they measure time, and tests in the same binary run concurrently.
 
 mod detection;
 mod hostile;
@@ -16,8 +16,8 @@ use mtxfleet_gossip::{Gossip, GossipError, GossipSettings, RejectReason};
 use mtxfleet_leader::{OwnReport, Peer};
 use mtxfleet_test_support::notes::skipped;
 use mtxfleet_wire::{
-    Bitrate, ClusterName, DrainId, DrainReport, Leg, LegId, LoadReport, NodeFacts, NodeId, Phase, Role, ServerHealth,
-    StreamName, StreamReport, UnixMillis, WorkerId,
+    Bitrate, ClusterName, DrainId, DrainReport, Leg, LegId, LoadReport, NodeFacts, NodeId, Phase,
+    Role, ServerHealth, StreamName, StreamReport, UnixMillis, WorkerId,
 };
 use tokio::net::UdpSocket;
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
@@ -61,7 +61,12 @@ impl Node {
         static GENERATION: std::sync::atomic::AtomicU64 = std::sync::atomic::AtomicU64::new(1);
         let generation = UnixMillis(GENERATION.fetch_add(1, Relaxed));
         let (gossip, inbox) = Gossip::start(settings, generation).await.unwrap();
-        Self { gossip, inbox, peers: Vec::new(), _permit: None }
+        Self {
+            gossip,
+            inbox,
+            peers: Vec::new(),
+            _permit: None,
+        }
     }
 
     /// Waits until the peer list satisfies `condition`.
@@ -72,8 +77,15 @@ impl Node {
             }
         };
         if timeout(bound, wait).await.is_err() {
-            let known: Vec<_> = self.peers.iter().map(|peer| (&peer.node, peer.alive)).collect();
-            panic!("not within {bound:?}: {what}; known: {known:?}; {:?}", self.gossip.metrics());
+            let known: Vec<_> = self
+                .peers
+                .iter()
+                .map(|peer| (&peer.node, peer.alive))
+                .collect();
+            panic!(
+                "not within {bound:?}: {what}; known: {known:?}; {:?}",
+                self.gossip.metrics()
+            );
         }
     }
 
@@ -86,7 +98,10 @@ impl Node {
             }
         }))
         .await;
-        assert!(suspected.is_none() || stall.is_starved(), "{stall:?}; suspected: {suspected:?}");
+        assert!(
+            suspected.is_none() || stall.is_starved(),
+            "{stall:?}; suspected: {suspected:?}"
+        );
     }
 
     fn peer(&self, node: &str) -> Option<&Peer> {
@@ -149,7 +164,10 @@ fn stream(name: &str, legs: usize) -> StreamReport {
 /// Starts the nodes `n1` to `n<count>`, with `n1` as the seed of the others.
 async fn fleet(count: usize) -> Vec<Node> {
     let permit = FLEET_PERMITS.acquire().await.ok();
-    let mut nodes = vec![Node { _permit: permit, ..Node::start(settings("n1", &[])).await }];
+    let mut nodes = vec![Node {
+        _permit: permit,
+        ..Node::start(settings("n1", &[])).await
+    }];
     let seed = nodes[0].gossip.advertised();
     for number in 2..=count {
         nodes.push(Node::start(settings(&format!("n{number}"), &[seed])).await);
@@ -159,7 +177,11 @@ async fn fleet(count: usize) -> Vec<Node> {
 
 async fn all_see_all(nodes: &mut [Node]) {
     let others = nodes.len() - 1;
-    on_all(nodes, async |node| node.until("all others alive", TIMEOUT, |peers| alive(peers) == others).await).await;
+    on_all(nodes, async |node| {
+        node.until("all others alive", TIMEOUT, |peers| alive(peers) == others)
+            .await
+    })
+    .await;
 }
 
 async fn on_all(nodes: &mut [Node], check: impl AsyncFn(&mut Node)) {
@@ -197,6 +219,7 @@ async fn with_longest_stall<T>(work: impl Future<Output = T>) -> (T, Stall) {
             longest = longest.max(late(before));
         }
     });
+
     let mut here = Duration::ZERO;
     let watch = async {
         loop {
@@ -209,19 +232,34 @@ async fn with_longest_stall<T>(work: impl Future<Output = T>) -> (T, Stall) {
         result = work => result,
         () = watch => unreachable!("the monitor never returns"),
     };
+
     drop(ended);
-    (result, Stall { here, machine: thread.join().unwrap() })
+    (
+        result,
+        Stall {
+            here,
+            machine: thread.join().unwrap(),
+        },
+    )
 }
 
-/// Asserts that `took` is within `goal`, allowing for a stall at each of a few steps. The check is skipped on an
-/// overloaded machine. The detector's simulation enforces the same limits in virtual time.
+/// Asserts that `took` is within `goal`, allowing for a stall at each of a few steps. The check is
+/// skipped on an overloaded machine. The detector's simulation enforces the same limits in virtual
+/// time.
 #[track_caller]
 fn assert_within(goal: Duration, took: Duration, stall: Stall) {
     println!("took {took:?} of {goal:?} ({stall:?})");
     if stall.is_starved() {
         let place = std::panic::Location::caller();
         let what = format!("the time limit at {}:{}", place.file(), place.line());
-        return skipped(&what, &format!("this machine was too busy (it took {took:?}; {stall:?})"));
+        return skipped(
+            &what,
+            &format!("this machine was too busy (it took {took:?}; {stall:?})"),
+        );
     }
-    assert!(took <= goal + stall.here.max(stall.machine) * 4, "took {took:?} of {goal:?} ({stall:?})");
+
+    assert!(
+        took <= goal + stall.here.max(stall.machine) * 4,
+        "took {took:?} of {goal:?} ({stall:?})"
+    );
 }

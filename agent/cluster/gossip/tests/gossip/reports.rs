@@ -6,8 +6,11 @@ use super::*;
 async fn large_reports_are_fragmented_and_updated_by_shard() {
     let mut nodes = fleet(3).await;
     all_see_all(&mut nodes).await;
-    let mut streams: Vec<_> = (0..200).map(|n| stream(&format!("site/cam{n}"), 4)).collect();
+    let mut streams: Vec<_> = (0..200)
+        .map(|n| stream(&format!("site/cam{n}"), 4))
+        .collect();
     assert_eq!(nodes[0].gossip.set_streams(&streams).await, 0);
+
     let sorted = |mut streams: Vec<StreamReport>| {
         streams.sort_by(|a, b| a.name.cmp(&b.name));
         streams
@@ -21,12 +24,14 @@ async fn large_reports_are_fragmented_and_updated_by_shard() {
             .await;
         })
         .await;
+
         // Remove most streams, which empties whole shards.
         if round == 0 {
             streams.truncate(2);
             nodes[0].gossip.set_streams(&streams).await;
         }
     }
+
     let metrics = nodes[1].gossip.metrics();
     assert!(metrics.bytes_in / metrics.datagrams_in < 1_200);
     assert_eq!(metrics.unreadable_values, 0);
@@ -47,20 +52,52 @@ async fn a_drain_appears_and_disappears() {
         waiting_more: 0,
         pushed: vec![],
     };
+
     let bound = TIMEOUT;
     nodes[0].gossip.set(OwnReport::Drain(None)).await.unwrap();
-    nodes[0].gossip.set(OwnReport::Drain(Some(drain.clone()))).await.unwrap();
-    nodes[1].until("the drain", bound, |peers| find(peers, "n1").is_some_and(|peer| peer.drain.is_some())).await;
+    nodes[0]
+        .gossip
+        .set(OwnReport::Drain(Some(drain.clone())))
+        .await
+        .unwrap();
+    nodes[1]
+        .until("the drain", bound, |peers| {
+            find(peers, "n1").is_some_and(|peer| peer.drain.is_some())
+        })
+        .await;
     nodes[0].gossip.set(OwnReport::Drain(None)).await.unwrap();
-    nodes[1].until("no drain", bound, |peers| find(peers, "n1").is_some_and(|peer| peer.drain.is_none())).await;
+    nodes[1]
+        .until("no drain", bound, |peers| {
+            find(peers, "n1").is_some_and(|peer| peer.drain.is_none())
+        })
+        .await;
 }
 
 #[tokio::test]
 async fn oversize_report_fails_and_keeps_the_previous_value() {
     let mut nodes = fleet(2).await;
-    nodes[0].gossip.set(OwnReport::Facts(Box::new(facts("zone-a")))).await.unwrap();
-    let error = nodes[0].gossip.set(OwnReport::Facts(Box::new(facts(&"z".repeat(100_000))))).await.unwrap_err();
-    assert!(matches!(error, GossipError::TooLong { key: "facts", bytes: 100_000.. }), "{error}");
+    nodes[0]
+        .gossip
+        .set(OwnReport::Facts(Box::new(facts("zone-a"))))
+        .await
+        .unwrap();
+
+    let error = nodes[0]
+        .gossip
+        .set(OwnReport::Facts(Box::new(facts(&"z".repeat(100_000)))))
+        .await
+        .unwrap_err();
+    assert!(
+        matches!(
+            error,
+            GossipError::TooLong {
+                key: "facts",
+                bytes: 100_000..
+            }
+        ),
+        "{error}"
+    );
+
     assert_eq!(nodes[0].gossip.metrics().oversize_values, 1);
     nodes[1]
         .until("the last facts", TIMEOUT, |peers| {

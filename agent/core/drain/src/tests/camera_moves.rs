@@ -10,7 +10,10 @@ use super::cameras::{NODES, OWNER, World, any_delay, id};
 use crate::{Action, DrainSettings};
 
 fn settings() -> DrainSettings {
-    DrainSettings { camera_deadline: Duration::from_secs(60), ..DrainSettings::default() }
+    DrainSettings {
+        camera_deadline: Duration::from_secs(60),
+        ..DrainSettings::default()
+    }
 }
 
 /// Runs the simulation until the handover has finished.
@@ -24,7 +27,15 @@ fn run(world: &mut World) -> HandOverRecord {
             return camera_move.record(world.wall());
         }
     }
-    panic!("the handover did not finish: {:#?}", world.camera_move.as_ref().expect("a handover exists").report());
+
+    panic!(
+        "the handover did not finish: {:#?}",
+        world
+            .camera_move
+            .as_ref()
+            .expect("a handover exists")
+            .report()
+    );
 }
 
 #[test]
@@ -37,11 +48,22 @@ fn workers_bridge_and_return_while_other_cameras_are_unaffected() {
         .worker("cam2", Some("dist-1"), Some(0));
     let record = run(&mut world);
     assert_eq!(world.disconnected, Vec::<String>::new());
-    assert_eq!(world.reasons(), [[MoveReason::OwnerChanges; 2], [MoveReason::OwnerChanged; 2]].concat());
+    assert_eq!(
+        world.reasons(),
+        [[MoveReason::OwnerChanges; 2], [MoveReason::OwnerChanged; 2]].concat()
+    );
+
     let at: Vec<_> = world.workers.iter().map(|worker| worker.at).collect();
-    assert_eq!(at, [Some("dist-1"), Some("dist-2"), Some("dist-1")], "each worker is back on its original node");
+    assert_eq!(
+        at,
+        [Some("dist-1"), Some("dist-2"), Some("dist-1")],
+        "each worker is back on its original node"
+    );
     assert_eq!(record.moved, [(id("cam1"), id(OWNER))].into());
-    assert_eq!((record.workers, record.cut.len(), record.kept.len()), (2, 0, 0));
+    assert_eq!(
+        (record.workers, record.cut.len(), record.kept.len()),
+        (2, 0, 0)
+    );
     assert!(world.cameras["cam2"].here && !world.cameras["cam1"].here);
 }
 
@@ -54,8 +76,12 @@ fn stuck_worker_is_disconnected_at_the_deadline_without_delaying_other_cameras()
         .worker("cam2", Some("dist-1"), Some(2));
     while world.cameras["cam2"].here {
         world.poll();
-        assert!(world.now < Duration::from_secs(20), "cam2 must not wait for cam1");
+        assert!(
+            world.now < Duration::from_secs(20),
+            "cam2 must not wait for cam1"
+        );
     }
+
     let record = run(&mut world);
     assert_eq!(world.disconnected, ["w0"]);
     assert_eq!(record.cut, [id("w0")].into());
@@ -64,24 +90,38 @@ fn stuck_worker_is_disconnected_at_the_deadline_without_delaying_other_cameras()
 
 #[test]
 fn adding_cameras_does_not_extend_an_earlier_deadline() {
-    let mut world =
-        World::moving_cameras(settings()).camera("cam0", Pulled, Some(0)).worker("cam0", Some("dist-1"), None);
+    let mut world = World::moving_cameras(settings())
+        .camera("cam0", Pulled, Some(0))
+        .worker("cam0", Some("dist-1"), None);
+
     // Every 20 s, another camera is added and moves immediately.
     for n in 1..10_u32 {
         world = world.camera(&format!("cam{n}"), Pulled, Some(n * 100));
     }
+
     let deadline = world.wall().0 + settings().camera_deadline.as_millis() as u64;
     while world.cameras["cam0"].here {
         world.poll();
         if world.now > Duration::from_secs(1) && world.cameras["cam0"].here {
-            let reported = world.camera_move.as_ref().expect("a handover exists").deadline().0;
-            assert!(reported.abs_diff(deadline) <= 400, "the deadline moved by {} ms", reported.abs_diff(deadline));
+            let reported = world
+                .camera_move
+                .as_ref()
+                .expect("a handover exists")
+                .deadline()
+                .0;
+            assert!(
+                reported.abs_diff(deadline) <= 400,
+                "the deadline moved by {} ms",
+                reported.abs_diff(deadline)
+            );
         }
+
         assert!(
             world.now < settings().camera_deadline + Duration::from_secs(10),
             "cam0 is still here after its deadline"
         );
     }
+
     assert_eq!(world.disconnected, ["w0"]);
 }
 
@@ -92,8 +132,10 @@ fn camera_and_readers_stay_if_the_next_owner_fails() {
         .worker("cam1", Some("dist-1"), None)
         .worker("cam1", None, None);
     world.poll();
+
     let camera = world.cameras.get_mut("cam1").expect("the camera exists");
-    (camera.elsewhere_after, camera.elsewhere_since) = (None, None);
+    camera.elsewhere_after = None;
+    camera.elsewhere_since = None;
     let record = run(&mut world);
     assert_eq!(world.disconnected, Vec::<String>::new());
     assert_eq!((record.kept, record.moved.len()), (vec![id("cam1")], 0));
@@ -102,14 +144,19 @@ fn camera_and_readers_stay_if_the_next_owner_fails() {
 
 #[test]
 fn cancelled_move_keeps_the_camera_and_its_readers() {
-    let mut world =
-        World::moving_cameras(settings()).camera("cam1", Pulled, Some(0)).worker("cam1", Some("dist-1"), None);
+    let mut world = World::moving_cameras(settings())
+        .camera("cam1", Pulled, Some(0))
+        .worker("cam1", Some("dist-1"), None);
     world.poll();
+
     let camera_move = world.camera_move.as_mut().expect("a handover exists");
     assert!(!camera_move.is_over() && !camera_move.is_released(&id("cam1")));
     camera_move.cancel_where(|stream| stream.as_str() == "cam1");
     assert!(camera_move.is_over());
-    assert_eq!((camera_move.report().moving.len(), world.disconnected.len()), (0, 0));
+    assert_eq!(
+        (camera_move.report().moving.len(), world.disconnected.len()),
+        (0, 0)
+    );
 }
 
 #[test]
@@ -119,23 +166,42 @@ fn concurrent_moves_fit_the_next_owners_spare_bandwidth() {
     world.spare = 8_000_000;
     for n in 0..6 {
         let stream = format!("cam{n}");
-        world = world.camera(&stream, Pulled, Some(0)).worker(&stream, Some(NODES[n % 3]), Some(4));
+        world = world
+            .camera(&stream, Pulled, Some(0))
+            .worker(&stream, Some(NODES[n % 3]), Some(4));
     }
+
     let mut most = 0;
-    while world.workers.iter().any(|worker| worker.at != Some(OWNER)) && world.now < Duration::from_secs(30) {
+    while world.workers.iter().any(|worker| worker.at != Some(OWNER))
+        && world.now < Duration::from_secs(30)
+    {
         world.poll();
-        let to_owner = |ordered: &(u32, mtxfleet_wire::LegNotice)| ordered.1.reason == MoveReason::OwnerChanges;
-        most = most.max(world.workers.iter().filter(|w| w.ordered.as_ref().is_some_and(to_owner)).count());
+        let to_owner = |ordered: &(u32, mtxfleet_wire::LegNotice)| {
+            ordered.1.reason == MoveReason::OwnerChanges
+        };
+        most = most.max(
+            world
+                .workers
+                .iter()
+                .filter(|w| w.ordered.as_ref().is_some_and(to_owner))
+                .count(),
+        );
+
         if world.cameras.values().all(|camera| !camera.here) {
             break;
         }
     }
+
     run_to_end(&mut world);
     assert_eq!((most, world.disconnected.len()), (2, 0));
 }
 
 fn run_to_end(world: &mut World) {
-    while !world.camera_move.as_ref().is_some_and(crate::CameraMove::is_over) {
+    while !world
+        .camera_move
+        .as_ref()
+        .is_some_and(crate::CameraMove::is_over)
+    {
         world.poll();
         assert!(world.now < Duration::from_secs(100));
     }
@@ -144,8 +210,8 @@ fn run_to_end(world: &mut World) {
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// In every scenario, the handover finishes in bounded time, no cooperating worker is disconnected before the
-    /// deadline, and no camera is released unless another node has it.
+    /// In every scenario, the handover finishes in bounded time, no cooperating worker is
+    /// disconnected before the deadline, and no camera is released unless another node has it.
     #[test]
     fn cooperating_workers_never_lose_their_stream(
         cameras in prop::collection::vec(any_delay(), 1..5),

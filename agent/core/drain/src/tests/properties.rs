@@ -43,8 +43,9 @@ fn disturbance() -> impl Strategy<Value = Disturbance> {
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// In every scenario, the drain finishes in bounded time and runs each phase once, in order. Every leg is notified
-    /// before it is told to move, is not disconnected before the worker deadline, and appears in the record.
+    /// In every scenario, the drain finishes in bounded time and runs each phase once, in order.
+    /// Every leg is notified before it is told to move, is not disconnected before the worker
+    /// deadline, and appears in the record.
     #[test]
     fn phases_run_in_order_and_no_worker_is_disconnected_early(
         workers in prop::collection::vec((0..4u8, behavior()), 0..12),
@@ -98,8 +99,8 @@ proptest! {
                     },
                     Action::PhaseEntered(Phase::WorkerMigration) => phase_three_at = Some(world.now),
                     Action::Disconnect { session } if sessions_of_legs.contains(&session) => {
-                        // After an agent restart, the drain may count up to half of the phase's deadline as already
-                        // spent.
+                        // After an agent restart, the drain may count up to half of the phase's
+                        // deadline as already spent.
                         let since = world.now.saturating_sub(phase_three_at.expect("phase three"));
                         prop_assert!(since + Duration::from_secs(1) >= settings.worker_deadline / 2, "disconnected after {since:?}");
                     }

@@ -1,14 +1,18 @@
-//! Simulates the environment of a draining distribution node on virtual time. Workers, viewers and load balancers can
-//! each be set to cooperate or not.
+//! Simulates the environment of a draining distribution node on virtual time. Workers, viewers and
+//! load balancers can each be set to cooperate or not.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use mtxfleet_wire::{
-    Bitrate, DrainId, DrainRecord, LegId, Mono, NodeId, StitchCounters, StreamName, UnixMillis, WorkerId, WorkerReport,
+    Bitrate, DrainId, DrainRecord, LegId, Mono, NodeId, StitchCounters, StreamName, UnixMillis,
+    WorkerId, WorkerReport,
 };
 
-use crate::{Action, Archived, Drain, DrainSettings, DrainSpec, Observation, ObservedLeg, Polls, Reader, Successor};
+use crate::{
+    Action, Archived, Drain, DrainSettings, DrainSpec, Observation, ObservedLeg, Polls, Reader,
+    Successor,
+};
 
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -36,7 +40,8 @@ pub(super) struct World {
     pub(super) workers: Vec<Worker>,
     pub(super) readers: Vec<Reader>,
     pub(super) viewers: Vec<Reader>,
-    /// Each balancer's polling interval, in simulation steps. Zero means that the balancer never polls.
+    /// Each balancer's polling interval, in simulation steps. Zero means that the balancer never
+    /// polls.
     pub(super) pollers: BTreeMap<String, u32>,
     pub(super) polls: BTreeMap<String, Polls>,
     pub(super) candidates: Vec<Successor>,
@@ -64,7 +69,10 @@ pub(super) fn candidate(name: &str, spare: Option<u64>, warm: &[&str]) -> Succes
         node: NodeId::new(name).expect("valid"),
         rtsp: format!("{name}:8554"),
         spare: spare.map(Bitrate),
-        warm: warm.iter().map(|stream| StreamName::new(*stream).expect("valid")).collect(),
+        warm: warm
+            .iter()
+            .map(|stream| StreamName::new(*stream).expect("valid"))
+            .collect(),
     }
 }
 
@@ -80,7 +88,9 @@ impl World {
             ordered_by: None,
             plan: None,
         };
-        let (drain, log) = Drain::begin(order, settings, Mono(Duration::ZERO), UnixMillis(1_000_000));
+        let (drain, log) =
+            Drain::begin(order, settings, Mono(Duration::ZERO), UnixMillis(1_000_000));
+
         Self {
             now: Duration::ZERO,
             workers: Vec::new(),
@@ -100,7 +110,11 @@ impl World {
 
     pub(super) fn with_worker(mut self, stream: &str, behavior: Behavior) -> Self {
         let leg = leg(self.workers.len(), stream);
-        self.workers.push(Worker { leg, behavior, ordered_for: None });
+        self.workers.push(Worker {
+            leg,
+            behavior,
+            ordered_for: None,
+        });
         self
     }
 
@@ -115,18 +129,28 @@ impl World {
         let now = Mono(self.now);
         for (poller, every) in &self.pollers {
             if *every > 0 && self.steps.is_multiple_of(*every) {
-                self.polls.entry(poller.clone()).or_insert(Polls { first: now, count: 0 }).count += 1;
+                self.polls
+                    .entry(poller.clone())
+                    .or_insert(Polls {
+                        first: now,
+                        count: 0,
+                    })
+                    .count += 1;
             }
         }
+
         let mut moved = Vec::new();
         for worker in &mut self.workers {
-            if let (Some(steps), Behavior::Moves { after }) = (&mut worker.ordered_for, worker.behavior) {
+            if let (Some(steps), Behavior::Moves { after }) =
+                (&mut worker.ordered_for, worker.behavior)
+            {
                 *steps += 1;
                 if *steps > after {
                     moved.push(worker.leg.clone());
                 }
             }
         }
+
         self.workers.retain(|worker| !moved.contains(&worker.leg));
         for leg in moved {
             self.drain.worker_reported(WorkerReport::Moved {
@@ -139,6 +163,7 @@ impl World {
                 counters: StitchCounters::default(),
             });
         }
+
         let actions = self.drain.observe(&self.observation());
         for action in &actions {
             self.apply(action);
@@ -154,7 +179,12 @@ impl World {
             now,
             wall: self.wall(),
             sampled_at: up.then_some(now),
-            legs: self.workers.iter().filter(|_| up).map(|worker| worker.leg.clone()).collect(),
+            legs: self
+                .workers
+                .iter()
+                .filter(|_| up)
+                .map(|worker| worker.leg.clone())
+                .collect(),
             readers: self.readers.iter().filter(|_| up).cloned().collect(),
             viewers: self.viewers.iter().filter(|_| up).cloned().collect(),
             polls_since_drain: self.polls.clone(),
@@ -171,20 +201,30 @@ impl World {
         match action {
             Action::Notify(legs) => {
                 for notice in legs {
-                    let recipient = self.workers.iter().find(|worker| worker.leg.leg == notice.leg);
+                    let recipient = self
+                        .workers
+                        .iter()
+                        .find(|worker| worker.leg.leg == notice.leg);
                     if recipient.is_some_and(|worker| worker.behavior != Behavior::Silent) {
                         self.drain.worker_reported(WorkerReport::Acknowledged {
                             drain: DrainId::new("d1").expect("valid"),
                             worker: notice.worker.clone(),
                             leg: notice.leg.clone(),
-                            counters: Some(StitchCounters { lost_packets: 7, ..StitchCounters::default() }),
+                            counters: Some(StitchCounters {
+                                lost_packets: 7,
+                                ..StitchCounters::default()
+                            }),
                         });
                     }
                 }
             }
             Action::Move(legs) => {
                 for notice in legs {
-                    for worker in self.workers.iter_mut().filter(|worker| worker.leg.leg == notice.leg) {
+                    for worker in self
+                        .workers
+                        .iter_mut()
+                        .filter(|worker| worker.leg.leg == notice.leg)
+                    {
                         worker.ordered_for.get_or_insert(0);
                     }
                 }
@@ -200,7 +240,8 @@ impl World {
 
     /// Polls until the drain ends. Panics if that takes longer than the deadlines allow.
     pub(super) fn run(&mut self) -> DrainRecord {
-        // This covers all deadlines, the disconnect grace periods of two phases, and one poll per phase.
+        // This covers all deadlines, the disconnect grace periods of two phases, and one poll per
+        // phase.
         let longest = Duration::from_secs(600);
         while self.now < longest {
             for action in self.poll() {
@@ -209,7 +250,11 @@ impl World {
                 }
             }
         }
-        panic!("the drain did not end within {longest:?}: {:?}", self.drain.view(Mono(self.now)));
+
+        panic!(
+            "the drain did not end within {longest:?}: {:?}",
+            self.drain.view(Mono(self.now))
+        );
     }
 
     /// Simulates an agent that is killed and resumes from its saved state after `downtime`.

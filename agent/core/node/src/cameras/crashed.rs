@@ -1,7 +1,9 @@
-//! Takes over the cameras of a node that has probably crashed: gossip suspects it, and its RTSP port does not respond.
+//! Takes over the cameras of a node that has probably crashed: gossip suspects it, and its RTSP
+//! port does not respond.
 //!
-//! This is several seconds faster than waiting until the node is declared dead, and a second connection is harmless for
-//! most cameras. If the node returns, it gets its cameras back through a normal handover.
+//! This is several seconds faster than waiting until the node is declared dead, and a second
+//! connection is harmless for most cameras. If the node returns, it gets its cameras back through a
+//! normal handover.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,8 +22,8 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 pub(super) struct Crashed {
     suspects: BTreeMap<NodeId, Suspect>,
-    /// The inputs from which the camera assignment `placed` was computed: the inventory hash, and the eligible nodes
-    /// without the crashed ones.
+    /// The inputs from which the camera assignment `placed` was computed: the inventory hash, and
+    /// the eligible nodes without the crashed ones.
     placement_inputs: Option<(String, BTreeSet<NodeId>)>,
     placed: BTreeMap<StreamName, NodeId>,
 }
@@ -33,13 +35,19 @@ struct Suspect {
 }
 
 impl Cameras {
-    /// Probes the RTSP ports of nodes that gossip suspects, and reassigns the cameras without the nodes that do not
-    /// respond.
+    /// Probes the RTSP ports of nodes that gossip suspects, and reassigns the cameras without the
+    /// nodes that do not respond.
     pub(super) fn detect_crashed_nodes(&mut self, view: View<'_>, out: &mut Outbox) {
-        let Self { crashed, placement_inputs: Some((hash, eligible_nodes)), inventory: Some(inventory), .. } = self
+        let Self {
+            crashed,
+            placement_inputs: Some((hash, eligible_nodes)),
+            inventory: Some(inventory),
+            ..
+        } = self
         else {
             return;
         };
+
         let suspects: BTreeMap<&NodeId, &String> = eligible_nodes
             .iter()
             .filter_map(|eligible| view.fleet.get(eligible))
@@ -47,21 +55,38 @@ impl Cameras {
             .filter(|member| member.liveness == Liveness::Suspect && !view.is_cut_off())
             .filter_map(|member| Some((&member.peer.node, &member.peer.facts.as_ref()?.rtsp)))
             .collect();
-        crashed.suspects.retain(|node, _| suspects.contains_key(node));
+        crashed
+            .suspects
+            .retain(|node, _| suspects.contains_key(node));
+
         let mut ask = Vec::new();
         for (node, rtsp) in suspects {
-            if is_due(&mut crashed.suspects.entry(node.clone()).or_default().asked, view.now.mono, PROBE_INTERVAL) {
+            if is_due(
+                &mut crashed.suspects.entry(node.clone()).or_default().asked,
+                view.now.mono,
+                PROBE_INTERVAL,
+            ) {
                 ask.push((node.clone(), rtsp.clone()));
             }
         }
+
         if !ask.is_empty() {
-            out.push(Effect::Check(CheckList { silent: ask, ..CheckList::default() }));
+            out.push(Effect::Check(CheckList {
+                silent: ask,
+                ..CheckList::default()
+            }));
         }
-        let left: BTreeSet<NodeId> = eligible_nodes.iter().filter(|eligible| !crashed.has(eligible)).cloned().collect();
+
+        let left: BTreeSet<NodeId> = eligible_nodes
+            .iter()
+            .filter(|eligible| !crashed.has(eligible))
+            .cloned()
+            .collect();
         if left.len() == eligible_nodes.len() {
             (crashed.placement_inputs, crashed.placed) = Default::default();
             return;
         }
+
         let of = (hash.clone(), left);
         if update_if_changed(&mut crashed.placement_inputs, &of) {
             crashed.placed = place(inventory.names(), &of.1);
@@ -79,13 +104,17 @@ impl Cameras {
 
     /// Whether this node takes the camera over because its assigned node has crashed.
     pub(super) fn takes_from_crashed(&self, view: View<'_>, stream: &StreamName) -> bool {
-        self.placed.get(stream).is_some_and(|target| self.crashed.has(target))
+        self.placed
+            .get(stream)
+            .is_some_and(|target| self.crashed.has(target))
             && self.crashed.placed.get(stream) == Some(&view.settings.id)
     }
 }
 
 impl Crashed {
     fn has(&self, node: &NodeId) -> bool {
-        self.suspects.get(node).is_some_and(|suspect| suspect.is_silent)
+        self.suspects
+            .get(node)
+            .is_some_and(|suspect| suspect.is_silent)
     }
 }

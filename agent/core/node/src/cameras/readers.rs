@@ -1,5 +1,5 @@
-//! Builds the `drain` crate's view of an ingestion node's cameras during a handover. The view lists each camera's
-//! readers, on this node and on others, and its next owner.
+//! Builds the `drain` crate's view of an ingestion node's cameras during a handover. The view lists
+//! each camera's readers, on this node and on others, and its next owner.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,20 +10,26 @@ use super::Cameras;
 use crate::View;
 
 impl Cameras {
-    /// Describes this node's cameras for the drain state machine. `more` lists additional streams whose cameras may
-    /// have left this node but whose readers are still being moved.
-    pub fn ingestion_side<'a>(&self, view: View<'_>, more: impl IntoIterator<Item = &'a StreamName>) -> IngestionSide {
+    /// Describes this node's cameras for the drain state machine. `more` lists additional streams
+    /// whose cameras may have left this node but whose readers are still being moved.
+    pub fn ingestion_side<'a>(
+        &self,
+        view: View<'_>,
+        more: impl IntoIterator<Item = &'a StreamName>,
+    ) -> IngestionSide {
         let mut cameras = view.server.cameras();
         for camera in &mut cameras {
             for pull in &mut camera.pulls {
-                // If the pulling node does not report the stream, its readers are unknown. Treat the connection like a
-                // relay's, so that it is not disconnected early.
+                // If the pulling node does not report the stream, its readers are unknown. Treat
+                // the connection like a relay's, so that it is not disconnected early.
                 let member = view.fleet.get(&pull.node);
-                let is_reported =
-                    member.is_some_and(|member| member.peer.streams.iter().any(|s| s.name == camera.stream));
+                let is_reported = member.is_some_and(|member| {
+                    member.peer.streams.iter().any(|s| s.name == camera.stream)
+                });
                 pull.moves |= !is_reported;
             }
         }
+
         let here = cameras.iter().map(|camera| camera.stream.clone());
         let streams: BTreeSet<StreamName> = here.chain(more.into_iter().cloned()).collect();
         IngestionSide {
@@ -36,58 +42,100 @@ impl Cameras {
         }
     }
 
-    /// Finds another node that delivers each stream. If several do, prefers the assigned node and then the lowest node
-    /// ID.
-    fn next_owners(&self, view: View<'_>, streams: &BTreeSet<StreamName>) -> BTreeMap<StreamName, Owner> {
+    /// Finds another node that delivers each stream. If several do, prefers the assigned node and
+    /// then the lowest node ID.
+    fn next_owners(
+        &self,
+        view: View<'_>,
+        streams: &BTreeSet<StreamName>,
+    ) -> BTreeMap<StreamName, Owner> {
         let mut owners = BTreeMap::new();
         for member in view.fleet.others_serving(Role::Ingestion) {
-            let Some(facts) = &member.peer.facts else { continue };
-            for report in
-                member.streams().iter().filter(|report| report.is_delivered() && streams.contains(&report.name))
+            let Some(facts) = &member.peer.facts else {
+                continue;
+            };
+            for report in member
+                .streams()
+                .iter()
+                .filter(|report| report.is_delivered() && streams.contains(&report.name))
             {
                 let is_placed = self.is_placed_at(&report.name, &member.peer.node);
                 if is_placed || !owners.contains_key(&report.name) {
-                    let (node, rtsp) = (member.peer.node.clone(), facts.rtsp.clone());
-                    owners.insert(report.name.clone(), Owner { node, rtsp, since: report.since });
+                    let node = member.peer.node.clone();
+                    let rtsp = facts.rtsp.clone();
+                    owners.insert(
+                        report.name.clone(),
+                        Owner {
+                            node,
+                            rtsp,
+                            since: report.since,
+                        },
+                    );
                 }
             }
         }
+
         owners
     }
 }
 
-/// Returns the legs on nodes that pull these cameras from this node. Nodes that relay are excluded, because their
-/// readers do not notice a change of owner.
+/// Returns the legs on nodes that pull these cameras from this node. Nodes that relay are excluded,
+/// because their readers do not notice a change of owner.
 fn legs_through(view: View<'_>, cameras: &[ObservedCamera]) -> Vec<ObservedLeg> {
-    pulled(view, cameras).into_iter().flat_map(|(node, report)| legs_of(node, report)).collect()
+    pulled(view, cameras)
+        .into_iter()
+        .flat_map(|(node, report)| legs_of(node, report))
+        .collect()
 }
 
-/// Counts the ordinary viewers that watch these cameras through another node, which pulls the stream from this node.
-/// Unlike workers, these viewers cannot be asked to move, so they must reconnect when the cameras leave this node.
+/// Counts the ordinary viewers that watch these cameras through another node, which pulls the
+/// stream from this node. Unlike workers, these viewers cannot be asked to move, so they must
+/// reconnect when the cameras leave this node.
 pub(crate) fn readers_through(view: View<'_>, cameras: &[ObservedCamera]) -> u32 {
-    pulled(view, cameras).into_iter().map(|(_, report)| report.readers).sum()
+    pulled(view, cameras)
+        .into_iter()
+        .map(|(_, report)| report.readers)
+        .sum()
 }
 
 /// Returns the stream reports of the nodes that pull these cameras from this node.
-fn pulled<'a>(view: View<'a>, cameras: &'a [ObservedCamera]) -> Vec<(&'a NodeId, &'a StreamReport)> {
+fn pulled<'a>(
+    view: View<'a>,
+    cameras: &'a [ObservedCamera],
+) -> Vec<(&'a NodeId, &'a StreamReport)> {
     let pulls = |camera: &'a ObservedCamera| {
         let stays = camera.pulls.iter().filter(|pull| !pull.moves);
         stays.map(move |pull| (&pull.node, &camera.stream))
     };
     let pulled: BTreeSet<(&NodeId, &StreamName)> = cameras.iter().flat_map(pulls).collect();
     let report = |(node, stream): (&'a NodeId, &'a StreamName)| {
-        let report = view.fleet.get(node)?.peer.streams.iter().find(|report| report.name == *stream)?;
+        let report = view
+            .fleet
+            .get(node)?
+            .peer
+            .streams
+            .iter()
+            .find(|report| report.name == *stream)?;
         Some((node, report))
     };
+
     pulled.into_iter().filter_map(report).collect()
 }
 
 fn legs_at_owners(view: View<'_>, streams: &BTreeSet<StreamName>) -> Vec<ObservedLeg> {
     let mut legs = Vec::new();
-    for member in view.fleet.others().filter(|member| member.has_role(Role::Ingestion)) {
-        let theirs = member.streams().iter().filter(|report| streams.contains(&report.name));
+    for member in view
+        .fleet
+        .others()
+        .filter(|member| member.has_role(Role::Ingestion))
+    {
+        let theirs = member
+            .streams()
+            .iter()
+            .filter(|report| streams.contains(&report.name));
         legs.extend(theirs.flat_map(|report| legs_of(&member.peer.node, report)));
     }
+
     legs
 }
 

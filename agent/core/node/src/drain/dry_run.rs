@@ -8,8 +8,8 @@ use crate::View;
 use crate::cameras::readers::readers_through;
 
 impl OwnDrain {
-    /// Previews a drain by running the first step of a temporary drain state machine. Redis is not asked for admission,
-    /// because it would then count the node as draining.
+    /// Previews a drain by running the first step of a temporary drain state machine. Redis is not
+    /// asked for admission, because it would then count the node as draining.
     pub(crate) fn dry_run(
         &self,
         order: &DrainCommand,
@@ -20,20 +20,33 @@ impl OwnDrain {
             return Err(refusal);
         }
         let settings = &view.settings.drain;
-        let shortened = order.within().map(|left| settings.within(left, view.role() == Role::Ingestion));
+        let shortened = order
+            .within()
+            .map(|left| settings.within(left, view.role() == Role::Ingestion));
         let settings = shortened.unwrap_or_else(|| settings.clone());
         let order = Self::build_command(order.clone(), true, None, view);
         let (mut drain, _) = Drain::begin(order, settings.clone(), view.now.mono, view.now.wall);
-        let notified = drain.observe(seen).into_iter().filter_map(|action| match action {
-            Action::Notify(legs) => Some(legs),
-            _ => None,
-        });
+        let notified = drain
+            .observe(seen)
+            .into_iter()
+            .filter_map(|action| match action {
+                Action::Notify(legs) => Some(legs),
+                _ => None,
+            });
+
         let preview = DrainPreview {
             legs: notified.flatten().collect(),
             readers: seen.readers.len() as u32,
-            readers_elsewhere: seen.ingestion.as_ref().map_or(0, |side| readers_through(view, &side.cameras)),
+            readers_elsewhere: seen
+                .ingestion
+                .as_ref()
+                .map_or(0, |side| readers_through(view, &side.cameras)),
             viewer_window: settings.viewer_window.as_secs_f64(),
         };
-        Ok(DrainView { phase: None, outlook: Some(preview), ..drain.view(view.now.mono) })
+        Ok(DrainView {
+            phase: None,
+            outlook: Some(preview),
+            ..drain.view(view.now.mono)
+        })
     }
 }

@@ -1,14 +1,21 @@
-//! Log messages about this node's drain. There is one line for each phase, refusal and result, with the drain's ID and
-//! reason.
+//! Log messages about this node's drain. There is one line for each phase, refusal and result, with
+//! the drain's ID and reason.
 
 use mtxfleet_drain::{Drain, DrainSpec};
 use mtxfleet_wire::{DrainOutcome, DrainRecord, DrainRefusal, LegEnd, Phase};
 
 /// Logs the start of a phase. This is also called when a drain resumes after an agent restart.
 pub(super) fn phase_entered(drain: &Drain, phase: Phase) {
-    let DrainSpec { drain: id, reason, forced, .. } = drain.order();
+    let DrainSpec {
+        drain: id,
+        reason,
+        forced,
+        ..
+    } = drain.order();
     let forced = if *forced { ", forced" } else { "" };
-    let (number, all, before) = (phase.number(), Phase::ALL.len(), previous_timeout(drain));
+    let number = phase.number();
+    let all = Phase::ALL.len();
+    let before = previous_timeout(drain);
     tracing::info!(drain = %id, by = by(drain.order()), reason, "phase {number} of {all}, {phase}{forced}{before}");
 }
 
@@ -21,7 +28,11 @@ fn previous_timeout(drain: &Drain) -> String {
         [first, more @ ..] => format!(", waiting for: {first}, and {} more", more.len()),
     };
     timed_out.map_or_else(String::new, |before| {
-        format!("; the previous phase timed out after {:.0} s{}", before.seconds, waited(&before.waiting_for))
+        format!(
+            "; the previous phase timed out after {:.0} s{}",
+            before.seconds,
+            waited(&before.waiting_for)
+        )
     })
 }
 
@@ -35,6 +46,7 @@ pub(super) fn ended(record: &DrainRecord, why: &str) {
     if record.outcome == DrainOutcome::Cancelled {
         return tracing::info!(%drain, reason, "drain cancelled: {why}");
     }
+
     let legs = |end: fn(&LegEnd) -> bool| record.legs.iter().filter(|leg| end(&leg.how)).count();
     tracing::info!(
         %drain,

@@ -2,7 +2,8 @@
 
 use mtxfleet_wire::{DrainOutcome, DrainRecord, LegEnd, Phase};
 
-/// The upper bounds of the phase duration histogram, in seconds. Phase deadlines range from 5 s to 10 min.
+/// The upper bounds of the phase duration histogram, in seconds. Phase deadlines range from 5 s to
+/// 10 min.
 pub const PHASE_BUCKETS: [f64; 10] = [0.1, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 120.0, 600.0];
 
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
@@ -20,8 +21,8 @@ pub struct Totals {
     pub viewers_cut: u64,
     /// Lost packets, as reported by workers.
     pub lost_packets: u64,
-    /// Missed frames, as reported by workers. For a publishing camera, this includes frames that it did not send while
-    /// it reconnected, and frames sent before the worker resumed.
+    /// Missed frames, as reported by workers. For a publishing camera, this includes frames that it
+    /// did not send while it reconnected, and frames sent before the worker resumed.
     pub missed_frames: u64,
 }
 
@@ -40,13 +41,18 @@ impl Totals {
             DrainOutcome::Completed => self.completed += 1,
             DrainOutcome::Cancelled => self.cancelled += 1,
         }
+
         for time in &record.phases {
             let phase = &mut self.phases[usize::from(time.phase.number()) - 1];
             phase.count += 1;
             phase.seconds += time.seconds;
-            let within = PHASE_BUCKETS.iter().zip(&mut phase.buckets).filter(|(bound, _)| time.seconds <= **bound);
+            let within = PHASE_BUCKETS
+                .iter()
+                .zip(&mut phase.buckets)
+                .filter(|(bound, _)| time.seconds <= **bound);
             within.for_each(|(_, count)| *count += 1);
         }
+
         for leg in &record.legs {
             match leg.how {
                 LegEnd::Here => {}
@@ -54,12 +60,15 @@ impl Totals {
                 LegEnd::Disconnected => self.legs_cut += 1,
                 LegEnd::CameraLeft => self.legs_left += 1,
             }
+
             self.lost_packets += leg.lost_packets.unwrap_or(0);
-            // Skip legs whose camera left this node, because their missed frames are counted per camera below.
+            // Skip legs whose camera left this node, because their missed frames are counted per
+            // camera below.
             if leg.how != LegEnd::CameraLeft {
                 self.missed_frames += leg.missed_frames.unwrap_or(0);
             }
         }
+
         self.readers_cut += u64::from(record.readers_disconnected);
         self.viewers_left += u64::from(record.viewers_left);
         self.viewers_cut += u64::from(record.viewers_disconnected);
@@ -91,10 +100,23 @@ mod tests {
             missed_frames: None,
             extra_pause_ms: None,
         };
-        let ends = [LegEnd::Here, LegEnd::Moved(None), LegEnd::Disconnected, LegEnd::CameraLeft];
+
+        let ends = [
+            LegEnd::Here,
+            LegEnd::Moved(None),
+            LegEnd::Disconnected,
+            LegEnd::CameraLeft,
+        ];
         let record: DrainRecord = serde_json::from_str(record).expect("a record");
         let mut totals = Totals::default();
-        totals.add(&DrainRecord { legs: ends.map(leg).into(), ..record });
-        assert_eq!((totals.legs_moved, totals.legs_cut, totals.legs_left), (1, 1, 1));
+        totals.add(&DrainRecord {
+            legs: ends.map(leg).into(),
+            ..record
+        });
+
+        assert_eq!(
+            (totals.legs_moved, totals.legs_cut, totals.legs_left),
+            (1, 1, 1)
+        );
     }
 }

@@ -14,7 +14,8 @@ fn stream(name: &str) -> AvailabilitySubject {
     AvailabilitySubject::Stream(name.into())
 }
 
-/// An availability history on virtual time. It is sampled every 15 s, the longest gap that counts as monitored.
+/// An availability history on virtual time. It is sampled every 15 s, the longest gap that counts
+/// as monitored.
 struct World {
     kept: Availabilities,
     second: u64,
@@ -22,21 +23,26 @@ struct World {
 
 impl World {
     fn new() -> Self {
-        Self { kept: Availabilities::new(None, wall(0)), second: 0 }
+        Self {
+            kept: Availabilities::new(None, wall(0)),
+            second: 0,
+        }
     }
 
     fn run(&mut self, seconds: u64, seen: &[(AvailabilitySubject, bool)]) {
         let end = self.second + seconds;
         while self.second < end {
             self.second += (end - self.second).min(15);
-            self.kept.sample(mono(self.second), wall(self.second), seen.iter().cloned());
+            self.kept
+                .sample(mono(self.second), wall(self.second), seen.iter().cloned());
         }
     }
 
-    /// Runs until `until` with a camera that publishes from 08:00 to 18:00. Returns the hours at whose end it was
-    /// reported as missing.
+    /// Runs until `until` with a camera that publishes from 08:00 to 18:00. Returns the hours at
+    /// whose end it was reported as missing.
     fn run_by_day(&mut self, until: u64) -> Vec<u64> {
-        let (mut missed, there) = (Vec::new(), [(stream("gate"), true)]);
+        let mut missed = Vec::new();
+        let there = [(stream("gate"), true)];
         while self.second < until {
             let hour = self.second / HOUR % 24;
             self.run(HOUR, if (8..18).contains(&hour) { &there } else { &[] });
@@ -53,12 +59,20 @@ impl World {
 
     /// Simulates an agent that starts now with `record` as its saved availability history.
     fn another_agent(&self, record: Option<Record>) -> Self {
-        Self { kept: Availabilities::new(record, wall(self.second)), second: self.second }
+        Self {
+            kept: Availabilities::new(record, wall(self.second)),
+            second: self.second,
+        }
     }
 
     fn line(&mut self, of: &AvailabilitySubject) -> Option<AvailabilityLine> {
         self.kept.recompute(wall(self.second));
-        self.kept.view().lines.iter().find(|line| line.of == *of).cloned()
+        self.kept
+            .view()
+            .lines
+            .iter()
+            .find(|line| line.of == *of)
+            .cloned()
     }
 }
 
@@ -77,16 +91,29 @@ fn wall(second: u64) -> UnixMillis {
 #[test]
 fn outage_appears_in_all_windows() {
     let mut world = World::new();
-    let (up, down) = ([(node("a"), true)], [(node("a"), false)]);
+    let up = [(node("a"), true)];
+    let down = [(node("a"), false)];
     world.run(5, &up);
     world.run(3 * HOUR - 900, &up);
     world.run(900, &down);
     world.run(HOUR, &up);
+
     let line = world.line(&node("a")).expect("known");
     for window in [line.day, line.week, line.month] {
-        assert_eq!((window.watched_seconds, window.watched_seconds - window.available_seconds), (4 * HOUR, 900));
+        assert_eq!(
+            (
+                window.watched_seconds,
+                window.watched_seconds - window.available_seconds
+            ),
+            (4 * HOUR, 900)
+        );
     }
-    assert_eq!(line.up_since, Some(wall(5 + 3 * HOUR + 15)), "the first sample after the outage");
+
+    assert_eq!(
+        line.up_since,
+        Some(wall(5 + 3 * HOUR + 15)),
+        "the first sample after the outage"
+    );
 }
 
 #[test]
@@ -95,10 +122,12 @@ fn windows_end_and_nothing_older_than_a_month_is_kept() {
     world.run(5, &[(node("a"), true)]);
     world.run(DAY, &[(node("a"), false)]);
     world.run(DAY, &[(node("a"), true)]);
+
     let line = world.line(&node("a")).expect("known");
     assert!(line.day.ratio().expect("watched") > 0.999, "{line:?}");
     let week = line.week.ratio().expect("watched");
     assert!((week - 0.5).abs() < 0.001, "{week}");
+
     world.run(40 * DAY, &[(node("a"), true)]);
     let line = world.line(&node("a")).expect("known");
     assert_eq!(line.month.ratio(), Some(1.0));
@@ -123,27 +152,40 @@ fn missing_stream_is_unavailable_and_dropped_after_a_month() {
     world.run(HOUR, &[(stream("cam1"), true)]);
     world.run(HOUR, &[]);
     let day = world.line(&stream("cam1")).expect("known").day;
-    assert!((day.ratio().expect("watched") - 0.5).abs() < 0.01, "{day:?}");
+    assert!(
+        (day.ratio().expect("watched") - 0.5).abs() < 0.01,
+        "{day:?}"
+    );
     world.run(32 * DAY, &[]);
     assert_eq!(world.line(&stream("cam1")), None);
 }
 
 #[test]
 fn daytime_camera_is_reported_only_in_its_usual_hours() {
-    let (mut world, gate) = (World::new(), [(stream("gate"), true)]);
-    // Each day starts at midnight. The camera is down for eight hours, up for ten hours, and down for six hours.
+    let mut world = World::new();
+    let gate = [(stream("gate"), true)];
+    // Each day starts at midnight. The camera is down for eight hours, up for ten hours, and down
+    // for six hours.
     let mut missed_at = |days: u64, comes: bool| {
         let mut missed = Vec::new();
         for hour in 0..days * 24 {
             let is_there = comes && (8..18).contains(&(hour % 24));
             world.run(HOUR, if is_there { &gate } else { &[] });
-            world.kept.note_sources([(&StreamName::new("gate").expect("valid"), true)].into_iter());
+            world
+                .kept
+                .note_sources([(&StreamName::new("gate").expect("valid"), true)].into_iter());
             missed.extend(world.kept.missing_streams().map(|_| hour % 24));
         }
         missed
     };
+
     missed_at(3, true);
-    assert_eq!(missed_at(4, true), [] as [u64; 0], "the usual pattern is not reported");
+    assert_eq!(
+        missed_at(4, true),
+        [] as [u64; 0],
+        "the usual pattern is not reported"
+    );
+
     let by_day: Vec<u64> = (9..15).collect();
     assert_eq!(
         missed_at(2, false),
@@ -158,10 +200,19 @@ fn new_node_learns_schedules_and_earlier_outages() {
     let mut old = World::new();
     old.run_by_day(6 * DAY + 14 * HOUR);
     let mut alone = old.another_agent(None);
-    assert_eq!(alone.run_by_day(7 * DAY), [18, 19, 20], "without another agent's history, the camera is reported");
+    assert_eq!(
+        alone.run_by_day(7 * DAY),
+        [18, 19, 20],
+        "without another agent's history, the camera is reported"
+    );
+
     let mut young = old.another_agent(None);
     young.kept.learn(old.kept.record());
-    assert_eq!(young.kept.missing_streams().count(), 0, "no sample has been taken yet");
+    assert_eq!(
+        young.kept.missing_streams().count(),
+        0,
+        "no sample has been taken yet"
+    );
     assert_eq!(young.run_by_day(7 * DAY), [] as [u64; 0]);
 
     old.run(600, &[]);
@@ -179,7 +230,12 @@ fn peer_history_is_merged_for_known_cameras() {
     old.run_by_day(4 * DAY + 20 * HOUR);
     restarted.second = old.second;
     restarted.run(60, &[]);
-    assert_eq!(restarted.kept.missing_streams().count(), 1, "one day of history shows no pattern");
+    assert_eq!(
+        restarted.kept.missing_streams().count(),
+        1,
+        "one day of history shows no pattern"
+    );
+
     restarted.kept.learn(old.kept.record());
     restarted.run(60, &[]);
     assert_eq!(restarted.kept.missing_streams().count(), 0);
@@ -192,15 +248,25 @@ fn forgotten_camera_is_not_reported_or_relearned() {
     world.publishes();
     let before = world.kept.record();
     world.run(60, &[]);
-    assert!(world.kept.missing_streams().count() == 1 && world.kept.knows(&gate()) && world.kept.knows_publishers());
+    assert!(
+        world.kept.missing_streams().count() == 1
+            && world.kept.knows(&gate())
+            && world.kept.knows_publishers()
+    );
+
     world.kept.forget(&gate());
     world.run(60, &[]);
-    assert!(world.kept.missing_streams().count() == 0 && !world.kept.knows(&gate()) && !world.kept.knows_publishers());
+    assert!(
+        world.kept.missing_streams().count() == 0
+            && !world.kept.knows(&gate())
+            && !world.kept.knows_publishers()
+    );
     assert_eq!(world.line(&stream("gate")), None);
 
     let mut restarted_agent = world.another_agent(Some(before.clone()));
     restarted_agent.run(60, &[]);
     assert_eq!(restarted_agent.kept.missing_streams().count(), 1);
+
     restarted_agent.kept.learn(world.kept.record());
     world.kept.learn(before);
     for agent in [&mut restarted_agent, &mut world] {
@@ -211,7 +277,11 @@ fn forgotten_camera_is_not_reported_or_relearned() {
     // A different camera now uses the same name.
     world.run(HOUR, &[(stream("gate"), true)]);
     world.publishes();
-    assert_eq!(world.line(&stream("gate")).expect("known").day.ratio(), Some(1.0), "the history starts again");
+    assert_eq!(
+        world.line(&stream("gate")).expect("known").day.ratio(),
+        Some(1.0),
+        "the history starts again"
+    );
     world.run(60, &[]);
     assert_eq!(world.kept.missing_streams().count(), 1);
 }
@@ -227,11 +297,18 @@ fn brief_test_stream_is_never_reported() {
                 world.second += 1;
                 if second % 5 == first % 5 {
                     let there = (second < seconds).then(|| (stream("gate"), true));
-                    world.kept.sample(mono(world.second), wall(world.second), there);
+                    world
+                        .kept
+                        .sample(mono(world.second), wall(world.second), there);
                     world.publishes();
                 }
             }
-            assert_eq!(world.kept.missing_streams().count(), missed, "available for {seconds} s");
+
+            assert_eq!(
+                world.kept.missing_streams().count(),
+                missed,
+                "available for {seconds} s"
+            );
         }
     }
 }
@@ -240,15 +317,26 @@ fn brief_test_stream_is_never_reported() {
 fn downtime_is_derived_from_an_old_format_record() {
     let mut world = World::new();
     world.run(HOUR, &[(stream("gate"), true)]);
-    world.kept.note_sources([(&StreamName::new("gate").expect("valid"), true)].into_iter());
+    world
+        .kept
+        .note_sources([(&StreamName::new("gate").expect("valid"), true)].into_iter());
     world.run(HOUR / 2, &[]);
+
     let mut record = world.kept.record();
-    record.kept.iter_mut().for_each(|(_, history)| (history.down_seconds, history.usual_hours) = Default::default());
+    record
+        .kept
+        .iter_mut()
+        .for_each(|(_, history)| (history.down_seconds, history.usual_hours) = Default::default());
     world.kept = Availabilities::new(Some(record), wall(world.second));
     world.run(HOUR / 2 - 60, &[]);
     assert_eq!(world.kept.missing_streams().count(), 1);
+
     world.run(120, &[]);
-    assert_eq!(world.kept.missing_streams().count(), 0, "the camera has been down for longer than it was up");
+    assert_eq!(
+        world.kept.missing_streams().count(),
+        0,
+        "the camera has been down for longer than it was up"
+    );
 }
 
 #[test]
@@ -257,8 +345,14 @@ fn drained_node_is_not_monitored() {
     world.run(HOUR, &[(node("a"), true)]);
     let before = world.line(&node("a")).expect("known").day;
     world.run(HOUR, &[]);
+
     let line = world.line(&node("a")).expect("known");
-    assert_eq!((line.day, line.up_since), (before, None), "a drained node is not monitored");
+    assert_eq!(
+        (line.day, line.up_since),
+        (before, None),
+        "a drained node is not monitored"
+    );
+
     world.run(5, &[(node("a"), true)]);
     assert_eq!(
         world.line(&node("a")).expect("known").up_since,
@@ -272,10 +366,15 @@ fn new_node_is_monitored_once_it_has_served() {
     let mut world = World::new();
     world.run(60, &[(node("a"), false)]);
     assert_eq!(world.line(&node("a")), None);
+
     world.run(60, &[(node("a"), true)]);
     world.run(20, &[(node("a"), false)]);
     let day = world.line(&node("a")).expect("it has served").day;
-    assert_eq!((day.available_seconds, day.watched_seconds), (60, 80), "downtime counts once the node has served");
+    assert_eq!(
+        (day.available_seconds, day.watched_seconds),
+        (60, 80),
+        "downtime counts once the node has served"
+    );
 }
 
 #[test]
@@ -286,12 +385,23 @@ fn history_survives_restart_and_other_versions_are_ignored() {
     let text = serde_json::to_string(&record).expect("JSON");
     let back: Record = serde_json::from_str(&text).expect("and back");
     assert_eq!(back, record);
+
     world.kept = Availabilities::new(Some(back), wall(world.second + 60));
     world.second += 60;
     world.run(HOUR, &[(node("a"), false), (stream("cam1"), true)]);
     let day = world.line(&node("a")).expect("known").day;
-    assert!((day.ratio().expect("watched") - 0.5).abs() < 0.01, "{day:?}");
-    let other = Availabilities::new(Some(Record { version: VERSION + 1, ..record }), wall(0));
+    assert!(
+        (day.ratio().expect("watched") - 0.5).abs() < 0.01,
+        "{day:?}"
+    );
+
+    let other = Availabilities::new(
+        Some(Record {
+            version: VERSION + 1,
+            ..record
+        }),
+        wall(0),
+    );
     assert!(other.kept.is_empty());
 }
 
@@ -307,18 +417,34 @@ fn up_since_survives_only_a_short_restart() {
         world.line(&node("a")).expect("known").up_since
     };
     assert_eq!(restart(2, true), since);
-    assert_eq!(restart(80, true), since, "the agent was killed, and its record is a minute old");
+    assert_eq!(
+        restart(80, true),
+        since,
+        "the agent was killed, and its record is a minute old"
+    );
     assert_ne!(restart(100, true), since);
-    assert_eq!(restart(2, false), None, "the node went down during the restart");
+    assert_eq!(
+        restart(2, false),
+        None,
+        "the node went down during the restart"
+    );
 }
 
 #[test]
 fn history_is_saved_once_a_minute_and_bounded() {
     let mut kept = Availabilities::new(None, wall(0));
     let many = |from: u64| (0..3_000).map(move |n| (stream(&format!("cam{}", from + n)), true));
-    let saves = (0..300).step_by(5).filter(|second| kept.sample(mono(*second), wall(*second), many(0))).count();
+    let saves = (0..300)
+        .step_by(5)
+        .filter(|second| kept.sample(mono(*second), wall(*second), many(0)))
+        .count();
     assert_eq!(saves, 4);
-    kept.sample(mono(400), wall(400), many(10_000).chain([(node("a"), true)]));
+
+    kept.sample(
+        mono(400),
+        wall(400),
+        many(10_000).chain([(node("a"), true)]),
+    );
     kept.recompute(wall(400));
     assert_eq!(kept.kept.len(), MAX_KEPT);
     assert!(kept.kept.contains_key(&node("a")), "nodes stay");
@@ -386,11 +512,18 @@ fn unset_clock_at_startup_does_not_erase_history() {
     for second in (5..300).step_by(5) {
         assert!(!kept.sample(mono(second), wall(second), seen()));
     }
+
     kept.sample(mono(300), wall(3 * DAY + 300), seen());
     let month = |kept: &Availabilities| kept.view().lines[0].month.watched_seconds;
     assert!(month(&kept) > 3 * DAY - 60, "{}", month(&kept));
-    assert_eq!(kept.view().lines[0].up_since, Some(wall(3 * DAY + 300)), "the time in between is unknown");
-    // If the saved record was written while the clock was ahead, the agent trusts the current clock after a while.
+    assert_eq!(
+        kept.view().lines[0].up_since,
+        Some(wall(3 * DAY + 300)),
+        "the time in between is unknown"
+    );
+
+    // If the saved record was written while the clock was ahead, the agent trusts the current clock
+    // after a while.
     let mut kept = Availabilities::new(Some(world.kept.record()), wall(0));
     kept.sample(mono(HOUR), wall(HOUR), seen());
     assert!(month(&kept) <= DAY, "{}", month(&kept));

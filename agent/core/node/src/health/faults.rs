@@ -1,4 +1,5 @@
-//! Tracks this node's health faults, and decides when to restart MediaMTX and when to ask for a replacement.
+//! Tracks this node's health faults, and decides when to restart MediaMTX and when to ask for a
+//! replacement.
 //!
 //! ```text
 //!            a fault outlasts its grace period     restarts, 30 s, 90 s, 270 s apart
@@ -7,9 +8,10 @@
 //!    +--------------------------------------+--------------------------------------------+
 //!                                  all faults cleared
 //! ```
-//! An unhealthy node reports its faults, so that it is not mistaken for the least loaded node, and load balancers
-//! receive `down`. A full disk does not trigger a restart, which would not help and would disconnect readers.
-//! Unexpected API responses, such as after a wrong password, are only reported.
+//! An unhealthy node reports its faults, so that it is not mistaken for the least loaded node, and
+//! load balancers receive `down`. A full disk does not trigger a restart, which would not help and
+//! would disconnect readers. Unexpected API responses, such as after a wrong password, are only
+//! reported.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,32 +20,36 @@ use mtxfleet_wire::{Backoff, HealthFault, HealthReport, Mono, NodeId};
 
 use crate::tracking::is_due;
 
-/// The grace period for an API failure. It gives MediaMTX's own supervisor time to restart it first.
+/// The grace period for an API failure. It gives MediaMTX's own supervisor time to restart it
+/// first.
 const SERVER_GRACE: Duration = Duration::from_secs(10);
-/// The grace period at startup. The agent and MediaMTX start together, and a large configuration takes time to load.
+/// The grace period at startup. The agent and MediaMTX start together, and a large configuration
+/// takes time to load.
 const BOOT_GRACE: Duration = Duration::from_secs(60);
-/// How long to delay a restart while the API is down but the RTSP port responds. The machine may only be overloaded,
-/// and a restart would disconnect its readers.
+/// How long to delay a restart while the API is down but the RTSP port responds. The machine may
+/// only be overloaded, and a restart would disconnect its readers.
 const API_TIMEOUT: Duration = Duration::from_secs(60);
-/// The number of consecutive failed RTSP checks that make a fault. A single check can fail on a busy machine.
+/// The number of consecutive failed RTSP checks that make a fault. A single check can fail on a
+/// busy machine.
 const RTSP_FAILURES: u32 = 2;
-/// How long all streams may be stalled before that counts as a health fault. MediaMTX closes a stalled source itself
-/// within 25 s, which is the `readTimeout` in the generated `mediamtx.yml`.
+/// How long all streams may be stalled before that counts as a health fault. MediaMTX closes a
+/// stalled source itself within 25 s, which is the `readTimeout` in the generated `mediamtx.yml`.
 const STREAMS_GRACE: Duration = Duration::from_secs(30);
 const DISK_GRACE: Duration = Duration::from_secs(10);
-/// The maximum number of times that the agent restarts MediaMTX. If the node is still unhealthy after that, it asks to
-/// be replaced.
+/// The maximum number of times that the agent restarts MediaMTX. If the node is still unhealthy
+/// after that, it asks to be replaced.
 const MAX_RESTARTS: u32 = 3;
 
 /// Each restart multiplies the delay before the next one by this factor.
 const RESTART_BACKOFF_FACTOR: u32 = 3;
-/// If no command to restart MediaMTX is configured, an unhealthy node asks to be replaced after this multiple of the
-/// restart back-off (`HealthSettings::back_off`).
+/// If no command to restart MediaMTX is configured, an unhealthy node asks to be replaced after
+/// this multiple of the restart back-off (`HealthSettings::back_off`).
 const REPLACE_AFTER_BACKOFFS: u32 = 4;
 /// The restart count is reset once the node has been healthy for this long.
 const RESET_RESTARTS_AFTER: Duration = Duration::from_secs(300);
 
-/// The interval between checks of this node's own RTSP port. A shorter interval applies while the API is down.
+/// The interval between checks of this node's own RTSP port. A shorter interval applies while the
+/// API is down.
 pub const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const FAST_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// The interval between health checks of peers.
@@ -57,9 +63,11 @@ const MAX_RECHECKS: usize = 10;
 pub struct HealthSignals {
     /// Whether MediaMTX's API responds. `None` until the agent has polled it for the first time.
     pub server: Option<bool>,
-    /// Whether MediaMTX's API responds with something unexpected, for example because the password is wrong.
+    /// Whether MediaMTX's API responds with something unexpected, for example because the password
+    /// is wrong.
     pub unexpected_response: bool,
-    /// Whether at least one stream delivers data. `None` if the node has no streams from which to judge that.
+    /// Whether at least one stream delivers data. `None` if the node has no streams from which to
+    /// judge that.
     pub streams: Option<bool>,
     /// Whether the recording disk has enough free space.
     pub disk: Option<bool>,
@@ -69,10 +77,11 @@ pub struct HealthSignals {
 pub struct HealthSettings {
     /// Whether a command to restart MediaMTX is configured.
     pub can_restart: bool,
-    /// The delay between the first and second restart of MediaMTX, 30 s by default. It triples after each restart.
+    /// The delay between the first and second restart of MediaMTX, 30 s by default. It triples
+    /// after each restart.
     pub back_off: Duration,
-    /// How long the disk may stay full before the node asks for replacement, 10 min by default. Retention may free
-    /// space in that time.
+    /// How long the disk may stay full before the node asks for replacement, 10 min by default.
+    /// Retention may free space in that time.
     pub disk_full_timeout: Duration,
 }
 
@@ -102,31 +111,51 @@ pub struct FaultTracker {
 
 impl FaultTracker {
     pub fn new(started: Mono) -> Self {
-        Self { started, ..Self::default() }
+        Self {
+            started,
+            ..Self::default()
+        }
     }
 
-    /// Updates the faults from the current signals. Returns true if MediaMTX should be restarted now. A node that is
-    /// not `in_service` is never restarted or replaced.
+    /// Updates the faults from the current signals. Returns true if MediaMTX should be restarted
+    /// now. A node that is not `in_service` is never restarted or replaced.
     #[must_use]
-    pub fn update(&mut self, now: Mono, signals: HealthSignals, in_service: bool, settings: HealthSettings) -> bool {
+    pub fn update(
+        &mut self,
+        now: Mono,
+        signals: HealthSignals,
+        in_service: bool,
+        settings: HealthSettings,
+    ) -> bool {
         self.served |= signals.server == Some(true);
         let server = match signals.server {
             // MediaMTX has not come up yet. That is a fault only after the startup grace period.
-            Some(false) | None if !self.served => (now.since(self.started) >= BOOT_GRACE).then_some(false),
+            Some(false) | None if !self.served => {
+                (now.since(self.started) >= BOOT_GRACE).then_some(false)
+            }
             known => known,
         };
         self.note(now, HealthFault::Server, server);
         self.note(now, HealthFault::Api, Some(!signals.unexpected_response));
         self.note(now, HealthFault::Streams, signals.streams);
         self.note(now, HealthFault::Disk, signals.disk);
-        let silent_for = self.bad_since.get(&HealthFault::Server).map(|since| now.since(*since)).unwrap_or_default();
+
+        let silent_for = self
+            .bad_since
+            .get(&HealthFault::Server)
+            .map(|since| now.since(*since))
+            .unwrap_or_default();
         let serves_on = self.rtsp == Some(true) && silent_for < API_TIMEOUT;
         let mut actionable = self.faults(now);
-        actionable.retain(|fault| *fault != HealthFault::Api && !(*fault == HealthFault::Server && serves_on));
+        actionable.retain(|fault| {
+            *fault != HealthFault::Api && !(*fault == HealthFault::Server && serves_on)
+        });
+
         if actionable.is_empty() {
             self.mark_healthy(now);
             return false;
         }
+
         self.healthy_since = None;
         let unhealthy_since = *self.unhealthy_since.get_or_insert(now);
         let restart_may_help = actionable.into_iter().any(HealthFault::is_server_failure);
@@ -134,11 +163,18 @@ impl FaultTracker {
             self.unhealthy_since = None;
             return false;
         }
-        let HealthSettings { can_restart, back_off, disk_full_timeout } = settings;
+
+        let HealthSettings {
+            can_restart,
+            back_off,
+            disk_full_timeout,
+        } = settings;
         let pause = Backoff::new(back_off, Duration::MAX)
             .with_factor(RESTART_BACKOFF_FACTOR)
             .after(self.restarts.saturating_sub(1).min(MAX_RESTARTS));
-        let due = self.last_restart.is_none_or(|last| now.since(last) >= pause);
+        let due = self
+            .last_restart
+            .is_none_or(|last| now.since(last) >= pause);
         if restart_may_help && can_restart && self.restarts < MAX_RESTARTS {
             if due {
                 self.restarts += 1;
@@ -146,7 +182,12 @@ impl FaultTracker {
             }
             return due;
         }
-        let timeout = if restart_may_help { back_off * REPLACE_AFTER_BACKOFFS } else { disk_full_timeout };
+
+        let timeout = if restart_may_help {
+            back_off * REPLACE_AFTER_BACKOFFS
+        } else {
+            disk_full_timeout
+        };
         self.needs_replacement |= now.since(unhealthy_since) >= timeout && due;
         false
     }
@@ -160,7 +201,8 @@ impl FaultTracker {
         }
     }
 
-    /// Records whether a peer's RTSP port responded. Call this only if the peer's agent is reachable.
+    /// Records whether a peer's RTSP port responded. Call this only if the peer's agent is
+    /// reachable.
     pub fn checked_peer(&mut self, peer: NodeId, rtsp: bool) {
         if rtsp {
             self.unreachable.remove(&peer);
@@ -176,7 +218,9 @@ impl FaultTracker {
 
     /// Returns the faults that have outlasted their grace periods.
     pub fn faults(&self, now: Mono) -> Vec<HealthFault> {
-        let lasts = |(fault, since): (&HealthFault, &Mono)| (now.since(*since) >= grace(*fault)).then_some(*fault);
+        let lasts = |(fault, since): (&HealthFault, &Mono)| {
+            (now.since(*since) >= grace(*fault)).then_some(*fault)
+        };
         self.bad_since.iter().filter_map(lasts).collect()
     }
 
@@ -192,16 +236,20 @@ impl FaultTracker {
         }
     }
 
-    /// Whether to check this node's own RTSP port now. Returns true once per [`CHECK_INTERVAL`], or more often while
-    /// the API is down.
+    /// Whether to check this node's own RTSP port now. Returns true once per [`CHECK_INTERVAL`], or
+    /// more often while the API is down.
     pub fn check_is_due(&mut self, now: Mono) -> bool {
         let in_doubt = self.bad_since.contains_key(&HealthFault::Server);
-        let pause = if in_doubt { FAST_CHECK_INTERVAL } else { CHECK_INTERVAL };
+        let pause = if in_doubt {
+            FAST_CHECK_INTERVAL
+        } else {
+            CHECK_INTERVAL
+        };
         is_due(&mut self.checked, now, pause)
     }
 
-    /// Returns the peers to check now. A few are chosen in rotation, so that every peer is checked without all nodes
-    /// checking it together.
+    /// Returns the peers to check now. A few are chosen in rotation, so that every peer is checked
+    /// without all nodes checking it together.
     pub fn sample<T>(&mut self, now: Mono, peers: Vec<T>) -> Vec<T> {
         if peers.is_empty() || !is_due(&mut self.sampled, now, PEER_CHECK_INTERVAL) {
             return Vec::new();
@@ -209,13 +257,18 @@ impl FaultTracker {
         next_in_rotation(peers, &mut self.sample_cursor, PEERS_PER_CHECK)
     }
 
-    /// Returns the unreachable peers to recheck now, so that a peer is no longer reported as unreachable soon after it
-    /// recovers.
+    /// Returns the unreachable peers to recheck now, so that a peer is no longer reported as
+    /// unreachable soon after it recovers.
     pub fn peers_to_recheck(&mut self, now: Mono) -> Vec<NodeId> {
-        if self.unreachable.is_empty() || !is_due(&mut self.rechecked_at, now, FAST_CHECK_INTERVAL) {
+        if self.unreachable.is_empty() || !is_due(&mut self.rechecked_at, now, FAST_CHECK_INTERVAL)
+        {
             return Vec::new();
         }
-        next_in_rotation(self.unreachable.iter().cloned().collect(), &mut self.recheck_cursor, MAX_RECHECKS)
+        next_in_rotation(
+            self.unreachable.iter().cloned().collect(),
+            &mut self.recheck_cursor,
+            MAX_RECHECKS,
+        )
     }
 
     fn note(&mut self, now: Mono, fault: HealthFault, good: Option<bool>) {
@@ -272,19 +325,33 @@ mod tests {
         back_off: Duration::from_secs(30),
         disk_full_timeout: Duration::from_secs(600),
     };
-    const HEALTHY: HealthSignals =
-        HealthSignals { server: Some(true), unexpected_response: false, streams: Some(true), disk: Some(true) };
-    const DOWN: HealthSignals =
-        HealthSignals { server: Some(false), unexpected_response: false, streams: None, disk: Some(true) };
-    const FULL: HealthSignals = HealthSignals { disk: Some(false), ..HEALTHY };
-    const STALLED: HealthSignals = HealthSignals { streams: Some(false), ..HEALTHY };
+    const HEALTHY: HealthSignals = HealthSignals {
+        server: Some(true),
+        unexpected_response: false,
+        streams: Some(true),
+        disk: Some(true),
+    };
+    const DOWN: HealthSignals = HealthSignals {
+        server: Some(false),
+        unexpected_response: false,
+        streams: None,
+        disk: Some(true),
+    };
+    const FULL: HealthSignals = HealthSignals {
+        disk: Some(false),
+        ..HEALTHY
+    };
+    const STALLED: HealthSignals = HealthSignals {
+        streams: Some(false),
+        ..HEALTHY
+    };
 
     fn at(seconds: u64) -> Mono {
         Mono(Duration::from_secs(seconds))
     }
 
-    /// Returns the seconds at which MediaMTX was restarted, and the first second at which the node asked for
-    /// replacement.
+    /// Returns the seconds at which MediaMTX was restarted, and the first second at which the node
+    /// asked for replacement.
     fn run(
         health: &mut FaultTracker,
         signals: HealthSignals,
@@ -334,7 +401,11 @@ mod tests {
                 .collect()
         };
         assert_eq!(due(&mut health, HEALTHY, 0..21), [0, 10, 20]);
-        assert_eq!(due(&mut health, DOWN, 21..31), [23, 26, 29], "two checks run before the fault is raised");
+        assert_eq!(
+            due(&mut health, DOWN, 21..31),
+            [23, 26, 29],
+            "two checks run before the fault is raised"
+        );
     }
 
     #[test]
@@ -342,28 +413,50 @@ mod tests {
         let mut health = FaultTracker::new(at(0));
         health.checked(at(100), true);
         assert_eq!(run(&mut health, DOWN, 100..170).0, [160]);
+
         let mut health = FaultTracker::new(at(0));
         health.checked(at(100), true);
         assert_eq!(run(&mut health, DOWN, 100..115).0, [] as [u64; 0]);
-        assert_eq!(health.report(at(115)).faults, [HealthFault::Server], "the fault is still reported");
+        assert_eq!(
+            health.report(at(115)).faults,
+            [HealthFault::Server],
+            "the fault is still reported"
+        );
+
         health.checked(at(110), false);
-        assert_eq!(run(&mut health, DOWN, 115..120).0, [] as [u64; 0], "one failed check is tolerated");
+        assert_eq!(
+            run(&mut health, DOWN, 115..120).0,
+            [] as [u64; 0],
+            "one failed check is tolerated"
+        );
         health.checked(at(120), false);
         assert_eq!(run(&mut health, DOWN, 120..125).0, [120]);
     }
 
     #[test]
     fn without_restart_command_replacement_is_requested_after_two_minutes() {
-        let settings = HealthSettings { can_restart: false, ..SETTINGS };
-        assert_eq!(run_with(settings, &mut FaultTracker::new(at(0)), DOWN, 100..1000), (vec![], Some(230)));
+        let settings = HealthSettings {
+            can_restart: false,
+            ..SETTINGS
+        };
+        assert_eq!(
+            run_with(settings, &mut FaultTracker::new(at(0)), DOWN, 100..1000),
+            (vec![], Some(230))
+        );
     }
 
     #[test]
     fn unhealthy_time_while_drained_does_not_count_towards_replacement() {
-        let settings = HealthSettings { can_restart: false, ..SETTINGS };
+        let settings = HealthSettings {
+            can_restart: false,
+            ..SETTINGS
+        };
         let mut health = FaultTracker::new(at(0));
         (100..1000).for_each(|second| assert!(!health.update(at(second), DOWN, false, settings)));
-        assert_eq!(run_with(settings, &mut health, DOWN, 1000..1200).1, Some(1120));
+        assert_eq!(
+            run_with(settings, &mut health, DOWN, 1000..1200).1,
+            Some(1120)
+        );
     }
 
     #[test]
@@ -372,13 +465,22 @@ mod tests {
         assert_eq!(run(&mut health, DOWN, 0..9).0, [] as [u64; 0]);
         run(&mut health, HEALTHY, 9..10);
         assert_eq!(run(&mut health, DOWN, 10..25).0, [20]);
+
         run(&mut health, HEALTHY, 25..26);
         let report = health.report(at(25));
-        assert_eq!((report.faults, report.needs_replacement, report.restarts), (vec![], false, 1));
+        assert_eq!(
+            (report.faults, report.needs_replacement, report.restarts),
+            (vec![], false, 1)
+        );
+
         // The node was healthy only briefly, so the back-off still applies.
         assert_eq!(run(&mut health, DOWN, 26..60).0, [50]);
         run(&mut health, HEALTHY, 60..400);
-        assert_eq!(run(&mut health, DOWN, 400..420).0, [410], "the restart count resets after five minutes");
+        assert_eq!(
+            run(&mut health, DOWN, 400..420).0,
+            [410],
+            "the restart count resets after five minutes"
+        );
     }
 
     #[test]
@@ -392,7 +494,14 @@ mod tests {
     fn stalled_streams_are_a_fault_but_no_streams_are_not() {
         let mut health = FaultTracker::new(at(0));
         assert_eq!(run(&mut health, STALLED, 0..40).0, [30]);
-        run(&mut health, HealthSignals { streams: None, ..HEALTHY }, 40..41);
+        run(
+            &mut health,
+            HealthSignals {
+                streams: None,
+                ..HEALTHY
+            },
+            40..41,
+        );
         assert_eq!(health.report(at(41)).faults, []);
     }
 
@@ -400,10 +509,18 @@ mod tests {
     fn two_failed_rtsp_checks_are_a_fault() {
         let mut health = FaultTracker::new(at(0));
         health.checked(at(0), false);
-        assert!(!health.update(at(9), HEALTHY, true, SETTINGS), "a single failure is not a fault");
+        assert!(
+            !health.update(at(9), HEALTHY, true, SETTINGS),
+            "a single failure is not a fault"
+        );
+
         health.checked(at(10), true);
         health.checked(at(20), false);
-        assert!(!health.update(at(29), HEALTHY, true, SETTINGS), "non-consecutive failures are not a fault");
+        assert!(
+            !health.update(at(29), HEALTHY, true, SETTINGS),
+            "non-consecutive failures are not a fault"
+        );
+
         health.checked(at(30), false);
         assert!(health.update(at(30), HEALTHY, true, SETTINGS), "restarted");
         health.checked(at(40), true);
@@ -413,22 +530,38 @@ mod tests {
     #[test]
     fn unexpected_api_response_is_only_reported_unless_rtsp_fails() {
         let mut health = FaultTracker::new(at(0));
-        let unexpected_response = HealthSignals { unexpected_response: true, ..HEALTHY };
-        assert_eq!(run(&mut health, unexpected_response, 0..2000), (vec![], None));
+        let unexpected_response = HealthSignals {
+            unexpected_response: true,
+            ..HEALTHY
+        };
+        assert_eq!(
+            run(&mut health, unexpected_response, 0..2000),
+            (vec![], None)
+        );
         assert_eq!(health.report(at(2000)).faults, [HealthFault::Api]);
+
         health.checked(at(2000), false);
         health.checked(at(2010), false);
-        assert_eq!(run(&mut health, unexpected_response, 2010..2600), (vec![2010, 2040, 2130], Some(2130 + 270)));
+        assert_eq!(
+            run(&mut health, unexpected_response, 2010..2600),
+            (vec![2010, 2040, 2130], Some(2130 + 270))
+        );
     }
 
     #[test]
     fn server_gets_a_minute_to_start() {
         for server in [None, Some(false)] {
             let mut health = FaultTracker::new(at(0));
-            let never = HealthSignals { server, ..HealthSignals::default() };
+            let never = HealthSignals {
+                server,
+                ..HealthSignals::default()
+            };
             assert!(health.report(at(0)).starting);
             assert_eq!(run(&mut health, never, 0..75).0, [70]);
-            assert!(!health.report(at(75)).starting, "the node is unhealthy, not starting");
+            assert!(
+                !health.report(at(75)).starting,
+                "the node is unhealthy, not starting"
+            );
         }
     }
 
@@ -449,9 +582,13 @@ mod tests {
         for round in 0..3 {
             let sample = health.sample(at(round * 30), peers.clone());
             assert_eq!(sample.len(), PEERS_PER_CHECK);
-            assert!(health.sample(at(round * 30 + 29), peers.clone()).is_empty(), "not yet");
+            assert!(
+                health.sample(at(round * 30 + 29), peers.clone()).is_empty(),
+                "not yet"
+            );
             seen.extend(sample);
         }
+
         assert_eq!(seen.len(), 7);
         let b = NodeId::new("b").expect("valid");
         health.checked_peer(b.clone(), false);
@@ -464,17 +601,29 @@ mod tests {
     fn unreachable_peer_is_rechecked_until_it_responds() {
         let mut health = FaultTracker::new(at(0));
         let asked = |health: &mut FaultTracker, seconds: std::ops::Range<u64>| -> Vec<u64> {
-            seconds.filter(|second| !health.peers_to_recheck(at(*second)).is_empty()).collect()
+            seconds
+                .filter(|second| !health.peers_to_recheck(at(*second)).is_empty())
+                .collect()
         };
         let b = NodeId::new("b").expect("valid");
         assert_eq!(asked(&mut health, 0..9), [] as [u64; 0]);
+
         health.checked_peer(b.clone(), false);
         assert_eq!(asked(&mut health, 9..17), [9, 12, 15]);
         health.checked_peer(b, true);
         assert_eq!(asked(&mut health, 17..60), [] as [u64; 0]);
-        let many: BTreeSet<NodeId> = (0..25).map(|n| NodeId::new(format!("n{n}")).expect("valid")).collect();
-        many.iter().for_each(|node| health.checked_peer(node.clone(), false));
+
+        let many: BTreeSet<NodeId> = (0..25)
+            .map(|n| NodeId::new(format!("n{n}")).expect("valid"))
+            .collect();
+        many.iter()
+            .for_each(|node| health.checked_peer(node.clone(), false));
+
         let rounds = (0..3).flat_map(|round| health.peers_to_recheck(at(100 + 3 * round)));
-        assert_eq!(rounds.collect::<BTreeSet<_>>(), many, "every peer is rechecked in rotation");
+        assert_eq!(
+            rounds.collect::<BTreeSet<_>>(),
+            many,
+            "every peer is rechecked in rotation"
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! Detects the fleet's current problems from gossip and this node's own state. Each function covers one area, such as
-//! roles, load balancers or clocks.
+//! Detects the fleet's current problems from gossip and this node's own state. Each function covers
+//! one area, such as roles, load balancers or clocks.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use mtxfleet_leader::Member;
 use mtxfleet_leader::health::partitioned;
 use mtxfleet_wire::{
-    CamerasReport, HealthFault, Liveness, LoadReport, NodeId, NodeState, ProblemReport, Role, ServerHealth, StreamList,
-    Subject,
+    CamerasReport, HealthFault, Liveness, LoadReport, NodeId, NodeState, ProblemReport, Role,
+    ServerHealth, StreamList, Subject,
 };
 
 use super::is_candidate;
@@ -16,11 +16,12 @@ use super::kinds::{self, Kind};
 use crate::View;
 use crate::publishing::Parts;
 
-/// A clock offset of at least this many milliseconds is reported as a problem. Smaller offsets do not affect the
-/// agents, and do not confuse people who read the logs.
+/// A clock offset of at least this many milliseconds is reported as a problem. Smaller offsets do
+/// not affect the agents, and do not confuse people who read the logs.
 const MAX_CLOCK_OFFSET_MS: i64 = 10_000;
 
-/// The detected problems, keyed by problem ID and subject name. Each value holds the kind, the subject and the remedy.
+/// The detected problems, keyed by problem ID and subject name. Each value holds the kind, the
+/// subject and the remedy.
 pub type Found = BTreeMap<(&'static str, String), (&'static Kind, Subject, Cow<'static, str>)>;
 
 struct Detected(Found);
@@ -30,7 +31,8 @@ impl Detected {
         self.add_with(kind, name, why, kind.remedy.into());
     }
 
-    /// Adds the problems that a node has reported, except kinds of problem that this release does not know.
+    /// Adds the problems that a node has reported, except kinds of problem that this release does
+    /// not know.
     fn add_reports(&mut self, reports: &[ProblemReport]) {
         for report in reports {
             if let Some(kind) = Kind::of(&report.problem) {
@@ -47,12 +49,18 @@ impl Detected {
         why: impl Into<String>,
         remedy: Cow<'static, str>,
     ) {
-        let subject = Subject { name: name.to_string(), why: why.into() };
-        self.0.entry((kind.id, subject.name.clone())).or_insert((kind, subject, remedy));
+        let subject = Subject {
+            name: name.to_string(),
+            why: why.into(),
+        };
+        self.0
+            .entry((kind.id, subject.name.clone()))
+            .or_insert((kind, subject, remedy));
     }
 }
 
-/// Returns all current problems of the fleet. `more` lists problems that the caller has already detected.
+/// Returns all current problems of the fleet. `more` lists problems that the caller has already
+/// detected.
 pub fn all(view: View<'_>, of: Parts<'_>, more: &[ProblemReport]) -> Found {
     let mut detected = Detected(Found::new());
     detected.add_reports(more);
@@ -62,19 +70,25 @@ pub fn all(view: View<'_>, of: Parts<'_>, more: &[ProblemReport]) -> Found {
             (Liveness::Alive, None) => {}
             (Liveness::Suspect, _) if view.is_cut_off() || member.has_left() => {}
             (Liveness::Suspect, _) => detected.add(&kinds::NODE_SILENT, &member.peer.node, ""),
-            (Liveness::Dead, _) if member.is_missed() => detected.add(&kinds::NODE_DEAD, &member.peer.node, ""),
+            (Liveness::Dead, _) if member.is_missed() => {
+                detected.add(&kinds::NODE_DEAD, &member.peer.node, "")
+            }
             (Liveness::Dead, _) => {}
         }
+
         if let Some(cameras) = member.peer.cameras.as_ref().filter(|_| member.is_alive()) {
             check_cameras(member, cameras, &mut detected);
         }
     }
+
     roles(view, of, &mut detected);
     unreachable(view, &mut detected);
     balancers(view, &mut detected);
     clocks(view, &mut detected);
     inventories(view, &mut detected);
-    // Report publishing cameras that no node has. Skip cameras that already have a more specific problem.
+
+    // Report publishing cameras that no node has. Skip cameras that already have a more specific
+    // problem.
     for stream in of.health.availability.missing_streams() {
         let is_reported = |kind: &Kind| detected.0.contains_key(&(kind.id, stream.to_string()));
         if !is_reported(&kinds::CAMERA_SILENT) && !is_reported(&kinds::CAMERA_REFUSED) {
@@ -90,17 +104,21 @@ fn check_load(member: &Member, load: &LoadReport, detected: &mut Detected) {
     if load.redis == Some(false) {
         detected.add(&kinds::REDIS_AWAY, node, "");
     }
+
     if load.state == NodeState::Offline {
         return;
     }
     let health = load.health.clone().unwrap_or_default();
     match &load.server {
-        ServerHealth::Unreachable(why) if !health.starting => detected.add(&kinds::MEDIAMTX_AWAY, node, why),
+        ServerHealth::Unreachable(why) if !health.starting => {
+            detected.add(&kinds::MEDIAMTX_AWAY, node, why)
+        }
         ServerHealth::UnexpectedResponse(why) => detected.add(&kinds::MEDIAMTX_ODD, node, why),
         ServerHealth::Unreachable(_) | ServerHealth::Unknown | ServerHealth::Up => {}
     }
-    // If MediaMTX is not up, its failure was already reported above with its own error message, so skip the health
-    // faults that would repeat it.
+
+    // If MediaMTX is not up, its failure was already reported above with its own error message, so
+    // skip the health faults that would repeat it.
     let is_covered = |fault: &HealthFault| {
         load.server != ServerHealth::Up && matches!(fault, HealthFault::Server | HealthFault::Api)
     };
@@ -108,20 +126,33 @@ fn check_load(member: &Member, load: &LoadReport, detected: &mut Detected) {
         let tried = match (health.needs_replacement, health.restarts) {
             (true, _) => "the node has asked for its machine to be replaced".to_owned(),
             (false, 0) => String::new(),
-            (false, restarts) => format!("MediaMTX was restarted {}", mtxfleet_wire::counted(restarts, "time")),
+            (false, restarts) => format!(
+                "MediaMTX was restarted {}",
+                mtxfleet_wire::counted(restarts, "time")
+            ),
         };
         let kind = Kind::for_fault(*fault);
-        // MediaMTX may just be running with its old settings, and a restart would disconnect all clients.
-        let remedy =
-            if load.waiting_settings > 0 && fault.is_server_failure() { "mtxfleet apply NAME" } else { kind.remedy };
+
+        // MediaMTX may just be running with its old settings, and a restart would disconnect all
+        // clients.
+        let remedy = if load.waiting_settings > 0 && fault.is_server_failure() {
+            "mtxfleet apply NAME"
+        } else {
+            kind.remedy
+        };
         detected.add_with(kind, node, tried, remedy.into());
     }
+
     if !load.notes.is_empty() {
         detected.add(&kinds::MEDIAMTX_SETTINGS, node, load.notes.join("; "));
     }
-    // If anonymous access contradicts the configuration, the node already reports that MediaMTX uses the wrong file
-    // (`OTHER_FILE`), so do not report it twice.
-    let is_reported = load.findings.iter().any(|report| report.problem == kinds::OTHER_FILE.id);
+
+    // If anonymous access contradicts the configuration, the node already reports that MediaMTX
+    // uses the wrong file (`OTHER_FILE`), so do not report it twice.
+    let is_reported = load
+        .findings
+        .iter()
+        .any(|report| report.problem == kinds::OTHER_FILE.id);
     if load.anybody_publishes == Some(true) && !is_reported {
         detected.add(&kinds::OPEN_TO_ALL, node, "");
     }
@@ -130,15 +161,32 @@ fn check_load(member: &Member, load: &LoadReport, detected: &mut Detected) {
 fn check_cameras(member: &Member, cameras: &CamerasReport, detected: &mut Detected) {
     let node = &member.peer.node;
     for stream in &cameras.unreachable.first {
-        let why = cameras.why.get(stream).map(ToString::to_string).unwrap_or_default();
+        let why = cameras
+            .why
+            .get(stream)
+            .map(ToString::to_string)
+            .unwrap_or_default();
         detected.add(&kinds::CAMERA_SILENT, stream, why);
     }
+
     let mut refused = |names: &StreamList, why: &str| {
-        names.first.iter().for_each(|stream| detected.add(&kinds::CAMERA_REFUSED, stream, format!("{node}: {why}")));
+        names.first.iter().for_each(|stream| {
+            detected.add(&kinds::CAMERA_REFUSED, stream, format!("{node}: {why}"))
+        });
     };
-    refused(&cameras.conflicting, "mediamtx.yml already has a path with this camera's name");
-    refused(&cameras.refused, "MediaMTX rejected the path configuration for this camera; see the agent's log");
-    refused(&cameras.wrong, "the camera's inventory entry is invalid or duplicated");
+    refused(
+        &cameras.conflicting,
+        "mediamtx.yml already has a path with this camera's name",
+    );
+    refused(
+        &cameras.refused,
+        "MediaMTX rejected the path configuration for this camera; see the agent's log",
+    );
+    refused(
+        &cameras.wrong,
+        "the camera's inventory entry is invalid or duplicated",
+    );
+
     if let Some(problem) = &cameras.problem {
         detected.add(&kinds::INVENTORY_REFUSED, node, problem);
     }
@@ -153,23 +201,40 @@ fn roles(view: View<'_>, of: Parts<'_>, detected: &mut Detected) {
                 let is_in = |state| member.is_alive() && member.is_in(state);
                 is_in(NodeState::Draining) || is_in(NodeState::Offline)
             };
-            let drained: Vec<&str> = members().filter(is_drained).map(|member| member.peer.node.as_str()).collect();
+            let drained: Vec<&str> = members()
+                .filter(is_drained)
+                .map(|member| member.peer.node.as_str())
+                .collect();
             match drained[..] {
                 [] => detected.add(&kinds::NOBODY_SERVES, role, ""),
                 [first, ..] => {
                     let why = format!("drained: {}", drained.join(", "));
-                    detected.add_with(&kinds::NOBODY_SERVES, role, why, format!("mtxfleet undrain {first}").into());
+                    detected.add_with(
+                        &kinds::NOBODY_SERVES,
+                        role,
+                        why,
+                        format!("mtxfleet undrain {first}").into(),
+                    );
                 }
             }
         }
+
         if members().any(|member| member.serves(role) && is_candidate(view, member))
             && !of.sizing.has_orchestrator(view, role)
         {
             detected.add(&kinds::NOBODY_LEADS, role, "");
         }
         if let Some(control) = of.sizing.controls.paused(role) {
-            let why = if control.why.is_empty() { String::new() } else { format!(": {}", control.why) };
-            detected.add(&kinds::ROLE_PAUSED, role, format!("paused through {}{why}", control.by));
+            let why = if control.why.is_empty() {
+                String::new()
+            } else {
+                format!(": {}", control.why)
+            };
+            detected.add(
+                &kinds::ROLE_PAUSED,
+                role,
+                format!("paused through {}{why}", control.by),
+            );
         }
     }
 }
@@ -177,14 +242,22 @@ fn roles(view: View<'_>, of: Parts<'_>, detected: &mut Detected) {
 fn unreachable(view: View<'_>, detected: &mut Detected) {
     for (node, from) in partitioned(view.fleet.everyone()) {
         let from: Vec<&str> = from.into_iter().map(NodeId::as_str).collect();
-        detected.add(&kinds::NODE_UNREACHABLE, node, format!("from {}", from.join(", ")));
+        detected.add(
+            &kinds::NODE_UNREACHABLE,
+            node,
+            format!("from {}", from.join(", ")),
+        );
     }
 }
 
 /// Reports nodes that no load balancer polls although other nodes of the same role are polled.
 fn balancers(view: View<'_>, detected: &mut Detected) {
     let polled = |member: &Member| {
-        let load = member.peer.load.as_ref().filter(|load| load.state == NodeState::Active)?;
+        let load = member
+            .peer
+            .load
+            .as_ref()
+            .filter(|load| load.state == NodeState::Active)?;
         load.balancers.filter(|_| member.is_alive())
     };
     for role in [Role::Ingestion, Role::Distribution] {
@@ -194,28 +267,42 @@ fn balancers(view: View<'_>, detected: &mut Detected) {
                 detected.add(
                     &kinds::BALANCER_SILENT,
                     &member.peer.node,
-                    format!("load balancers check the health of other {role} nodes, but not of this one"),
+                    format!(
+                        "load balancers check the health of other {role} nodes, but not of this one"
+                    ),
                 );
             }
         }
     }
 }
 
-/// Reports clocks that differ from the fleet's median. With an even number of nodes, the earlier of the two middle
-/// clocks is the reference.
+/// Reports clocks that differ from the fleet's median. With an even number of nodes, the earlier of
+/// the two middle clocks is the reference.
 fn clocks(view: View<'_>, detected: &mut Detected) {
-    let (now, me) = (view.now, &view.settings.id);
+    let now = view.now;
+    let me = &view.settings.id;
     let alive = view.fleet.others_alive();
-    let mut ahead: Vec<(i64, &str)> =
-        alive.filter_map(|member| Some((member.clock_ahead(now.mono, now.wall)?, member.peer.node.as_str()))).collect();
+    let mut ahead: Vec<(i64, &str)> = alive
+        .filter_map(|member| {
+            Some((
+                member.clock_ahead(now.mono, now.wall)?,
+                member.peer.node.as_str(),
+            ))
+        })
+        .collect();
     ahead.push((0, me.as_str()));
     ahead.sort_unstable();
+
     let (median, _) = ahead[(ahead.len() - 1) / 2];
     for (of_node, node) in ahead {
         let off = of_node - median;
         if off.abs() >= MAX_CLOCK_OFFSET_MS {
             let seconds = off.abs() / 1_000;
-            let by = if seconds < 120 { format!("{seconds} s") } else { format!("{} min", seconds / 60) };
+            let by = if seconds < 120 {
+                format!("{seconds} s")
+            } else {
+                format!("{} min", seconds / 60)
+            };
             let way = if off > 0 { "ahead of" } else { "behind" };
             detected.add(&kinds::CLOCK_OFF, node, format!("{by} {way} the others"));
         }
@@ -225,9 +312,13 @@ fn clocks(view: View<'_>, detected: &mut Detected) {
 fn inventories(view: View<'_>, detected: &mut Detected) {
     let alive = || view.fleet.everyone_alive();
     let inventory = |member: &Member| member.peer.cameras.as_ref()?.inventory.clone();
-    // While the cluster key is being rotated, two hashes are normal, because the same inventory has a different hash
-    // under each key.
-    let keys = if view.settings.expected.two_keys { 2 } else { 1 };
+    // While the cluster key is being rotated, two hashes are normal, because the same inventory has
+    // a different hash under each key.
+    let keys = if view.settings.expected.two_keys {
+        2
+    } else {
+        1
+    };
     if alive().filter_map(inventory).collect::<BTreeSet<_>>().len() > keys {
         alive().for_each(|member| {
             if let Some(hash) = inventory(member) {

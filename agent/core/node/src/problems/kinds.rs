@@ -1,7 +1,9 @@
-//! The catalogue of problems that the health summary can report, each with its severity, delay, title and remedy.
+//! The catalogue of problems that the health summary can report, each with its severity, delay,
+//! title and remedy.
 //!
-//! `docs/operate/runbook.md` is generated from this file, including the comment above each problem. In that comment,
-//! `Impact:`, `Diagnosis:` and `Fix:` each start a paragraph, and a line that starts with `$` is a command.
+//! `docs/operate/runbook.md` is generated from this file, including the comment above each problem.
+//! In that comment, `Impact:`, `Diagnosis:` and `Fix:` each start a paragraph, and a line that
+//! starts with `$` is a command.
 
 use std::time::Duration;
 
@@ -14,8 +16,8 @@ pub struct Kind {
     /// How long the problem must persist before it is reported.
     pub lasts: Duration,
     pub means: &'static str,
-    /// The command that usually fixes the problem. `NAME` is replaced with the name of the first affected node, camera
-    /// or other subject.
+    /// The command that usually fixes the problem. `NAME` is replaced with the name of the first
+    /// affected node, camera or other subject.
     pub remedy: &'static str,
     /// The runbook's description of the problem, as lines of Markdown.
     pub more: &'static [&'static str],
@@ -24,16 +26,27 @@ pub struct Kind {
 impl Kind {
     /// Creates the report that a node gossips for this problem.
     pub fn found(&self, name: impl ToString, why: impl Into<String>) -> ProblemReport {
-        ProblemReport { problem: self.id.to_owned(), subject: Subject { name: name.to_string(), why: why.into() } }
+        ProblemReport {
+            problem: self.id.to_owned(),
+            subject: Subject {
+                name: name.to_string(),
+                why: why.into(),
+            },
+        }
     }
 
     /// Creates one report that lists all the reasons. Returns `None` if there are none.
-    pub fn found_for(&self, name: impl ToString, reasons: impl Iterator<Item = String>) -> Option<ProblemReport> {
+    pub fn found_for(
+        &self,
+        name: impl ToString,
+        reasons: impl Iterator<Item = String>,
+    ) -> Option<ProblemReport> {
         let why = reasons.collect::<Vec<_>>().join("; ");
         (!why.is_empty()).then(|| self.found(name, why))
     }
 
-    /// Looks up a kind of problem by its ID. Returns `None` for an unknown ID, such as one from a newer agent.
+    /// Looks up a kind of problem by its ID. Returns `None` for an unknown ID, such as one from a
+    /// newer agent.
     pub fn of(id: &str) -> Option<&'static Self> {
         ALL.iter().copied().find(|kind| kind.id == id)
     }
@@ -65,30 +78,34 @@ macro_rules! kinds {
 }
 
 kinds! {
-    /// Impact: The agent's information about the fleet is out of date. If this is a distribution node, it cannot find
-    /// any streams.
-    /// Diagnosis: Check that the network is up, that UDP port 7946 is open, and that at least one node in
-    /// `gossip.seeds` is running. If other agents report [other_key](#other_key) or [other_cluster](#other_cluster),
-    /// this node has the wrong `cluster.key` or `cluster.name`.
+    /// Impact: The agent's information about the fleet is out of date. If this is a distribution
+    /// node, it cannot find any streams.
+    /// Diagnosis: Check that the network is up, that UDP port 7946 is open, and that at least one
+    /// node in `gossip.seeds` is running. If other agents report [other_key](#other_key) or
+    /// [other_cluster](#other_cluster), this node has the wrong `cluster.key` or `cluster.name`.
     /// $ mtxfleet check-config /etc/mtxfleet/agent.toml
-    /// Fix: Open the port or correct the configuration file. Restart the agent if you changed the file.
+    /// Fix: Open the port or correct the configuration file. Restart the agent if you changed the
+    /// file.
     /// $ systemctl restart mtxfleet
     HEARS_NOBODY = "hears_nobody", Critical, 3,
         "This agent has no contact with any other node.",
         "mtxfleet check-config /etc/mtxfleet/agent.toml";
     /// This usually happens after a machine is cloned or `agent.toml` is copied to another machine.
-    /// Impact: The fleet sees only the agent that started last. Commands for the other agent reach the wrong machine.
+    /// Impact: The fleet sees only the agent that started last. Commands for the other agent reach
+    /// the wrong machine.
     /// Diagnosis: Compare the host name and `node.id` on the two machines.
     /// $ hostname
     /// $ grep '^id' /etc/mtxfleet/agent.toml
-    /// Fix: Set a different `node.id` in `agent.toml` on one of the machines, and restart its agent.
+    /// Fix: Set a different `node.id` in `agent.toml` on one of the machines, and restart its
+    /// agent.
     /// $ systemctl restart mtxfleet
     NODE_ID_TWICE = "node_id_twice", Critical, 0,
         "Two agents are using the same node ID.",
-        "on one of the two machines: sed -i 's/^id = .*/id = \"NAME-2\"/' /etc/mtxfleet/agent.toml && systemctl restart mtxfleet";
+        "on one of the two machines: sed -i 's/^id = .*/id = \"NAME-2\"/' \
+         /etc/mtxfleet/agent.toml && systemctl restart mtxfleet";
     /// Every ingestion node, or every distribution node, is down, unhealthy or drained.
-    /// Impact: Without an ingestion node, cameras cannot publish. Without a distribution node, viewers and workers
-    /// cannot read.
+    /// Impact: Without an ingestion node, cameras cannot publish. Without a distribution node,
+    /// viewers and workers cannot read.
     /// Diagnosis: List the state of each node.
     /// $ mtxfleet status
     /// Fix: Repair a failed node, or return a drained node to service.
@@ -97,77 +114,81 @@ kinds! {
         "No node of this role is in service.",
         "mtxfleet status, to see the state of each node";
     /// The node's agent has stopped responding, and a second node has confirmed the failure.
-    /// Impact: The node gets no new connections, and the fleet has less capacity. Other ingestion nodes take over its
-    /// pulled cameras.
-    /// Diagnosis: If you cannot log in to the machine, the machine or its network is down. Otherwise, read the agent's
-    /// log. If the agent is running, see [hears_nobody](#hears_nobody).
+    /// Impact: The node gets no new connections, and the fleet has less capacity. Other ingestion
+    /// nodes take over its pulled cameras.
+    /// Diagnosis: If you cannot log in to the machine, the machine or its network is down.
+    /// Otherwise, read the agent's log. If the agent is running, see [hears_nobody](#hears_nobody).
     /// $ journalctl --unit mtxfleet --since -10min
     /// Fix: Start the machine, or restart the agent. With a cloud driver, the fleet [replaces the
-    /// machine](health.md#automatic-replacement) automatically. A node that you removed without [draining it](drain.md)
-    /// is reported as down for 15 minutes.
+    /// machine](health.md#automatic-replacement) automatically. A node that you removed without
+    /// [draining it](drain.md) is reported as down for 15 minutes.
     /// $ systemctl restart mtxfleet
     NODE_DEAD = "node_dead", Critical, 0,
         "A node is down.",
         "on NAME: systemctl restart mtxfleet";
-    /// The installed MediaMTX rejects some keys of the generated `mediamtx.yml`, so it exits immediately.
+    /// The installed MediaMTX rejects some keys of the generated `mediamtx.yml`, so it exits
+    /// immediately.
     /// Impact: The node serves no streams.
-    /// Diagnosis: Compare the installed version with the supported versions that `mtxfleet status` names.
+    /// Diagnosis: Compare the installed version with the supported versions that `mtxfleet status`
+    /// names.
     /// $ mediamtx --version
-    /// Fix: [Install a supported version](../start/install.md#3-install-mediamtx-or-haproxy), and restart MediaMTX.
+    /// Fix: [Install a supported version](../start/install.md#3-install-mediamtx-or-haproxy), and
+    /// restart MediaMTX.
     /// $ systemctl restart mediamtx
     MEDIAMTX_TOO_OLD = "mediamtx_too_old", Critical, 0,
         "MediaMTX is too old to start.",
         "on NAME: systemctl restart mediamtx, after you have installed a supported version";
     /// The agent cannot connect to the MediaMTX API on its node.
     /// Impact: The node gets no new connections.
-    /// Diagnosis: Read the MediaMTX log. Common causes are a port that is already in use and an invalid configuration
-    /// file.
+    /// Diagnosis: Read the MediaMTX log. Common causes are a port that is already in use and an
+    /// invalid configuration file.
     /// $ journalctl --unit mediamtx --since -10min
-    /// Fix: Remove the cause and restart MediaMTX. The agent also [restarts MediaMTX](health.md#unhealthy-nodes)
-    /// automatically after 10 seconds.
+    /// Fix: Remove the cause and restart MediaMTX. The agent also [restarts
+    /// MediaMTX](health.md#unhealthy-nodes) automatically after 10 seconds.
     /// $ systemctl restart mediamtx
     MEDIAMTX_AWAY = "mediamtx_away", Critical, 3,
         "MediaMTX is not responding.",
         "on NAME: systemctl restart mediamtx";
     /// Impact: Cameras cannot publish to this node, and viewers cannot read from it.
-    /// Diagnosis: Either MediaMTX has hung, or another program is using its RTSP port. Check which program listens on
-    /// the port.
+    /// Diagnosis: Either MediaMTX has hung, or another program is using its RTSP port. Check which
+    /// program listens on the port.
     /// $ ss -ltnp 'sport = 8554'
-    /// Fix: Stop the other program, if there is one, and restart MediaMTX. The agent also restarts MediaMTX
-    /// automatically.
+    /// Fix: Stop the other program, if there is one, and restart MediaMTX. The agent also restarts
+    /// MediaMTX automatically.
     /// $ systemctl restart mediamtx
     RTSP_SILENT = "rtsp_silent", Critical, 0,
         "MediaMTX's RTSP port is not responding.",
         "on NAME: systemctl restart mediamtx";
     /// The node has streams, but none of them has received data for 30 seconds.
     /// Impact: Viewers on this node get no video, and the node gets no new connections.
-    /// Diagnosis: Read the MediaMTX log. On a distribution node, also check that ports 8554 and 8322 of the ingestion
-    /// nodes are reachable.
+    /// Diagnosis: Read the MediaMTX log. On a distribution node, also check that ports 8554 and
+    /// 8322 of the ingestion nodes are reachable.
     /// $ journalctl --unit mediamtx --since -10min
     /// Fix: Repair the network. If the network works, restart MediaMTX.
     /// $ systemctl restart mediamtx
     STREAMS_STILL = "streams_still", Critical, 0,
         "All streams on a node have stalled.",
         "on NAME: journalctl --unit mediamtx --since -10min";
-    /// MediaMTX is not using the `mediamtx.yml` that mtxfleet generated, or is using an outdated copy.
-    /// Impact: Viewers may get 404 errors, cameras may be refused, or clients may be able to connect without
-    /// credentials.
+    /// MediaMTX is not using the `mediamtx.yml` that mtxfleet generated, or is using an outdated
+    /// copy.
+    /// Impact: Viewers may get 404 errors, cameras may be refused, or clients may be able to
+    /// connect without credentials.
     /// Diagnosis: Check which configuration file the systemd unit passes to MediaMTX.
     /// $ systemctl cat mediamtx
     /// Fix: Make the unit use `/etc/mtxfleet/mediamtx.yml`, and restart both services. If
-    /// [`mediamtx.file`](../ref/config.md#mediamtx) is not set, first regenerate the file with `mtxfleet render
-    /// mediamtx`.
+    /// [`mediamtx.file`](../ref/config.md#mediamtx) is not set, first regenerate the file with
+    /// `mtxfleet render mediamtx`.
     /// $ systemctl restart mtxfleet
     /// $ systemctl restart mediamtx
     OTHER_FILE = "other_file", Critical, 20,
         "MediaMTX is running with the wrong configuration file.",
         "on NAME: systemctl restart mtxfleet && systemctl restart mediamtx";
-    /// Impact: Cameras and viewers that authenticate through your server cannot connect. Existing connections are not
-    /// affected.
+    /// Impact: Cameras and viewers that authenticate through your server cannot connect. Existing
+    /// connections are not affected.
     /// Diagnosis: The agent's log shows why its requests to the authentication server fail.
     /// $ journalctl --unit mtxfleet --since -10min
-    /// Fix: Start the authentication server, or correct [`access.http` or `access.jwks`](../ref/config.md#access) in
-    /// the fleet settings.
+    /// Fix: Start the authentication server, or correct [`access.http` or
+    /// `access.jwks`](../ref/config.md#access) in the fleet settings.
     /// $ mtxfleet settings edit
     LOGIN_SERVER_AWAY = "login_server_away", Critical, 3,
         "The authentication server is not responding.",
@@ -176,101 +197,114 @@ kinds! {
     /// Impact: Other nodes and balancers cannot reach this node.
     /// Diagnosis: Compare the machine's addresses with `node.advertise` in `agent.toml`.
     /// $ ip -brief address
-    /// Fix: Correct `node.advertise` and restart the agent. If `node.advertise` is a host name, the agent restarts
-    /// automatically as soon as the name resolves to the new address.
+    /// Fix: Correct `node.advertise` and restart the agent. If `node.advertise` is a host name, the
+    /// agent restarts automatically as soon as the name resolves to the new address.
     /// $ systemctl restart mtxfleet
     ADDRESS_CHANGED = "address_changed", Critical, 3,
         "A node's IP address has changed.",
         "on NAME: systemctl restart mtxfleet";
-    /// For example, the agent listens on IPv4 while `node.advertise` or the seed addresses use IPv6.
+    /// For example, the agent listens on IPv4 while `node.advertise` or the seed addresses use
+    /// IPv6.
     /// Impact: Other nodes cannot reach this node.
     /// Diagnosis: Compare the `listen` addresses with the `advertise` and `seeds` addresses.
     /// $ grep -E 'listen|advertise|seeds' /etc/mtxfleet/agent.toml
-    /// Fix: Remove the `listen` keys from `agent.toml`, or set them to `[::]:PORT` to accept both IP versions. Then
-    /// restart the agent.
+    /// Fix: Remove the `listen` keys from `agent.toml`, or set them to `[::]:PORT` to accept both
+    /// IP versions. Then restart the agent.
     /// $ systemctl restart mtxfleet
     ADDRESS_FAMILY = "address_family", Critical, 0,
         "A node listens on one IP version and advertises the other.",
         "on NAME: mtxfleet check-config /etc/mtxfleet/agent.toml";
-    /// A name in [`balancer.names`](../ref/config.md#balancer) does not resolve, or resolves to an address where no
-    /// load balancer runs.
+    /// A name in [`balancer.names`](../ref/config.md#balancer) does not resolve, or resolves to an
+    /// address where no load balancer runs.
     /// Impact: Cameras and viewers that use the name cannot open new connections.
-    /// Diagnosis: Look up the name, and compare the result with the addresses of your load balancers.
+    /// Diagnosis: Look up the name, and compare the result with the addresses of your load
+    /// balancers.
     /// $ dig +short NAME
-    /// Fix: Correct the DNS record. If the record is correct, add its address to `balancer.addresses` in the fleet
-    /// settings.
+    /// Fix: Correct the DNS record. If the record is correct, add its address to
+    /// `balancer.addresses` in the fleet settings.
     NAME_ASTRAY = "name_astray", Critical, 15,
         "A DNS name does not point to the load balancers.",
         "dig +short NAME";
     /// A camera that used to publish is no longer sending video to any node.
     /// Impact: The camera's stream is unavailable and is not being recorded.
-    /// Diagnosis: Check the camera's power and network, and the load balancer that it publishes through.
+    /// Diagnosis: Check the camera's power and network, and the load balancer that it publishes
+    /// through.
     /// $ mtxfleet streams
-    /// Fix: Restore the camera's connection. If you removed the camera permanently, run the command below. Otherwise,
-    /// the problem is reported for as long as the camera had been publishing, up to one month. If a camera is switched
-    /// off every night or weekend, the fleet learns that schedule and stops reporting the camera during those hours.
+    /// Fix: Restore the camera's connection. If you removed the camera permanently, run the command
+    /// below. Otherwise, the problem is reported for as long as the camera had been publishing, up
+    /// to one month. If a camera is switched off every night or weekend, the fleet learns that
+    /// schedule and stops reporting the camera during those hours.
     /// $ mtxfleet forget NAME
     CAMERA_GONE = "camera_gone", Critical, 6,
         "A camera has stopped publishing.",
         "mtxfleet forget NAME, if you have removed this camera permanently";
     /// The fleet has received no data from the camera for 12 seconds, and keeps retrying.
     /// Impact: The camera's stream is unavailable and is not being recorded.
-    /// Diagnosis: The stream list shows the reason, such as a wrong password or an unreachable host. For a camera that
-    /// is defined in a node's own `mediamtx.yml`, read the MediaMTX log on that node instead.
+    /// Diagnosis: The stream list shows the reason, such as a wrong password or an unreachable
+    /// host. For a camera that is defined in a node's own `mediamtx.yml`, read the MediaMTX log on
+    /// that node instead.
     /// $ mtxfleet streams
-    /// Fix: Look up the reason in the [table of camera errors](../ref/cameras.md#camera-errors), and correct the camera
-    /// or its entry in the fleet settings.
+    /// Fix: Look up the reason in the [table of camera errors](../ref/cameras.md#camera-errors),
+    /// and correct the camera or its entry in the fleet settings.
     CAMERA_SILENT = "camera_silent", Critical, 0,
         "A pulled camera is sending no data.",
         "mtxfleet streams, to see the state of each camera";
-    /// The camera's entry is invalid or duplicated, or `mediamtx.yml` already has a path with the same name.
+    /// The camera's entry is invalid or duplicated, or `mediamtx.yml` already has a path with the
+    /// same name.
     /// Impact: The camera's stream is unavailable.
     /// Diagnosis: Check the configuration on an ingestion node.
     /// $ mtxfleet check-config /etc/mtxfleet/agent.toml
-    /// Fix: Correct the camera's entry. If two entries or paths have the same name, rename one of them.
+    /// Fix: Correct the camera's entry. If two entries or paths have the same name, rename one of
+    /// them.
     CAMERA_REFUSED = "camera_refused", Critical, 0,
         "A configured camera cannot be pulled.",
         "mtxfleet check-config /etc/mtxfleet/agent.toml";
     /// Impact: The workers never received these frames, because no recording contained them.
-    /// Diagnosis: List the losses of each worker. The `LOST` column counts packets. The `MISSED` column counts frames
-    /// that a worker missed during a crash.
+    /// Diagnosis: List the losses of each worker. The `LOST` column counts packets. The `MISSED`
+    /// column counts frames that a worker missed during a crash.
     /// $ mtxfleet workers
-    /// Fix: Lost frames cannot be restored. To prevent further losses, give the workers [access to recordings or a
-    /// second connection](../connect/workers.md#choose-the-level-of-protection).
+    /// Fix: Lost frames cannot be restored. To prevent further losses, give the workers [access to
+    /// recordings or a second connection](../connect/workers.md#choose-the-level-of-protection).
     FRAMES_LOST = "frames_lost", Warning, 0,
         "Workers have lost frames.",
         "mtxfleet workers";
-    /// The worker is not reporting to Redis or to an agent, or it did not acknowledge a drain notice.
-    /// Impact: The worker may miss the next drain notice, and then lose frames when its node is drained.
+    /// The worker is not reporting to Redis or to an agent, or it did not acknowledge a drain
+    /// notice.
+    /// Impact: The worker may miss the next drain notice, and then lose frames when its node is
+    /// drained.
     /// Diagnosis: List the workers that are in contact, and read the log of the missing worker.
     /// $ mtxfleet workers
-    /// Fix: Correct the worker's `cluster`, `agents` or `worker_token` option. Make sure that the worker can reach port
-    /// 8780 of the agents.
+    /// Fix: Correct the worker's `cluster`, `agents` or `worker_token` option. Make sure that the
+    /// worker can reach port 8780 of the agents.
     WORKER_DEAF = "worker_deaf", Warning, 3,
         "An AI worker is not in contact with the fleet.",
         "mtxfleet workers, to list the workers that are still in contact";
-    /// A cloud instance failed or was terminated, and its recordings had not been uploaded to an archive.
+    /// A cloud instance failed or was terminated, and its recordings had not been uploaded to an
+    /// archive.
     /// Impact: Those recordings cannot be played unless the instance returns.
-    /// Diagnosis: `mtxfleet status` shows the affected streams and times. List the recordings that remain of a stream.
+    /// Diagnosis: `mtxfleet status` shows the affected streams and times. List the recordings that
+    /// remain of a stream.
     /// $ mtxfleet recordings NAME
-    /// Fix: Configure an [archive](../connect/recordings.md#archive-to-object-storage) to prevent further losses. The
-    /// problem is reported for one day, or until you acknowledge it with this command.
+    /// Fix: Configure an [archive](../connect/recordings.md#archive-to-object-storage) to prevent
+    /// further losses. The problem is reported for one day, or until you acknowledge it with this
+    /// command.
     /// $ mtxfleet forget NODE
     RECORDINGS_LOST = "recordings_lost", Warning, 0,
         "Recordings were lost with an instance.",
         "mtxfleet forget NAME, to acknowledge the loss";
-    /// One node keeps recordings for less time than the others, or runs an older release that ignores the `[recording]`
-    /// settings.
+    /// One node keeps recordings for less time than the others, or runs an older release that
+    /// ignores the `[recording]` settings.
     /// Impact: When a camera moves to that node, the camera's new recordings are deleted too early.
     /// Diagnosis: Check whether a node's MediaMTX overrides set their own retention.
     /// $ grep recordDeleteAfter /etc/mtxfleet/own.yml
-    /// Fix: Set `recording.retention` for the fleet, and remove `recordDeleteAfter` from the overrides. Upgrade any node
-    /// that runs an older release.
+    /// Fix: Set `recording.retention` for the fleet, and remove `recordDeleteAfter` from the
+    /// overrides. Upgrade any node that runs an older release.
     /// $ mtxfleet settings edit
     RETENTION_DIFFERS = "retention_differs", Warning, 15,
         "Ingestion nodes have different retention periods for recordings.",
         "mtxfleet settings edit, to set one recording.retention for all nodes";
-    /// At the current bitrate of the node's cameras, its disk will be full before the oldest recordings expire.
+    /// At the current bitrate of the node's cameras, its disk will be full before the oldest
+    /// recordings expire.
     /// Impact: Once the disk is nearly full, the node gets no new cameras.
     /// Diagnosis: `mtxfleet status` shows how much space the node needs and how much time is left.
     /// $ df -h /var/lib/mediamtx
@@ -279,27 +313,30 @@ kinds! {
     RETENTION_TOO_LONG = "retention_too_long", Warning, 30,
         "A disk is too small to keep recordings for the configured retention period.",
         "on NAME: df -h";
-    /// The files named by `mediamtx.overrides` differ between two nodes of the same role. Listen addresses and paths
-    /// with a `source` are not compared.
+    /// The files named by `mediamtx.overrides` differ between two nodes of the same role. Listen
+    /// addresses and paths with a `source` are not compared.
     /// Impact: A stream may behave differently after it moves to another node.
     /// Diagnosis: Compare the file on the nodes that `mtxfleet status` names.
     /// $ cat /etc/mtxfleet/own.yml
     /// Fix: Copy the same file to all nodes of the role, and run `mtxfleet reload` for each node.
     OWN_SETTINGS_DIFFER = "own_settings_differ", Warning, 30,
         "Nodes of the same role have different custom MediaMTX settings (mediamtx.overrides).",
-        "on NAME: grep -v '^#' /etc/mtxfleet/own.yml, to compare these MediaMTX settings with those of the other nodes";
+        "on NAME: grep -v '^#' /etc/mtxfleet/own.yml, to compare these MediaMTX settings with \
+         those of the other nodes";
     /// The disk that holds the recordings has less free space than `mediamtx.min_disk_free`.
     /// Impact: The node gets no new connections. After ten minutes, the node asks to be replaced.
     /// Diagnosis: Check the free space and the size of the recordings.
     /// $ df -h /var/lib/mediamtx
     /// $ du -sh /var/lib/mediamtx/recordings
-    /// Fix: Free some disk space, or [keep recordings for a shorter time](../connect/recordings.md).
+    /// Fix: Free some disk space, or [keep recordings for a shorter
+    /// time](../connect/recordings.md).
     DISK_FULL = "disk_full", Warning, 0,
         "The recording disk is nearly full.",
         "on NAME: df -h";
     /// Impact: The agent cannot see the node's viewers and cannot drain the node.
-    /// Diagnosis: Read the agent's log. Common causes are a wrong `mediamtx.password`, a `mediamtx.yml` that was
-    /// generated with a different `cluster.key`, and another program on the API port.
+    /// Diagnosis: Read the agent's log. Common causes are a wrong `mediamtx.password`, a
+    /// `mediamtx.yml` that was generated with a different `cluster.key`, and another program on the
+    /// API port.
     /// $ journalctl --unit mtxfleet --since -10min
     /// Fix: Remove the cause, and restart both services.
     /// $ systemctl restart mtxfleet
@@ -307,12 +344,15 @@ kinds! {
     MEDIAMTX_ODD = "mediamtx_odd", Warning, 3,
         "The MediaMTX API is returning unexpected responses.",
         "on NAME: systemctl restart mtxfleet && systemctl restart mediamtx";
-    /// Impact: Recordings [wait on the node's disk](../connect/recordings.md#archive-to-object-storage) until the
-    /// upload succeeds. They are lost if they expire before then.
-    /// Diagnosis: `mtxfleet status` and the agent's log show the error. Common causes are a wrong access key, a bucket
-    /// policy that denies access, and a recording directory that the agent cannot read.
+    /// Impact: Recordings [wait on the node's
+    /// disk](../connect/recordings.md#archive-to-object-storage) until the upload succeeds. They
+    /// are lost if they expire before then.
+    /// Diagnosis: `mtxfleet status` and the agent's log show the error. Common causes are a wrong
+    /// access key, a bucket policy that denies access, and a recording directory that the agent
+    /// cannot read.
     /// $ journalctl --unit mtxfleet --since -10min
-    /// Fix: Correct the `[archive]` settings or the permissions. The agent retries the uploads automatically.
+    /// Fix: Correct the `[archive]` settings or the permissions. The agent retries the uploads
+    /// automatically.
     ARCHIVE_FAILS = "archive_fails", Warning, 30,
         "Recordings cannot be uploaded to the archive.",
         "on NAME: journalctl --unit mtxfleet --since -10min";
@@ -320,19 +360,22 @@ kinds! {
     /// Impact: These nodes are not part of the fleet, so they share no streams or settings with it.
     /// Diagnosis: Check that the seed addresses belong to running nodes.
     /// $ grep seeds /etc/mtxfleet/agent.toml
-    /// Fix: Correct `gossip.seeds` and restart the agents. If the seeds are correct, open UDP port 7946 on both
-    /// machines, and UDP port 8946 for a machine's second node.
+    /// Fix: Correct `gossip.seeds` and restart the agents. If the seeds are correct, open UDP port
+    /// 7946 on both machines, and UDP port 8946 for a machine's second node.
     /// $ systemctl restart mtxfleet
     SEEDS_SILENT = "seeds_silent", Warning, 10,
         "A node cannot reach its gossip seeds.",
-        "on NAME: systemctl restart mtxfleet, after you have corrected gossip.seeds in /etc/mtxfleet/agent.toml";
+        "on NAME: systemctl restart mtxfleet, after you have corrected gossip.seeds in \
+         /etc/mtxfleet/agent.toml";
     /// No other node has confirmed that the unresponsive node is down.
-    /// Impact: The two nodes may be unable to exchange streams, and they disagree about the state of the fleet.
-    /// Diagnosis: The network may be partitioned, or one machine may be overloaded. Run these commands on both machines
-    /// and compare the output.
+    /// Impact: The two nodes may be unable to exchange streams, and they disagree about the state
+    /// of the fleet.
+    /// Diagnosis: The network may be partitioned, or one machine may be overloaded. Run these
+    /// commands on both machines and compare the output.
     /// $ mtxfleet status
     /// $ uptime
-    /// Fix: Restore UDP traffic on port 7946 between the machines, or reduce the load on the overloaded machine.
+    /// Fix: Restore UDP traffic on port 7946 between the machines, or reduce the load on the
+    /// overloaded machine.
     NODE_SILENT = "node_silent", Warning, 6,
         "A node is not responding to this agent.",
         "on NAME: systemctl status mtxfleet";
@@ -344,10 +387,10 @@ kinds! {
     NODE_UNREACHABLE = "node_unreachable", Warning, 25,
         "Some nodes cannot reach a node's RTSP port.",
         "on NAME: nft list ruleset, to check the firewall rules";
-    /// Impact: The fleet does not launch, drain or replace nodes of this role automatically. Running nodes continue to
-    /// serve video.
-    /// Diagnosis: The usual cause is that [Redis is unavailable](#redis_away), because the orchestrator election needs
-    /// Redis.
+    /// Impact: The fleet does not launch, drain or replace nodes of this role automatically.
+    /// Running nodes continue to serve video.
+    /// Diagnosis: The usual cause is that [Redis is unavailable](#redis_away), because the
+    /// orchestrator election needs Redis.
     /// $ mtxfleet decisions
     /// Fix: Restore Redis. The nodes then elect an orchestrator automatically.
     NOBODY_LEADS = "nobody_leads", Warning, 10,
@@ -356,37 +399,41 @@ kinds! {
     /// Impact: New nodes are not launched, or failed nodes are not terminated.
     /// Diagnosis: The list of autoscaling decisions shows the cloud provider's error.
     /// $ mtxfleet decisions
-    /// Fix: If the provider refuses requests, correct the [IAM permissions](../ref/cloud.md#iam-permissions) or your
-    /// custom driver command. If the scaling group's maximum size is too low, raise it or lower `max` in the scaling
-    /// policy. If no instance launches, check your quotas and the availability of the instance type. If an instance is
-    /// not terminated, check whether it has termination protection.
+    /// Fix: If the provider refuses requests, correct the [IAM
+    /// permissions](../ref/cloud.md#iam-permissions) or your custom driver command. If the scaling
+    /// group's maximum size is too low, raise it or lower `max` in the scaling policy. If no
+    /// instance launches, check your quotas and the availability of the instance type. If an
+    /// instance is not terminated, check whether it has termination protection.
     CLOUD_FAILS = "cloud_fails", Warning, 30,
         "Cloud requests are failing.",
         "mtxfleet decisions";
-    /// Impact: The agents cannot save the fleet settings in the Kubernetes Secret, so recent changes would be lost if
-    /// all pods were deleted. Video and drains continue.
+    /// Impact: The agents cannot save the fleet settings in the Kubernetes Secret, so recent
+    /// changes would be lost if all pods were deleted. Video and drains continue.
     /// Diagnosis: `mtxfleet status` shows the error. Check that the Kubernetes API server responds.
     /// $ kubectl get --raw /readyz
-    /// Fix: If the error is 403, restore the chart's Role and RoleBinding. If the error is 404, run `helm upgrade` to
-    /// create the Secret again.
+    /// Fix: If the error is 403, restore the chart's Role and RoleBinding. If the error is 404, run
+    /// `helm upgrade` to create the Secret again.
     KUBERNETES_API = "kubernetes_api", Warning, 10,
         "Requests to the Kubernetes API server are failing.",
         "kubectl get --raw /readyz";
-    /// Impact: Drains require `--force`, and autoscaling removes no nodes. Cameras and viewers are not affected.
-    /// Diagnosis: `mtxfleet status` shows the error from Redis. Redis may be down, out of memory or a read-only
-    /// replica, or it may reject the agents' credentials. In this command, replace URL with the value of
-    /// `registry.url`.
+    /// Impact: Drains require `--force`, and autoscaling removes no nodes. Cameras and viewers are
+    /// not affected.
+    /// Diagnosis: `mtxfleet status` shows the error from Redis. Redis may be down, out of memory or
+    /// a read-only replica, or it may reject the agents' credentials. In this command, replace URL
+    /// with the value of `registry.url`.
     /// $ redis-cli -u URL info
-    /// Fix: Restore Redis, or correct `registry.url`. The agents reconnect and rewrite their data automatically.
+    /// Fix: Restore Redis, or correct `registry.url`. The agents reconnect and rewrite their data
+    /// automatically.
     REDIS_AWAY = "redis_away", Warning, 3,
         "Nodes cannot write to Redis.",
         "redis-cli -u URL info, with the value of registry.url as the URL";
     /// Impact: Drains start late, and a role may be left without an orchestrator.
-    /// Diagnosis: Measure the latency of Redis and list its slow commands. Replace URL with the value of
-    /// `registry.url`.
+    /// Diagnosis: Measure the latency of Redis and list its slow commands. Replace URL with the
+    /// value of `registry.url`.
     /// $ redis-cli -u URL --latency
     /// $ redis-cli -u URL slowlog get
-    /// Fix: Stop the client that runs slow commands, or reduce the load on the Redis machine and its network.
+    /// Fix: Stop the client that runs slow commands, or reduce the load on the Redis machine and
+    /// its network.
     REDIS_SLOW = "redis_slow", Warning, 10,
         "Redis is responding slowly.",
         "redis-cli -u URL --latency, with the value of registry.url as the URL";
@@ -394,35 +441,39 @@ kinds! {
     /// Impact: The balancer's clients were disconnected, and new connections to its address fail.
     /// Diagnosis: Check the balancer's machine, its network and its service.
     /// $ systemctl status mtxfleet-lb
-    /// Fix: Start the balancer again. If you removed it permanently, run `mtxfleet forget lb-1` with its name.
-    /// Otherwise, the problem is reported for one day, or until a newly started balancer replaces the missing one.
+    /// Fix: Start the balancer again. If you removed it permanently, run `mtxfleet forget lb-1`
+    /// with its name. Otherwise, the problem is reported for one day, or until a newly started
+    /// balancer replaces the missing one.
     /// $ systemctl start mtxfleet-lb
     BALANCER_DOWN = "balancer_down", Warning, 3,
         "A balancer is down.",
         "on NAME: systemctl status mtxfleet-lb";
-    /// The `mtxfleet balancer` process was stopped. Its helper processes keep serving clients, because they are
-    /// designed to survive restarts.
-    /// Impact: The helper processes are not restarted if they fail, and HAProxy does not learn about new nodes.
+    /// The `mtxfleet balancer` process was stopped. Its helper processes keep serving clients,
+    /// because they are designed to survive restarts.
+    /// Impact: The helper processes are not restarted if they fail, and HAProxy does not learn
+    /// about new nodes.
     /// Diagnosis: Check the service on the balancer's machine.
     /// $ systemctl status mtxfleet-lb
-    /// Fix: Start the service again. To retire the balancer instead, drain it, which makes the helper processes exit.
+    /// Fix: Start the service again. To retire the balancer instead, drain it, which makes the
+    /// helper processes exit.
     /// $ mtxfleet drain NAME --balancer --wait
     BALANCER_STOPPED = "balancer_stopped", Warning, 5,
         "A balancer was stopped, but its helper processes still serve clients.",
         "mtxfleet drain NAME --balancer --wait";
-    /// Impact: The load balancer will not notice when this node is drained, and it may send no clients to the node.
-    /// Diagnosis: On the balancer's machine, check that the service is running. Also check that the balancer can reach
-    /// port 8790 of the node.
+    /// Impact: The load balancer will not notice when this node is drained, and it may send no
+    /// clients to the node.
+    /// Diagnosis: On the balancer's machine, check that the service is running. Also check that the
+    /// balancer can reach port 8790 of the node.
     /// $ systemctl status mtxfleet-lb
-    /// Fix: Start the balancer or open the port. If you removed the balancer permanently, run `mtxfleet forget lb-1`
-    /// with its name. If your load balancer is not HAProxy and therefore never polls the agents, set
-    /// `balancer.addresses`.
+    /// Fix: Start the balancer or open the port. If you removed the balancer permanently, run
+    /// `mtxfleet forget lb-1` with its name. If your load balancer is not HAProxy and therefore
+    /// never polls the agents, set `balancer.addresses`.
     BALANCER_SILENT = "balancer_silent", Warning, 5,
         "A load balancer is not polling a node.",
         "on the balancer: systemctl status mtxfleet-lb mtxfleet-balancer";
     /// The load balancer's own address lies within the `networks` that a user is restricted to.
-    /// Impact: Nodes see the balancer's address for every client behind it, so all of those clients pass the user's
-    /// network restriction.
+    /// Impact: Nodes see the balancer's address for every client behind it, so all of those clients
+    /// pass the user's network restriction.
     /// Diagnosis: Compare the balancer's address with the `networks` of each user.
     /// $ mtxfleet settings show
     /// Fix: Add the balancer to `access.balancers`, and configure it to [pass on client
@@ -432,8 +483,8 @@ kinds! {
         "Clients behind a load balancer can bypass a user's list of allowed networks.",
         "mtxfleet settings edit, to add NAME to access.balancers";
     /// The node's clock differs from the median of the fleet's clocks by more than 10 seconds.
-    /// Impact: The node's events, recordings and logs have wrong timestamps, and the node may reject valid JSON Web
-    /// Tokens.
+    /// Impact: The node's events, recordings and logs have wrong timestamps, and the node may
+    /// reject valid JSON Web Tokens.
     /// Diagnosis: Check whether the machine synchronises its clock.
     /// $ timedatectl status
     /// Fix: Enable NTP on the machine.
@@ -442,30 +493,34 @@ kinds! {
         "A node's clock is wrong.",
         "on NAME: timedatectl set-ntp true";
     /// Impact: Clients that verify the certificate cannot connect after it has expired.
-    /// Diagnosis: `mtxfleet status` names the affected node. Replace FILE with the path of its certificate to see the
-    /// expiry date. A balancer warns about its own certificate [only in its log](tls.md#tls-at-the-balancer).
+    /// Diagnosis: `mtxfleet status` names the affected node. Replace FILE with the path of its
+    /// certificate to see the expiry date. A balancer warns about its own certificate [only in its
+    /// log](tls.md#tls-at-the-balancer).
     /// $ openssl x509 -noout -enddate -in FILE
-    /// Fix: Write the renewed certificate and key to the same files. The node loads them without a restart.
+    /// Fix: Write the renewed certificate and key to the same files. The node loads them without a
+    /// restart.
     CERTIFICATE_EXPIRES = "certificate_expires", Warning, 0,
         "A TLS certificate has expired or expires soon.",
         "on NAME: certbot renew, if you use certbot; otherwise replace the certificate file";
     /// The host sends gossip messages that are encrypted with a different `cluster.key`.
     /// Impact: The host cannot join this fleet. The other nodes are not affected.
-    /// Diagnosis: `mtxfleet status` shows the host's address. If the host is yours, it was probably reinstalled and
-    /// generated a new key. Compare this checksum on both machines.
+    /// Diagnosis: `mtxfleet status` shows the host's address. If the host is yours, it was probably
+    /// reinstalled and generated a new key. Compare this checksum on both machines.
     /// $ sha256sum /etc/mtxfleet/cluster.key
-    /// Fix: If the host is not yours, block its access to UDP port 7946. Otherwise, copy the fleet's `cluster.key` to
-    /// `/etc/mtxfleet` on the reinstalled machine, and restart its agents. A second node on that machine needs a copy
-    /// in `/etc/mtxfleet/distribution`.
+    /// Fix: If the host is not yours, block its access to UDP port 7946. Otherwise, copy the
+    /// fleet's `cluster.key` to `/etc/mtxfleet` on the reinstalled machine, and restart its agents.
+    /// A second node on that machine needs a copy in `/etc/mtxfleet/distribution`.
     OTHER_KEY = "other_key", Warning, 0,
         "A host is using a different cluster key.",
-        "on the reinstalled machine (this one or NAME): scp root@OTHER:/etc/mtxfleet/{cluster.key,*.token} /etc/mtxfleet/ && systemctl restart mtxfleet";
+        "on the reinstalled machine (this one or NAME): scp \
+         root@OTHER:/etc/mtxfleet/{cluster.key,*.token} /etc/mtxfleet/ && systemctl restart \
+         mtxfleet";
     /// A node with a different `cluster.name` has one of this fleet's nodes in its `gossip.seeds`.
     /// Impact: The fleet ignores the node, so the node cannot join.
     /// Diagnosis: Check the cluster name and the seeds on the reported machine.
     /// $ grep -E '^(name|seeds)' /etc/mtxfleet/agent.toml
-    /// Fix: If the node belongs to this fleet, correct its `cluster.name`. Otherwise, correct its `gossip.seeds`. Then
-    /// restart its agent.
+    /// Fix: If the node belongs to this fleet, correct its `cluster.name`. Otherwise, correct its
+    /// `gossip.seeds`. Then restart its agent.
     OTHER_CLUSTER = "other_cluster", Warning, 0,
         "A node from a different cluster is contacting this fleet.",
         "on NAME: grep -A3 cluster /etc/mtxfleet/agent.toml";
@@ -479,7 +534,8 @@ kinds! {
         "Webhook delivery is failing.",
         "mtxfleet settings edit, to correct the url of the [[webhook]] entry";
     /// The agent rejected its new configuration and is still running with the previous one.
-    /// Impact: Your changes are not in effect, and the agent will fail to start at its next restart.
+    /// Impact: Your changes are not in effect, and the agent will fail to start at its next
+    /// restart.
     /// Diagnosis: List the errors with their line numbers.
     /// $ mtxfleet check-config /etc/mtxfleet/agent.toml
     /// Fix: Correct every error, and reload the configuration.
@@ -487,25 +543,26 @@ kinds! {
     CONFIG_REFUSED = "config_refused", Warning, 0,
         "A node's configuration is invalid.",
         "on NAME: mtxfleet check-config /etc/mtxfleet/agent.toml";
-    /// Two changes to [the fleet settings](settings.md) were made at the same time, or on different sides of a network
-    /// partition.
+    /// Two changes to [the fleet settings](settings.md) were made at the same time, or on different
+    /// sides of a network partition.
     /// Impact: Only one of the two changes took effect.
-    /// Diagnosis: `mtxfleet status` shows the version number of the discarded change. Print that version, which is 7 in
-    /// this example.
+    /// Diagnosis: `mtxfleet status` shows the version number of the discarded change. Print that
+    /// version, which is 7 in this example.
     /// $ mtxfleet settings show 7
-    /// Fix: To apply the discarded change, restore its version with `mtxfleet settings restore 7`. To keep the current
-    /// settings and clear the warning, run `mtxfleet settings discard-lost`.
+    /// Fix: To apply the discarded change, restore its version with `mtxfleet settings restore 7`.
+    /// To keep the current settings and clear the warning, run `mtxfleet settings discard-lost`.
     SETTINGS_LOST = "settings_lost", Warning, 0,
         "A change to the fleet settings was lost, because it conflicted with another change.",
         "mtxfleet settings restore NAME, to apply the settings change that was lost";
-    /// No running node has the fleet settings. This happens when every node has lost its `node.state_dir`.
-    /// Impact: The fleet has none of its users or pulled cameras. A fleet that required authentication rejects all
-    /// clients.
+    /// No running node has the fleet settings. This happens when every node has lost its
+    /// `node.state_dir`.
+    /// Impact: The fleet has none of its users or pulled cameras. A fleet that required
+    /// authentication rejects all clients.
     /// Diagnosis: Check whether a node that still has the settings is down.
     /// $ mtxfleet status
-    /// Fix: Start that node, if there is one. If Redis or the archive has a copy, the nodes load it as soon as they can
-    /// reach it. Otherwise restore a backup with `mtxfleet restore FILE`. For a new fleet, or to start over, run
-    /// `mtxfleet import` or `mtxfleet user add`.
+    /// Fix: Start that node, if there is one. If Redis or the archive has a copy, the nodes load it
+    /// as soon as they can reach it. Otherwise restore a backup with `mtxfleet restore FILE`. For a
+    /// new fleet, or to start over, run `mtxfleet import` or `mtxfleet user add`.
     SETTINGS_MISSING = "settings_missing", Critical, 5,
         "The fleet has no settings, so its users and cameras are missing.",
         "mtxfleet restore FILE, with the latest backup";
@@ -513,26 +570,31 @@ kinds! {
     /// Impact: If every machine were lost now, recent changes to the settings would be lost too.
     /// Diagnosis: The health summary names the store and shows the error.
     /// $ mtxfleet status
-    /// Fix: Make the store reachable and writable again. Until then, keep a file from `mtxfleet backup FILE`.
+    /// Fix: Make the store reachable and writable again. Until then, keep a file from
+    /// `mtxfleet backup FILE`.
     SETTINGS_COPY_FAILS = "settings_copy_fails", Warning, 300,
         "The fleet settings cannot be copied to Redis or the archive.",
         "mtxfleet backup FILE, to keep your own copy of the settings until the error is fixed";
-    /// A user, camera or key is defined both in the declared settings (`settings.file` or the Helm values) and through
-    /// an `mtxfleet` command.
+    /// A user, camera or key is defined both in the declared settings (`settings.file` or the Helm
+    /// values) and through an `mtxfleet` command.
     /// Impact: The declared value is in effect, and the value from the command is ignored.
-    /// Diagnosis: `mtxfleet status` names the conflicting entries. The history shows who ran the command.
+    /// Diagnosis: `mtxfleet status` names the conflicting entries. The history shows who ran the
+    /// command.
     /// $ mtxfleet settings history
-    /// Fix: To keep the declared value, delete the other one with `mtxfleet user remove`, `mtxfleet camera remove` or
-    /// `mtxfleet settings edit`. To use the value from the command, remove the entry from the declared settings.
+    /// Fix: To keep the declared value, delete the other one with `mtxfleet user remove`,
+    /// `mtxfleet camera remove` or `mtxfleet settings edit`. To use the value from the command,
+    /// remove the entry from the declared settings.
     SETTINGS_CONFLICT = "settings_conflict", Warning, 0,
-        "A change made with an mtxfleet command has no effect, because settings.file or the Helm values override it.",
+        "A change made with an mtxfleet command has no effect, because settings.file or the \
+         Helm values override it.",
         "mtxfleet settings history, to see who made the change";
-    /// Impact: Any client that can reach the node can watch every stream, publish a stream, or replace a camera's
-    /// stream.
-    /// Diagnosis: Check which users exist, and [create one for each camera and viewer](users.md#add-a-user).
+    /// Impact: Any client that can reach the node can watch every stream, publish a stream, or
+    /// replace a camera's stream.
+    /// Diagnosis: Check which users exist, and [create one for each camera and
+    /// viewer](users.md#add-a-user).
     /// $ mtxfleet user list
-    /// Fix: Require authentication on all nodes. The command first lists the clients that are connected without
-    /// credentials.
+    /// Fix: Require authentication on all nodes. The command first lists the clients that are
+    /// connected without credentials.
     /// $ mtxfleet require-auth
     OPEN_TO_ALL = "open_to_all", Warning, 0,
         "Anyone can publish without authentication.",
@@ -545,24 +607,27 @@ kinds! {
     /// $ mtxfleet user add new-camera --publish NAME
     NO_LOGIN = "no_login", Warning, 0,
         "A client is still connected without credentials.",
-        "mtxfleet user add new-camera --publish NAME, to create a user for the camera and print its URL";
+        "mtxfleet user add new-camera --publish NAME, to create a user for the camera and print \
+         its URL";
     /// A camera, recorder or worker keeps connecting with wrong or missing credentials.
     /// Impact: The client cannot publish or watch.
-    /// Diagnosis: Compare the client's user name and stream with the permissions of the users. Unless you use an
-    /// [authentication server](users.md#external-authentication), this problem is not reported for viewers that connect
-    /// directly to a node, or for new cameras that connect directly without credentials.
+    /// Diagnosis: Compare the client's user name and stream with the permissions of the users.
+    /// Unless you use an [authentication server](users.md#external-authentication), this problem is
+    /// not reported for viewers that connect directly to a node, or for new cameras that connect
+    /// directly without credentials.
     /// $ mtxfleet user list
     /// Fix: Correct the credentials in the client. If the password is lost, generate a new one.
     /// $ mtxfleet user password NAME
     LOGIN_REFUSED = "login_refused", Warning, 0,
         "A client is repeatedly failing authentication.",
         "mtxfleet user list, to check the users and their permissions";
-    /// Impact: This node uses the values in its own `agent.toml`, and ignores changes to the same keys in the fleet
-    /// settings.
+    /// Impact: This node uses the values in its own `agent.toml`, and ignores changes to the same
+    /// keys in the fleet settings.
     /// Diagnosis: The status output lists the overridden keys.
     /// $ mtxfleet status
-    /// Fix: If the override is not intended, remove the keys from `agent.toml` and run `mtxfleet reload`. To move the
-    /// values into the fleet settings instead, run this command on the node.
+    /// Fix: If the override is not intended, remove the keys from `agent.toml` and run
+    /// `mtxfleet reload`. To move the values into the fleet settings instead, run this command on
+    /// the node.
     /// $ mtxfleet settings adopt
     SETTINGS_DIFFER = "settings_differ", Note, 0,
         "A node's configuration overrides some fleet settings.",
@@ -575,18 +640,20 @@ kinds! {
     RESTART_NEEDED = "restart_needed", Warning, 30,
         "An agent must be restarted to apply changed settings.",
         "on NAME: systemctl restart mtxfleet";
-    /// The node is in [relay mode](drain.md#redirect-or-relay-mode), but its relay process cannot start or is not
-    /// responding.
-    /// Impact: MediaMTX pulls new streams directly from their owners. Viewers of those streams on this node are
-    /// disconnected when an ingestion node is drained.
+    /// The node is in [relay mode](drain.md#redirect-or-relay-mode), but its relay process cannot
+    /// start or is not responding.
+    /// Impact: MediaMTX pulls new streams directly from their owners. Viewers of those streams on
+    /// this node are disconnected when an ingestion node is drained.
     /// Diagnosis: The status output gives the reason. The relay writes to the agent's log.
     /// $ journalctl --unit mtxfleet --since -10min
-    /// Fix: Remove the cause, such as a full or read-only `node.state_dir`. The agent keeps trying to start the relay.
+    /// Fix: Remove the cause, such as a full or read-only `node.state_dir`. The agent keeps trying
+    /// to start the relay.
     RELAY_UNAVAILABLE = "relay_unavailable", Warning, 10,
-        "The process that pulls streams to a distribution node (mtxfleet node-relay) is not running.",
+        "The process that pulls streams to a distribution node (mtxfleet node-relay) is not \
+         running.",
         "on NAME: journalctl --unit mtxfleet --since -10min";
-    /// Impact: If only some camera entries are invalid, the valid entries are in effect. If the inventory cannot be
-    /// read at all, the previous inventory stays in effect.
+    /// Impact: If only some camera entries are invalid, the valid entries are in effect. If the
+    /// inventory cannot be read at all, the previous inventory stays in effect.
     /// Diagnosis: List the errors on the affected node.
     /// $ mtxfleet check-config /etc/mtxfleet/agent.toml
     /// Fix: Correct the inventory. The agent reads it again automatically.
@@ -594,36 +661,42 @@ kinds! {
         "The camera inventory could not be fully applied.",
         "on NAME: mtxfleet check-config /etc/mtxfleet/agent.toml";
     /// Impact: A camera may be pulled by two nodes, or by no node.
-    /// Diagnosis: Compare the checksum of the inventory file (`cameras.file`) on all ingestion nodes.
+    /// Diagnosis: Compare the checksum of the inventory file (`cameras.file`) on all ingestion
+    /// nodes.
     /// $ sha256sum /etc/mtxfleet/cameras.toml
-    /// Fix: Copy the same file to all ingestion nodes. To avoid the problem, keep the cameras in the fleet settings or
-    /// [in Redis](../ref/cameras.md#inventory-in-redis).
+    /// Fix: Copy the same file to all ingestion nodes. To avoid the problem, keep the cameras in
+    /// the fleet settings or [in Redis](../ref/cameras.md#inventory-in-redis).
     INVENTORIES_DIFFER = "inventories_differ", Warning, 30,
         "Nodes have different camera inventories.",
-        "on the node with the correct inventory: scp /etc/mtxfleet/cameras.toml root@NAME:/etc/mtxfleet/";
-    /// MediaMTX is older than 1.20.1, has settings that do not work in a fleet, or has changes that wait until no
-    /// client is connected.
-    /// Impact: Pending changes are not in effect. Unsupported settings can interrupt streams or prevent drains.
+        "on the node with the correct inventory: scp /etc/mtxfleet/cameras.toml \
+         root@NAME:/etc/mtxfleet/";
+    /// MediaMTX is older than 1.20.1, has settings that do not work in a fleet, or has changes that
+    /// wait until no client is connected.
+    /// Impact: Pending changes are not in effect. Unsupported settings can interrupt streams or
+    /// prevent drains.
     /// Diagnosis: The status output says what to change.
     /// $ mtxfleet status
-    /// Fix: [Upgrade MediaMTX](upgrade.md#upgrade-mediamtx) or correct the reported setting. To apply pending changes,
-    /// run this command, which drains each affected node in turn.
+    /// Fix: [Upgrade MediaMTX](upgrade.md#upgrade-mediamtx) or correct the reported setting. To
+    /// apply pending changes, run this command, which drains each affected node in turn.
     /// $ mtxfleet apply
     MEDIAMTX_SETTINGS = "mediamtx_settings", Warning, 0,
         "MediaMTX's configuration needs attention.",
         "mtxfleet apply, if NAME has pending settings";
-    /// You have set a recording retention but no archive, so these nodes hold the only copy of some recordings.
-    /// Impact: Autoscaling neither drains nor replaces these nodes while they are running, and `mtxfleet renew`
-    /// requires `--force`.
+    /// You have set a recording retention but no archive, so these nodes hold the only copy of some
+    /// recordings.
+    /// Impact: Autoscaling neither drains nor replaces these nodes while they are running, and
+    /// `mtxfleet renew` requires `--force`.
     /// Diagnosis: The status output shows which streams each node has recorded.
     /// $ mtxfleet status
     /// Fix: If you want autoscaling to remove these nodes, configure an
     /// [archive](../connect/recordings.md#archive-to-object-storage) on every node.
     RECORDINGS_PIN_NODE = "recordings_pin_node", Note, 0,
         "Autoscaling does not remove ingestion nodes, because their recordings are not archived.",
-        "on NAME: mtxfleet reload, after you have added an [archive] section to /etc/mtxfleet/agent.toml";
+        "on NAME: mtxfleet reload, after you have added an [archive] section to \
+         /etc/mtxfleet/agent.toml";
     /// The node runs a MediaMTX version that this release of mtxfleet has not been tested with.
-    /// Impact: The node will probably work, but a change in the MediaMTX API or configuration could break drains.
+    /// Impact: The node will probably work, but a change in the MediaMTX API or configuration could
+    /// break drains.
     /// Diagnosis: Test a drain of this node before you upgrade MediaMTX on the other nodes.
     /// $ mtxfleet drain NODE --keep --wait
     /// $ mtxfleet undrain NODE
@@ -632,7 +705,8 @@ kinds! {
         "MediaMTX is newer than the tested versions.",
         "mtxfleet drain NAME --keep --wait, to test a drain with this MediaMTX version";
     /// An operator ran `mtxfleet pause`.
-    /// Impact: The orchestrator still records its decisions, but does not launch, drain or replace nodes.
+    /// Impact: The orchestrator still records its decisions, but does not launch, drain or replace
+    /// nodes.
     /// Diagnosis: The list of decisions shows what the orchestrator would do.
     /// $ mtxfleet decisions
     /// Fix: Resume autoscaling for the role, which is `distribution` in this example.

@@ -1,5 +1,6 @@
-//! Detects the problems that only this node can see, and adds them to its gossiped load report. They concern its
-//! adapters, load balancers, MediaMTX configuration and workers, and the cloud if this node is the orchestrator.
+//! Detects the problems that only this node can see, and adds them to its gossiped load report.
+//! They concern its adapters, load balancers, MediaMTX configuration and workers, and the cloud if
+//! this node is the orchestrator.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -7,8 +8,8 @@ use std::time::Duration;
 
 use mtxfleet_leader::{Member, Note};
 use mtxfleet_wire::{
-    DrainView, HealthFault, HealthReport, LegEnd, LegOutcome, Mono, NodeState, Phase, ProblemReport, Role,
-    ServerHealth, StreamName, WorkerId,
+    DrainView, HealthFault, HealthReport, LegEnd, LegOutcome, Mono, NodeState, Phase,
+    ProblemReport, Role, ServerHealth, StreamName, WorkerId,
 };
 
 use super::{ProblemTracker, kinds, names};
@@ -20,15 +21,17 @@ use crate::server::sample::AnonymousAccess;
 use crate::server::version::{Support, Version};
 use crate::tracking::present_since;
 
-/// If a worker did not acknowledge a drain notice, it is reported as a problem for this long after the drain. A time
-/// limit is needed because only the next drain shows whether the worker was fixed.
+/// If a worker did not acknowledge a drain notice, it is reported as a problem for this long after
+/// the drain. A time limit is needed because only the next drain shows whether the worker was
+/// fixed.
 const UNRESPONSIVE_REPORTED_FOR: Duration = Duration::from_secs(3_600);
 
-/// The maximum length of a problem's explanation, which may quote external text such as a cloud error. An oversized
-/// report would not be gossiped.
+/// The maximum length of a problem's explanation, which may quote external text such as a cloud
+/// error. An oversized report would not be gossiped.
 const MAX_REASON_BYTES: usize = 400;
 
-/// What this node's configuration implies about its environment. Deviations are reported as problems.
+/// What this node's configuration implies about its environment. Deviations are reported as
+/// problems.
 #[derive(Debug, Clone, Copy)]
 pub struct Expected {
     /// The address at which a distribution node's MediaMTX must request streams.
@@ -37,8 +40,8 @@ pub struct Expected {
     pub others: bool,
     /// Whether any of the seeds is on another machine.
     pub elsewhere: bool,
-    /// What the `[access]` settings allow a client to do without credentials. `None` if the configuration has no such
-    /// section.
+    /// What the `[access]` settings allow a client to do without credentials. `None` if the
+    /// configuration has no such section.
     pub open: Option<AnonymousAccess>,
     /// Whether the agent writes MediaMTX's configuration file.
     pub writes_file: bool,
@@ -47,8 +50,8 @@ pub struct Expected {
 }
 
 impl ProblemTracker {
-    /// Collects this node's own problems for the next load report. `archive_fails` is the archive's upload error, if
-    /// any.
+    /// Collects this node's own problems for the next load report. `archive_fails` is the archive's
+    /// upload error, if any.
     pub(crate) fn find_own(
         &mut self,
         view: View<'_>,
@@ -56,59 +59,107 @@ impl ProblemTracker {
         balancers: &Balancers,
         archive_fails: Option<&str>,
     ) {
-        let (me, now) = (&view.settings.id, view.now.mono);
+        let me = &view.settings.id;
+        let now = view.now.mono;
         self.is_last = is_last(view, self.is_last);
-        self.silent_paths = silent_paths(view, &self.silent_paths, |stream| of.cameras.manages(stream));
+        self.silent_paths = silent_paths(view, &self.silent_paths, |stream| {
+            of.cameras.manages(stream)
+        });
+
         let has_no_peers = view.fleet.others().next().is_none();
-        let is_isolated = if has_no_peers { view.settings.expected.others && !self.is_last } else { view.is_cut_off() };
+        let is_isolated = if has_no_peers {
+            view.settings.expected.others && !self.is_last
+        } else {
+            view.is_cut_off()
+        };
         let mut found = Vec::from_iter(is_isolated.then(|| kinds::HEARS_NOBODY.found(me, "")));
+
         // If two reports have the same kind and subject, the first one is used.
         found.extend(balancers.problems(now));
         let silent = balancers.missing(view);
         if !silent.is_empty() {
-            found.push(kinds::BALANCER_SILENT.found(me, format!("no polls from {}", silent.join(", "))));
+            found.push(
+                kinds::BALANCER_SILENT.found(me, format!("no polls from {}", silent.join(", "))),
+            );
         }
+
         found.extend(names::misdirected(view, &self.names));
         found.extend(names::hiding_clients(view, &self.names));
         found.extend(self.diagnostics.iter().cloned());
         found.extend(names::unpolled(view, &self.names));
-        // Report a node that has seeds on other machines but has seen only nodes on its own machine. A node that knows
-        // no peers at all reports the problem `hears_nobody` instead.
-        let is_apart = view.settings.expected.elsewhere && !of.health.probing.has_seen_other_host && !has_no_peers;
+
+        // Report a node that has seeds on other machines but has seen only nodes on its own
+        // machine. A node that knows no peers at all reports the problem `hears_nobody` instead.
+        let is_apart = view.settings.expected.elsewhere
+            && !of.health.probing.has_seen_other_host
+            && !has_no_peers;
         found.extend(is_apart.then(|| kinds::SEEDS_SILENT.found(me, "")));
         found.extend(archive_fails.map(|why| kinds::ARCHIVE_FAILS.found(me, why)));
         found.extend(disk(view, &of.health.report));
-        found.extend(view.server.disk_shortage(view.settings).map(|why| kinds::RETENTION_TOO_LONG.found(me, why)));
-        let untested = Version::parse(&view.server.own_file.version).filter(|it| it.support() == Support::Untested);
-        found.extend(untested.and_then(Version::problem).map(|why| kinds::MEDIAMTX_UNTESTED.found(me, why)));
-        found
-            .extend(of.sizing.cloud.iter().filter_map(|cloud| refused_by_cloud(view.role(), cloud.growing.notes(now))));
+        found.extend(
+            view.server
+                .disk_shortage(view.settings)
+                .map(|why| kinds::RETENTION_TOO_LONG.found(me, why)),
+        );
+
+        let untested = Version::parse(&view.server.own_file.version)
+            .filter(|it| it.support() == Support::Untested);
+        found.extend(
+            untested
+                .and_then(Version::problem)
+                .map(|why| kinds::MEDIAMTX_UNTESTED.found(me, why)),
+        );
+        found.extend(
+            of.sizing
+                .cloud
+                .iter()
+                .filter_map(|cloud| refused_by_cloud(view.role(), cloud.growing.notes(now))),
+        );
         found.extend(silent_path_reports(view, &self.silent_paths));
+
         let is_there = |name: &str| {
             let mut streams = view.fleet.everyone().flat_map(Member::streams);
             streams.any(|stream| stream.owned && stream.ready && stream.name.as_str() == name)
         };
         found.extend(view.server.refused.reports(me, is_there));
+
         let cameras_publish = of.health.availability.knows_publishers();
         found.extend(other_file(view, cameras_publish).map(|why| kinds::OTHER_FILE.found(me, why)));
         let drain = of.drain.view(now);
-        let unresponsive_workers = drain.iter().flat_map(|drain| unresponsive_workers(drain, view));
-        found.extend(unresponsive_workers.map(|worker| kinds::WORKER_DEAF.found(worker, format!("connected to {me}"))));
+        let unresponsive_workers = drain
+            .iter()
+            .flat_map(|drain| unresponsive_workers(drain, view));
+        found.extend(
+            unresponsive_workers
+                .map(|worker| kinds::WORKER_DEAF.found(worker, format!("connected to {me}"))),
+        );
+
         // Sort by severity, so that truncation drops the least severe problems.
-        found.sort_by_key(|report| std::cmp::Reverse(kinds::Kind::of(&report.problem).map(|kind| kind.severity)));
+        found.sort_by_key(|report| {
+            std::cmp::Reverse(kinds::Kind::of(&report.problem).map(|kind| kind.severity))
+        });
         found.truncate(ProblemReport::MAX_PER_NODE);
+
         for ProblemReport { subject, .. } in &mut found {
-            subject.why.truncate(subject.why.floor_char_boundary(MAX_REASON_BYTES));
+            subject
+                .why
+                .truncate(subject.why.floor_char_boundary(MAX_REASON_BYTES));
         }
         self.own = found;
     }
 }
 
-/// Reports a full disk with its directory and free space. Other nodes know only that the disk check failed.
+/// Reports a full disk with its directory and free space. Other nodes know only that the disk check
+/// failed.
 fn disk(view: View<'_>, health: &HealthReport) -> Option<ProblemReport> {
-    let is_reported = view.state != NodeState::Offline && health.faults.contains(&HealthFault::Disk);
+    let is_reported =
+        view.state != NodeState::Offline && health.faults.contains(&HealthFault::Disk);
     let why = view.full_disk().filter(|_| is_reported)?;
-    let asks = if health.needs_replacement { "; the node has asked for its machine to be replaced" } else { "" };
+    let asks = if health.needs_replacement {
+        "; the node has asked for its machine to be replaced"
+    } else {
+        ""
+    };
     Some(kinds::DISK_FULL.found(&view.settings.id, why + asks))
 }
 
@@ -117,17 +168,21 @@ fn refused_by_cloud(role: Role, notes: Vec<Note>) -> Option<ProblemReport> {
     let is_of_cloud = |note: &Note| {
         matches!(
             note,
-            Note::CloudFailed(_) | Note::GroupAtMax { .. } | Note::LaunchesNone { .. } | Note::NotTerminated { .. }
+            Note::CloudFailed(_)
+                | Note::GroupAtMax { .. }
+                | Note::LaunchesNone { .. }
+                | Note::NotTerminated { .. }
         )
     };
     let notes = notes.into_iter().filter(is_of_cloud);
     kinds::CLOUD_FAILS.found_for(role, notes.map(|note| note.to_string()))
 }
 
-/// Returns the cameras in MediaMTX's own configuration file that no node delivers, with the time at which each stopped.
+/// Returns the cameras in MediaMTX's own configuration file that no node delivers, with the time at
+/// which each stopped.
 ///
-/// Cameras for which `manages` returns true are in the fleet's inventory, and the `cameras` module reports them
-/// instead.
+/// Cameras for which `manages` returns true are in the fleet's inventory, and the `cameras` module
+/// reports them instead.
 fn silent_paths(
     view: View<'_>,
     before: &BTreeMap<StreamName, Mono>,
@@ -140,40 +195,68 @@ fn silent_paths(
         let mut others = view.fleet.others().flat_map(Member::streams);
         others.any(|report| report.owned && report.flowing && report.name == *stream)
     };
-    let silent = view.server.paths.iter().filter(|path| path.is_pulled() && !path.available);
+    let silent = view
+        .server
+        .paths
+        .iter()
+        .filter(|path| path.is_pulled() && !path.available);
     let silent = silent.filter(|path| !view.server.is_on_demand(&path.name));
     let silent = silent.filter_map(|path| StreamName::new(path.name.as_str()).ok());
-    present_since(before, view.now.mono, silent.filter(|stream| !manages(stream) && !delivers(stream)))
+
+    present_since(
+        before,
+        view.now.mono,
+        silent.filter(|stream| !manages(stream) && !delivers(stream)),
+    )
 }
 
-/// Reports the cameras in MediaMTX's own configuration file that send no data. They may use only half of the problem
-/// entries in the load report, to leave room for other problems.
-fn silent_path_reports(view: View<'_>, silent: &BTreeMap<StreamName, Mono>) -> impl Iterator<Item = ProblemReport> {
-    let lasts = silent.iter().filter(move |(_, since)| view.now.mono.since(**since) >= UNREACHABLE_AFTER);
+/// Reports the cameras in MediaMTX's own configuration file that send no data. They may use only
+/// half of the problem entries in the load report, to leave room for other problems.
+fn silent_path_reports(
+    view: View<'_>,
+    silent: &BTreeMap<StreamName, Mono>,
+) -> impl Iterator<Item = ProblemReport> {
+    let lasts = silent
+        .iter()
+        .filter(move |(_, since)| view.now.mono.since(**since) >= UNREACHABLE_AFTER);
     let unit = match view.settings.facts.unit.as_str() {
         "" => "mediamtx".to_owned(),
         unit => format!("mediamtx@{unit}"),
     };
     let reason = match view.settings.supervisor {
-        super::Supervisor::Systemd => format!("run `journalctl -u {unit}` on that node for the reason"),
+        super::Supervisor::Systemd => {
+            format!("run `journalctl -u {unit}` on that node for the reason")
+        }
         _ => "see the log of that node's mediamtx container for the reason".to_owned(),
     };
-    let why = format!("defined in mediamtx.yml on {node}; {reason}", node = view.settings.id);
-    lasts.take(ProblemReport::MAX_PER_NODE / 2).map(move |(stream, _)| kinds::CAMERA_SILENT.found(stream, why.as_str()))
+    let why = format!(
+        "defined in mediamtx.yml on {node}; {reason}",
+        node = view.settings.id
+    );
+
+    lasts
+        .take(ProblemReport::MAX_PER_NODE / 2)
+        .map(move |(stream, _)| kinds::CAMERA_SILENT.found(stream, why.as_str()))
 }
 
-/// Returns the evidence that a running MediaMTX uses the wrong configuration file. `cameras_publish` means that the
-/// fleet has publishing cameras.
+/// Returns the evidence that a running MediaMTX uses the wrong configuration file.
+/// `cameras_publish` means that the fleet has publishing cameras.
 fn other_file(view: View<'_>, cameras_publish: bool) -> Option<String> {
     if view.server.health != ServerHealth::Up {
         return None;
     }
     let is_foreign = view.settings.expected.writes_file && view.server.own_file.lacks_fleet;
-    let missing_user = is_foreign.then(|| "MediaMTX lacks the user account that mtxfleet uses internally".to_owned());
+    let missing_user = is_foreign
+        .then(|| "MediaMTX lacks the user account that mtxfleet uses internally".to_owned());
+
     // A pending change of `authMethod` is reported as a pending setting, with its own remedy.
     let unexpected_anonymous_access =
         unexpected_anonymous_access(view).filter(|_| !view.server.waits_for("authMethod"));
-    let signals = [unexpected_anonymous_access, missing_path(view, cameras_publish), missing_user];
+    let signals = [
+        unexpected_anonymous_access,
+        missing_path(view, cameras_publish),
+        missing_user,
+    ];
     let signals: Vec<String> = signals.into_iter().flatten().collect();
     (!signals.is_empty()).then(|| signals.join("; "))
 }
@@ -187,7 +270,10 @@ fn unexpected_anonymous_access(view: View<'_>) -> Option<String> {
         (false, true) => "read",
         (true, true) => "publish and read",
     };
-    Some(format!("MediaMTX lets anyone {does} without credentials, although the [access] settings forbid that"))
+    Some(format!(
+        "MediaMTX lets anyone {does} without credentials, although the [access] settings forbid \
+         that"
+    ))
 }
 
 /// Describes the path that MediaMTX's configuration lacks for this node's role, if any.
@@ -196,18 +282,20 @@ fn missing_path(view: View<'_>, cameras_publish: bool) -> Option<String> {
     let resolver = view.settings.expected.resolver;
     match view.role() {
         Role::Distribution if !takes.resolver_ports.contains(&resolver.port()) => Some(format!(
-            "no path in mediamtx.yml has the agent's RTSP address {resolver} as its source, so MediaMTX cannot ask \
-             the agent for the fleet's streams"
+            "no path in mediamtx.yml has the agent's RTSP address {resolver} as its source, so \
+             MediaMTX cannot ask the agent for the fleet's streams"
         )),
-        Role::Ingestion if !takes.publishers && (cameras_publish || view.settings.cameras.is_none()) => {
+        Role::Ingestion
+            if !takes.publishers && (cameras_publish || view.settings.cameras.is_none()) =>
+        {
             Some("no path in mediamtx.yml accepts publishing cameras".to_owned())
         }
         Role::Distribution | Role::Ingestion => None,
     }
 }
 
-/// Whether all other nodes have left service. Once gossip has forgotten those nodes, this returns the previous result,
-/// `before`.
+/// Whether all other nodes have left service. Once gossip has forgotten those nodes, this returns
+/// the previous result, `before`.
 fn is_last(view: View<'_>, before: bool) -> bool {
     let mut others = view.fleet.others().peekable();
     if others.peek().is_none() {
@@ -222,15 +310,29 @@ pub fn host(address: &str) -> &str {
     address.rsplit_once(':').map_or(address, |(host, _)| host)
 }
 
-/// Returns the workers that did not acknowledge the drain notice although they had the whole first phase to do so.
+/// Returns the workers that did not acknowledge the drain notice although they had the whole first
+/// phase to do so.
 fn unresponsive_workers<'a>(drain: &'a DrainView, view: View<'_>) -> BTreeSet<&'a WorkerId> {
-    // A finished drain that lists only one phase was cancelled during phase 1, so its workers may not have had time to
-    // acknowledge.
-    let had_time = drain.phase.map_or(drain.phases.len() > 1, |phase| phase > Phase::PreNotification);
-    let is_of_now =
-        drain.record.as_ref().is_none_or(|record| view.now.wall.since(record.ended) < UNRESPONSIVE_REPORTED_FOR);
-    let stayed = |leg: &&LegOutcome| matches!(leg.how, LegEnd::Here | LegEnd::Disconnected) && !leg.acknowledged;
-    drain.legs.iter().filter(|_| had_time && is_of_now).filter(stayed).map(|leg| &leg.worker).collect()
+    // A finished drain that lists only one phase was cancelled during phase 1, so its workers may
+    // not have had time to acknowledge.
+    let had_time = drain.phase.map_or(drain.phases.len() > 1, |phase| {
+        phase > Phase::PreNotification
+    });
+    let is_of_now = drain
+        .record
+        .as_ref()
+        .is_none_or(|record| view.now.wall.since(record.ended) < UNRESPONSIVE_REPORTED_FOR);
+    let stayed = |leg: &&LegOutcome| {
+        matches!(leg.how, LegEnd::Here | LegEnd::Disconnected) && !leg.acknowledged
+    };
+
+    drain
+        .legs
+        .iter()
+        .filter(|_| had_time && is_of_now)
+        .filter(stayed)
+        .map(|leg| &leg.worker)
+        .collect()
 }
 
 #[cfg(test)]
@@ -246,14 +348,25 @@ mod tests {
     use crate::tests::{World, peer, stream};
 
     /// Runs `see` once per second, then returns the subjects of `problem`.
-    fn reported(world: &mut World, problem: &kinds::Kind, seconds: u64, see: &dyn Fn(&mut World)) -> Vec<String> {
+    fn reported(
+        world: &mut World,
+        problem: &kinds::Kind,
+        seconds: u64,
+        see: &dyn Fn(&mut World),
+    ) -> Vec<String> {
         for _ in 0..seconds {
             see(world.after(1_000));
             world.apply(Event::Tick);
         }
-        let problems = world.node.health_view(world.now, "main").problems.into_iter();
-        let reported =
-            problems.filter(|reported| reported.problem == problem.id).flat_map(|reported| reported.concerns);
+
+        let problems = world
+            .node
+            .health_view(world.now, "main")
+            .problems
+            .into_iter();
+        let reported = problems
+            .filter(|reported| reported.problem == problem.id)
+            .flat_map(|reported| reported.concerns);
         reported.map(|subject| subject.to_string()).collect()
     }
 
@@ -265,22 +378,55 @@ mod tests {
             source: "rtspSource".to_owned(),
             ..PathSample::default()
         };
-        let own_file = Arc::new(OwnFile { on_demand: vec!["seldom".to_owned()], ..OwnFile::default() });
+        let own_file = Arc::new(OwnFile {
+            on_demand: vec!["seldom".to_owned()],
+            ..OwnFile::default()
+        });
         let see = |world: &mut World| {
-            let elsewhere = Peer { streams: [stream("twice", true, &[])].into(), ..peer("b", Role::Ingestion) };
+            let elsewhere = Peer {
+                streams: [stream("twice", true, &[])].into(),
+                ..peer("b", Role::Ingestion)
+            };
             world.apply(Event::Peers(vec![elsewhere]));
-            let paths = vec![path("dead", false), path("seldom", false), path("twice", false), path("well", true)];
-            let (at, own_file) = (world.now.mono, Arc::clone(&own_file));
-            world.apply(Event::Server(Ok(ServerSample { at, paths, own_file, ..ServerSample::default() })));
+
+            let paths = vec![
+                path("dead", false),
+                path("seldom", false),
+                path("twice", false),
+                path("well", true),
+            ];
+            let at = world.now.mono;
+            let own_file = Arc::clone(&own_file);
+            world.apply(Event::Server(Ok(ServerSample {
+                at,
+                paths,
+                own_file,
+                ..ServerSample::default()
+            })));
         };
+
         let mut world = World::serving(Role::Ingestion);
-        assert_eq!(reported(&mut world, &kinds::CAMERA_SILENT, 12, &see), [] as [&str; 0]);
+        assert_eq!(
+            reported(&mut world, &kinds::CAMERA_SILENT, 12, &see),
+            [] as [&str; 0]
+        );
+
         let dead = |unit| {
-            format!("dead (defined in mediamtx.yml on me; run `journalctl -u {unit}` on that node for the reason)")
+            format!(
+                "dead (defined in mediamtx.yml on me; run `journalctl -u {unit}` on that node \
+                 for the reason)"
+            )
         };
-        assert_eq!(reported(&mut world, &kinds::CAMERA_SILENT, 5, &see), [dead("mediamtx")]);
+        assert_eq!(
+            reported(&mut world, &kinds::CAMERA_SILENT, 5, &see),
+            [dead("mediamtx")]
+        );
+
         world.node.settings.facts.unit = "second".to_owned();
-        assert_eq!(reported(&mut world, &kinds::CAMERA_SILENT, 3, &see), [dead("mediamtx@second")]);
+        assert_eq!(
+            reported(&mut world, &kinds::CAMERA_SILENT, 3, &see),
+            [dead("mediamtx@second")]
+        );
     }
 
     #[test]
@@ -289,22 +435,38 @@ mod tests {
         world.node.settings.min_disk_free = 5 << 30;
         let disk_free = Some(1 << 30);
         let see = |world: &mut World| {
-            drop(world.apply(Event::Machine(MachineSample { disk_free, ..MachineSample::default() })));
+            drop(world.apply(Event::Machine(MachineSample {
+                disk_free,
+                ..MachineSample::default()
+            })));
         };
         let found = reported(&mut world, &kinds::DISK_FULL, 60, &see);
-        assert_eq!(found, ["me (1.0 GiB free at /recordings, 5.0 GiB required)"]);
+        assert_eq!(
+            found,
+            ["me (1.0 GiB free at /recordings, 5.0 GiB required)"]
+        );
     }
 
     #[test]
     fn archive_error_is_reported_and_truncated() {
         let why = "s3:PutObject: the storage answers 403 ".to_owned() + &"\u{e4}".repeat(60_000);
         let sees = |why: Option<&String>| {
-            let archived = Archived { left: 1, why: why.cloned(), ..Archived::default() };
+            let archived = Archived {
+                left: 1,
+                why: why.cloned(),
+                ..Archived::default()
+            };
             move |world: &mut World| drop(world.apply(Event::Archived(archived.clone())))
         };
         let mut world = World::serving(Role::Ingestion);
         let found = reported(&mut world, &kinds::ARCHIVE_FAILS, 40, &sees(Some(&why)));
-        assert!(found[0].starts_with("me (s3:PutObject: ") && found[0].len() < 2 * MAX_REASON_BYTES, "{found:?}");
-        assert_eq!(reported(&mut world, &kinds::ARCHIVE_FAILS, 10, &sees(None)), [] as [&str; 0]);
+        assert!(
+            found[0].starts_with("me (s3:PutObject: ") && found[0].len() < 2 * MAX_REASON_BYTES,
+            "{found:?}"
+        );
+        assert_eq!(
+            reported(&mut world, &kinds::ARCHIVE_FAILS, 10, &sees(None)),
+            [] as [&str; 0]
+        );
     }
 }

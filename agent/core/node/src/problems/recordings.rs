@@ -1,12 +1,15 @@
-//! Detects the problems of recordings that show only when nodes are compared: different retentions, different
-//! `own.yml` files, nodes that cannot be scaled in, and recordings that were lost with an instance.
+//! Detects the problems of recordings that show only when nodes are compared: different retentions,
+//! different `own.yml` files, nodes that cannot be scaled in, and recordings that were lost with an
+//! instance.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use mediamtx_config::Retention;
 use mtxfleet_leader::Member;
-use mtxfleet_wire::{KeptRecordings, Liveness, Mono, NodeId, NodeState, ProblemReport, RecordingReport, Role};
+use mtxfleet_wire::{
+    KeptRecordings, Liveness, Mono, NodeId, NodeState, ProblemReport, RecordingReport, Role,
+};
 
 use super::{is_candidate, kinds};
 use crate::View;
@@ -14,7 +17,8 @@ use crate::View;
 /// How long lost recordings are reported, unless an operator runs `mtxfleet forget`.
 const LOSS_REPORTED_FOR: Duration = Duration::from_secs(24 * 3_600);
 
-/// Remembers which instances hold the only copy of recordings, because gossip soon forgets a node that is gone.
+/// Remembers which instances hold the only copy of recordings, because gossip soon forgets a node
+/// that is gone.
 #[derive(Debug, Default)]
 pub struct RecordingHolders {
     /// The recordings of each node, and since when the node has been gone.
@@ -31,31 +35,62 @@ impl RecordingHolders {
     pub(super) fn problems(&mut self, view: View<'_>) -> Vec<ProblemReport> {
         let mut found = self.lost(view);
         found.extend(different_retentions(view));
-        found.extend([Role::Ingestion, Role::Distribution].into_iter().flat_map(|role| different_files(view, role)));
-        if view.fleet.everyone_of(Role::Ingestion).any(|member| is_candidate(view, member)) {
-            let active = view.fleet.everyone_alive().filter(|member| member.is_in(NodeState::Active));
-            let holders = active.filter_map(|member| Some((&member.peer.node, report(member)?.kept.as_ref()?)));
-            found.extend(holders.map(|(node, kept)| kinds::RECORDINGS_PIN_NODE.found(node, kept.to_string())));
+        found.extend(
+            [Role::Ingestion, Role::Distribution]
+                .into_iter()
+                .flat_map(|role| different_files(view, role)),
+        );
+        if view
+            .fleet
+            .everyone_of(Role::Ingestion)
+            .any(|member| is_candidate(view, member))
+        {
+            let active = view
+                .fleet
+                .everyone_alive()
+                .filter(|member| member.is_in(NodeState::Active));
+            let holders = active
+                .filter_map(|member| Some((&member.peer.node, report(member)?.kept.as_ref()?)));
+            found.extend(
+                holders
+                    .map(|(node, kept)| kinds::RECORDINGS_PIN_NODE.found(node, kept.to_string())),
+            );
         }
+
         found
     }
 
     fn lost(&mut self, view: View<'_>) -> Vec<ProblemReport> {
         let now = view.now.mono;
         for member in view.fleet.others_alive() {
-            match report(member).and_then(|report| report.kept.clone()).filter(|_| member.instance().is_some()) {
+            match report(member)
+                .and_then(|report| report.kept.clone())
+                .filter(|_| member.instance().is_some())
+            {
                 Some(kept) => self.nodes.insert(member.peer.node.clone(), (kept, None)),
                 None => self.nodes.remove(&member.peer.node),
             };
         }
+
         for (node, (_, gone_since)) in &mut self.nodes {
-            if view.fleet.get(node).is_none_or(|member| member.liveness == Liveness::Dead) {
+            if view
+                .fleet
+                .get(node)
+                .is_none_or(|member| member.liveness == Liveness::Dead)
+            {
                 gone_since.get_or_insert(now);
             }
         }
-        self.nodes.retain(|_, (_, gone_since)| gone_since.is_none_or(|since| now.since(since) < LOSS_REPORTED_FOR));
-        let gone = self.nodes.iter().filter(|(_, (_, gone_since))| gone_since.is_some());
-        gone.map(|(node, (kept, _))| kinds::RECORDINGS_LOST.found(node, kept.to_string())).collect()
+
+        self.nodes.retain(|_, (_, gone_since)| {
+            gone_since.is_none_or(|since| now.since(since) < LOSS_REPORTED_FOR)
+        });
+        let gone = self
+            .nodes
+            .iter()
+            .filter(|(_, (_, gone_since))| gone_since.is_some());
+        gone.map(|(node, (kept, _))| kinds::RECORDINGS_LOST.found(node, kept.to_string()))
+            .collect()
     }
 }
 
@@ -63,53 +98,92 @@ fn report(member: &Member) -> Option<&RecordingReport> {
     member.peer.load.as_ref()?.recording.as_ref()
 }
 
-/// Reports the nodes that keep recordings for less time than another node, or that ignore the fleet's retention.
+/// Reports the nodes that keep recordings for less time than another node, or that ignore the
+/// fleet's retention.
 fn different_retentions(view: View<'_>) -> Vec<ProblemReport> {
-    let members = || view.fleet.everyone_of(Role::Ingestion).filter(|member| member.is_alive() && !member.has_left());
-    let retention =
-        |member: &Member| Some(Retention::of_delete_after(Duration::from_secs(report(member)?.retention_seconds?)));
-    let longest = members().filter_map(|member| Some((retention(member)?, &member.peer.node))).max();
+    let members = || {
+        view.fleet
+            .everyone_of(Role::Ingestion)
+            .filter(|member| member.is_alive() && !member.has_left())
+    };
+    let retention = |member: &Member| {
+        Some(Retention::of_delete_after(Duration::from_secs(
+            report(member)?.retention_seconds?,
+        )))
+    };
+    let longest = members()
+        .filter_map(|member| Some((retention(member)?, &member.peer.node)))
+        .max();
     let longest = longest.filter(|(retention, _)| retention.is_long_term());
-    let is_set = view.settings.has_retention || members().filter_map(report).any(|report| report.fleet_retention);
+    let is_set = view.settings.has_retention
+        || members()
+            .filter_map(report)
+            .any(|report| report.fleet_retention);
     let problem = |member: &Member| {
         let why = match (retention(member), longest) {
             (Some(own), Some((longest, node))) if own < longest => {
                 format!("keeps recordings for {own}, but {node} keeps them for {longest}")
             }
             _ if is_set && member.peer.load.is_some() && report(member).is_none() => {
-                "the node runs an older mtxfleet release, which ignores the [recording] settings".to_owned()
+                "the node runs an older mtxfleet release, which ignores the [recording] settings"
+                    .to_owned()
             }
             _ => return None,
         };
         Some(kinds::RETENTION_DIFFERS.found(&member.peer.node, why))
     };
+
     members().filter_map(problem).collect()
 }
 
-/// Reports the nodes whose MediaMTX overrides (`own.yml`) differ from those that most nodes of their role have.
+/// Reports the nodes whose MediaMTX overrides (`own.yml`) differ from those that most nodes of
+/// their role have.
 fn different_files(view: View<'_>, role: Role) -> Vec<ProblemReport> {
-    // Skip the comparison while the cluster key is being rotated, because the same file has a different hash under each
-    // key.
+    // Skip the comparison while the cluster key is being rotated, because the same file has a
+    // different hash under each key.
     if view.settings.expected.two_keys {
         return Vec::new();
     }
+
     let mut groups: BTreeMap<&str, BTreeSet<&NodeId>> = BTreeMap::new();
-    for member in view.fleet.everyone_of(role).filter(|member| member.is_alive() && !member.has_left()) {
-        if let Some(hash) = member.peer.load.as_ref().and_then(|load| load.own_settings.as_deref()) {
+    for member in view
+        .fleet
+        .everyone_of(role)
+        .filter(|member| member.is_alive() && !member.has_left())
+    {
+        if let Some(hash) = member
+            .peer
+            .load
+            .as_ref()
+            .and_then(|load| load.own_settings.as_deref())
+        {
             groups.entry(hash).or_default().insert(&member.peer.node);
         }
     }
-    // Nodes are grouped by the hash of their MediaMTX overrides, and the largest group counts as correct. In a tie, the
-    // nodes without overrides are the ones reported, because their empty hash sorts first.
-    let Some((common, nodes)) = groups.iter().max_by_key(|(_, nodes)| nodes.len()) else { return Vec::new() };
-    let Some(example) = nodes.first() else { return Vec::new() };
-    let others = groups.iter().filter(|(hash, _)| *hash != common).flat_map(|(hash, nodes)| {
-        let why = match (hash.is_empty(), common.is_empty()) {
-            (true, _) => format!("has none, unlike {example}"),
-            (_, true) => format!("{example} has none"),
-            _ => format!("differs from {example}"),
-        };
-        nodes.iter().map(move |node| kinds::OWN_SETTINGS_DIFFER.found(node, why.as_str()))
-    });
+
+    // Nodes are grouped by the hash of their MediaMTX overrides, and the largest group counts as
+    // correct. In a tie, the nodes without overrides are the ones reported, because their empty
+    // hash sorts first.
+    let Some((common, nodes)) = groups.iter().max_by_key(|(_, nodes)| nodes.len()) else {
+        return Vec::new();
+    };
+    let Some(example) = nodes.first() else {
+        return Vec::new();
+    };
+
+    let others = groups
+        .iter()
+        .filter(|(hash, _)| *hash != common)
+        .flat_map(|(hash, nodes)| {
+            let why = match (hash.is_empty(), common.is_empty()) {
+                (true, _) => format!("has none, unlike {example}"),
+                (_, true) => format!("{example} has none"),
+                _ => format!("differs from {example}"),
+            };
+            nodes
+                .iter()
+                .map(move |node| kinds::OWN_SETTINGS_DIFFER.found(node, why.as_str()))
+        });
+
     others.collect()
 }

@@ -1,4 +1,5 @@
-//! Rewrites remedies for nodes that run in containers. The problem catalogue gives its commands for systemd.
+//! Rewrites remedies for nodes that run in containers. The problem catalogue gives its commands for
+//! systemd.
 
 /// The system that runs the agent and MediaMTX.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -11,8 +12,8 @@ pub enum Supervisor {
     },
 }
 
-/// The purpose of a suggested fix that is written as a systemd command, so that it can be translated for Docker Compose
-/// or Kubernetes.
+/// The purpose of a suggested fix that is written as a systemd command, so that it can be
+/// translated for Docker Compose or Kubernetes.
 enum Intent<'a> {
     RestartAgent,
     RestartMediaMtx,
@@ -27,8 +28,8 @@ enum Intent<'a> {
 }
 
 impl<'a> Intent<'a> {
-    /// Determines the purpose of a suggested fix. Returns `None` if the fix is the same under systemd, Docker Compose
-    /// and Kubernetes.
+    /// Determines the purpose of a suggested fix. Returns `None` if the fix is the same under
+    /// systemd, Docker Compose and Kubernetes.
     fn of(remedy: &'a str) -> Option<Self> {
         let restarts = |unit| remedy.contains(&format!("systemctl restart {unit}"));
         Some(match (restarts("mtxfleet"), restarts("mediamtx")) {
@@ -37,11 +38,16 @@ impl<'a> Intent<'a> {
             (false, true) => Self::RestartMediaMtx,
             _ if remedy.contains("systemctl status mtxfleet-") => Self::InspectBalancer,
             _ if remedy.contains("systemctl") => Self::Inspect,
-            _ if remedy.contains("journalctl --unit mediamtx") => Self::ReadLog { container: "mediamtx" },
+            _ if remedy.contains("journalctl --unit mediamtx") => Self::ReadLog {
+                container: "mediamtx",
+            },
             _ if remedy.contains("journalctl") => Self::ReadLog { container: "agent" },
             _ => {
-                let runs_in_container =
-                    |command: &&str| ["mtxfleet ", "df ", "grep "].iter().any(|p| command.starts_with(p));
+                let runs_in_container = |command: &&str| {
+                    ["mtxfleet ", "df ", "grep "]
+                        .iter()
+                        .any(|p| command.starts_with(p))
+                };
                 Self::Run(remedy.strip_prefix("on NAME: ").filter(runs_in_container)?)
             }
         })
@@ -49,17 +55,22 @@ impl<'a> Intent<'a> {
 }
 
 impl Supervisor {
-    /// Translates a suggested fix from systemd commands to commands for the system that runs this node. Returns `None`
-    /// if it needs no change.
+    /// Translates a suggested fix from systemd commands to commands for the system that runs this
+    /// node. Returns `None` if it needs no change.
     pub(super) fn translate(&self, remedy: &str) -> Option<String> {
         match self {
             Self::Systemd => None,
             Self::Compose => Some(compose(remedy, Intent::of(remedy)?)),
             Self::Kubernetes { namespace } => {
                 if let Some(change) = helm_change(remedy) {
-                    return Some(format!("helm upgrade --namespace {namespace}, with {change}"));
+                    return Some(format!(
+                        "helm upgrade --namespace {namespace}, with {change}"
+                    ));
                 }
-                Some(format!("kubectl --namespace {namespace} {}", kubectl(Intent::of(remedy)?)))
+                Some(format!(
+                    "kubectl --namespace {namespace} {}",
+                    kubectl(Intent::of(remedy)?)
+                ))
             }
         }
     }
@@ -75,32 +86,46 @@ fn compose(remedy: &str, intent: Intent<'_>) -> String {
         Intent::Inspect => "on NAME: docker compose ps".to_owned(),
         // The compose file has no balancer.
         Intent::InspectBalancer => remedy.to_owned(),
-        Intent::ReadLog { container } => format!("on NAME: docker compose logs --since 10m {container}"),
+        Intent::ReadLog { container } => {
+            format!("on NAME: docker compose logs --since 10m {container}")
+        }
         Intent::Run(command) => format!("on NAME: docker compose exec agent {command}"),
     }
 }
 
-/// Returns the change to the Helm values for a remedy that edits a node's software or configuration, which are
-/// read-only in a pod.
+/// Returns the change to the Helm values for a remedy that edits a node's software or
+/// configuration, which are read-only in a pod.
 fn helm_change(remedy: &str) -> Option<&'static str> {
     let changes = [
-        ("installed a supported version", "an image that has a supported MediaMTX version"),
+        (
+            "installed a supported version",
+            "an image that has a supported MediaMTX version",
+        ),
         (
             "corrected gossip.seeds",
-            "the correct value of clusterDomain, from which the addresses in gossip.seeds are derived",
+            "the correct value of clusterDomain, from which the addresses in gossip.seeds are \
+             derived",
         ),
         ("added an [archive] section", "the value archive.url"),
     ];
-    changes.into_iter().find_map(|(correction, change)| remedy.contains(correction).then_some(change))
+
+    changes
+        .into_iter()
+        .find_map(|(correction, change)| remedy.contains(correction).then_some(change))
 }
 
-/// Returns the `kubectl` arguments for a remedy. A node has the same name as its pod. To restart a node, its pod is
-/// deleted, and the replacement pod also gets the current configuration and Secrets.
+/// Returns the `kubectl` arguments for a remedy. A node has the same name as its pod. To restart a
+/// node, its pod is deleted, and the replacement pod also gets the current configuration and
+/// Secrets.
 fn kubectl(intent: Intent<'_>) -> String {
     match intent {
-        Intent::RestartAgent | Intent::RestartMediaMtx | Intent::RestartBoth => "delete pod NAME".to_owned(),
+        Intent::RestartAgent | Intent::RestartMediaMtx | Intent::RestartBoth => {
+            "delete pod NAME".to_owned()
+        }
         Intent::Inspect => "describe pod NAME".to_owned(),
-        Intent::InspectBalancer => "get pods --selector app.kubernetes.io/component=balancer".to_owned(),
+        Intent::InspectBalancer => {
+            "get pods --selector app.kubernetes.io/component=balancer".to_owned()
+        }
         Intent::ReadLog { container } => format!("logs NAME --container {container} --since 10m"),
         Intent::Run(command) => format!("exec NAME -- {command}"),
     }
@@ -113,18 +138,43 @@ mod tests {
 
     #[test]
     fn no_remedy_for_a_container_mentions_systemd() {
-        let kubernetes = Supervisor::Kubernetes { namespace: "video".to_owned() };
+        let kubernetes = Supervisor::Kubernetes {
+            namespace: "video".to_owned(),
+        };
         for kind in kinds::ALL {
             let is_about_balancer = kind.remedy.contains("mtxfleet-lb");
-            for supervisor in [&kubernetes].into_iter().chain((!is_about_balancer).then_some(&Supervisor::Compose)) {
-                let remedy = supervisor.translate(kind.remedy).unwrap_or_else(|| kind.remedy.to_owned());
-                assert!(!remedy.contains("systemctl") && !remedy.contains("journalctl"), "{}: {remedy}", kind.id);
+            for supervisor in [&kubernetes]
+                .into_iter()
+                .chain((!is_about_balancer).then_some(&Supervisor::Compose))
+            {
+                let remedy = supervisor
+                    .translate(kind.remedy)
+                    .unwrap_or_else(|| kind.remedy.to_owned());
+                assert!(
+                    !remedy.contains("systemctl") && !remedy.contains("journalctl"),
+                    "{}: {remedy}",
+                    kind.id
+                );
             }
         }
-        for kind in kinds::ALL.iter().filter(|kind| kind.remedy.contains("after you have")) {
-            assert!(kubernetes.translate(kind.remedy).is_some_and(|remedy| remedy.starts_with("helm")), "{}", kind.id);
+
+        for kind in kinds::ALL
+            .iter()
+            .filter(|kind| kind.remedy.contains("after you have"))
+        {
+            assert!(
+                kubernetes
+                    .translate(kind.remedy)
+                    .is_some_and(|remedy| remedy.starts_with("helm")),
+                "{}",
+                kind.id
+            );
         }
+
         let remedy = kubernetes.translate(kinds::STREAMS_STILL.remedy);
-        assert_eq!(remedy.as_deref(), Some("kubectl --namespace video logs NAME --container mediamtx --since 10m"));
+        assert_eq!(
+            remedy.as_deref(),
+            Some("kubectl --namespace video logs NAME --container mediamtx --since 10m")
+        );
     }
 }

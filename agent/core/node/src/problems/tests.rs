@@ -1,4 +1,5 @@
-//! Tests which problems the health summary reports for each kind of fault in a fleet. The tests run on virtual time.
+//! Tests which problems the health summary reports for each kind of fault in a fleet. The tests run
+//! on virtual time.
 
 mod balancers;
 mod recordings;
@@ -8,8 +9,9 @@ use std::sync::Arc;
 
 use mtxfleet_leader::Peer;
 use mtxfleet_wire::{
-    CamerasReport, DrainCommand, DrainRecord, DrainRefusal, HealthFault, HealthReport, LegId, LoadReport, Phase,
-    ServerHealth, StitchCounters, StreamName, StreamReport, TermsReport, WorkerId, WorkerReport,
+    CamerasReport, DrainCommand, DrainRecord, DrainRefusal, HealthFault, HealthReport, LegId,
+    LoadReport, Phase, ServerHealth, StitchCounters, StreamName, StreamReport, TermsReport,
+    WorkerId, WorkerReport,
 };
 
 use super::kinds::ALL;
@@ -26,14 +28,22 @@ use crate::tests::{World, answer, id, peer, settings, stream, worker_session};
 /// A change to a node's load report.
 type Change = Box<dyn Fn(&mut LoadReport)>;
 
-/// Returns three healthy peers. The node under test, `me`, is a distribution node unless a test sets another role.
+/// Returns three healthy peers. The node under test, `me`, is a distribution node unless a test
+/// sets another role.
 fn fleet() -> Vec<Peer> {
-    vec![peer("b", Role::Ingestion), peer("c", Role::Ingestion), peer("d", Role::Distribution)]
+    vec![
+        peer("b", Role::Ingestion),
+        peer("c", Role::Ingestion),
+        peer("d", Role::Distribution),
+    ]
 }
 
 fn fleet_with(name: &str, change: impl Fn(&mut LoadReport)) -> Vec<Peer> {
     let mut fleet = fleet();
-    let load = fleet.iter_mut().find(|peer| peer.node == id(name)).and_then(|peer| peer.load.as_mut());
+    let load = fleet
+        .iter_mut()
+        .find(|peer| peer.node == id(name))
+        .and_then(|peer| peer.load.as_mut());
     change(load.expect("the node is in the fleet"));
     fleet
 }
@@ -44,27 +54,44 @@ fn world() -> World {
     world
 }
 
-/// Advances time by `seconds`. Every second, each live peer repeats its report with a new timestamp.
+/// Advances time by `seconds`. Every second, each live peer repeats its report with a new
+/// timestamp.
 fn advance(world: &mut World, seconds: u64, fleet: &[Peer]) -> Vec<Effect> {
     let mut effects = Vec::new();
     for _ in 0..seconds {
         world.after(1_000);
         let mut peers = fleet.to_vec();
-        for load in peers.iter_mut().filter(|peer| peer.alive).filter_map(|peer| peer.load.as_mut()) {
+        for load in peers
+            .iter_mut()
+            .filter(|peer| peer.alive)
+            .filter_map(|peer| peer.load.as_mut())
+        {
             let shift = load.sampled.0;
             load.sampled = UnixMillis(world.now.wall.0 + shift);
         }
+
         effects.extend(world.apply(Event::Peers(peers)));
         effects.extend(world.sample(&[]));
         effects.extend(world.apply(Event::Tick));
     }
+
     effects
 }
 
 /// Returns the names of the `problem.*` events among the effects.
 fn problem_events(effects: &[Effect]) -> Vec<&'static str> {
-    let name = |effect: &Effect| if let Effect::Announce(event) = effect { Some(event.what.name()) } else { None };
-    effects.iter().filter_map(name).filter(|name| name.starts_with("problem.")).collect()
+    let name = |effect: &Effect| {
+        if let Effect::Announce(event) = effect {
+            Some(event.what.name())
+        } else {
+            None
+        }
+    };
+    effects
+        .iter()
+        .filter_map(name)
+        .filter(|name| name.starts_with("problem."))
+        .collect()
 }
 
 fn health(world: &World) -> HealthView {
@@ -74,7 +101,14 @@ fn health(world: &World) -> HealthView {
 /// Returns the ID of each problem with the names of its subjects.
 fn reported(view: &HealthView) -> Vec<(&str, Vec<&str>)> {
     let problems = view.problems.iter();
-    problems.map(|of| (of.problem.as_str(), of.concerns.iter().map(|who| who.name.as_str()).collect())).collect()
+    problems
+        .map(|of| {
+            (
+                of.problem.as_str(),
+                of.concerns.iter().map(|who| who.name.as_str()).collect(),
+            )
+        })
+        .collect()
 }
 
 #[test]
@@ -82,11 +116,18 @@ fn healthy_fleet_is_reported_only_after_startup() {
     let mut world = world();
     advance(&mut world, 2, &fleet());
     let view = health(&world);
-    assert!(!view.healthy && view.summary.contains("just started"), "{view:?}");
+    assert!(
+        !view.healthy && view.summary.contains("just started"),
+        "{view:?}"
+    );
+
     advance(&mut world, 10, &fleet());
     let view = health(&world);
     assert!(view.healthy, "{view:?}");
-    assert_eq!(view.summary, "Healthy: 2 ingestion nodes and 2 distribution nodes in service, 0 cameras streaming.");
+    assert_eq!(
+        view.summary,
+        "Healthy: 2 ingestion nodes and 2 distribution nodes in service, 0 cameras streaming."
+    );
 }
 
 #[test]
@@ -96,13 +137,21 @@ fn restarted_agent_without_mediamtx_is_not_reported_healthy() {
     let mut advance = |seconds: u64| {
         for _ in 0..seconds {
             world.after(1_000).apply(Event::Peers(fleet()));
-            world.apply(Event::Server(Err(ServerProblem::Unreachable("refused".into()))));
+            world.apply(Event::Server(Err(ServerProblem::Unreachable(
+                "refused".into(),
+            ))));
             world.apply(Event::Tick);
         }
         health(&world)
     };
+
     let view = advance(20);
-    assert!(!view.healthy && view.problems.is_empty() && view.summary.contains("has not reached MediaMTX"), "{view:?}");
+    assert!(
+        !view.healthy
+            && view.problems.is_empty()
+            && view.summary.contains("has not reached MediaMTX"),
+        "{view:?}"
+    );
     assert_eq!(reported(&advance(50)), [("mediamtx_away", vec!["me"])]);
 }
 
@@ -110,21 +159,40 @@ fn restarted_agent_without_mediamtx_is_not_reported_healthy() {
 fn node_faults_are_reported_and_cleared_within_seconds() {
     let fault = |fault: HealthFault| {
         move |load: &mut LoadReport| {
-            load.health = Some(HealthReport { faults: vec![fault], ..HealthReport::default() });
+            load.health = Some(HealthReport {
+                faults: vec![fault],
+                ..HealthReport::default()
+            });
         }
     };
     let cases: [(&str, Change); 9] = [
-        ("mediamtx_away", Box::new(|load| load.server = ServerHealth::Unreachable("refused".into()))),
-        ("mediamtx_odd", Box::new(|load| load.server = ServerHealth::UnexpectedResponse("401".into()))),
+        (
+            "mediamtx_away",
+            Box::new(|load| load.server = ServerHealth::Unreachable("refused".into())),
+        ),
+        (
+            "mediamtx_odd",
+            Box::new(|load| load.server = ServerHealth::UnexpectedResponse("401".into())),
+        ),
         ("rtsp_silent", Box::new(fault(HealthFault::Rtsp))),
         ("streams_still", Box::new(fault(HealthFault::Streams))),
         ("disk_full", Box::new(fault(HealthFault::Disk))),
         ("redis_away", Box::new(|load| load.redis = Some(false))),
-        ("mediamtx_settings", Box::new(|load| load.notes = vec!["an old one".into()])),
-        ("open_to_all", Box::new(|load| load.anybody_publishes = Some(true))),
+        (
+            "mediamtx_settings",
+            Box::new(|load| load.notes = vec!["an old one".into()]),
+        ),
+        (
+            "open_to_all",
+            Box::new(|load| load.anybody_publishes = Some(true)),
+        ),
         // The clock is two minutes ahead.
-        ("clock_off", Box::new(|load| load.sampled = UnixMillis(120_000))),
+        (
+            "clock_off",
+            Box::new(|load| load.sampled = UnixMillis(120_000)),
+        ),
     ];
+
     for (problem, change) in cases {
         let mut world = world();
         advance(&mut world, 10, &fleet());
@@ -132,8 +200,13 @@ fn node_faults_are_reported_and_cleared_within_seconds() {
         let view = health(&world);
         assert_eq!(reported(&view), [(problem, vec!["b"])], "{view:?}");
         assert_eq!(view.healthy, view.severity() == Severity::Note, "{view:?}");
-        assert_eq!(problem_events(&effects), [] as [&str; 0], "node b sorts first, so it emits the event");
+        assert_eq!(
+            problem_events(&effects),
+            [] as [&str; 0],
+            "node b sorts first, so it emits the event"
+        );
         advance(&mut world, 4, &fleet());
+
         assert_eq!(reported(&health(&world)), [], "{problem} is cleared");
     }
 }
@@ -147,14 +220,28 @@ fn remedy_accounts_for_pending_settings_and_the_config_path() {
     };
     let has_other_port = |waiting_settings| {
         fleet_with("b", move |load| {
-            let health = HealthReport { faults: vec![HealthFault::Rtsp], ..HealthReport::default() };
-            (load.health, load.waiting_settings) = (Some(health), waiting_settings);
+            let health = HealthReport {
+                faults: vec![HealthFault::Rtsp],
+                ..HealthReport::default()
+            };
+            load.health = Some(health);
+            load.waiting_settings = waiting_settings;
         })
     };
-    assert_eq!(remedy(&has_other_port(0)), "on b: systemctl restart mediamtx");
+
+    assert_eq!(
+        remedy(&has_other_port(0)),
+        "on b: systemctl restart mediamtx"
+    );
     assert_eq!(remedy(&has_other_port(1)), "mtxfleet apply b");
-    let mut fleet = fleet_with("b", |load| load.findings = vec![kinds::CONFIG_REFUSED.found("b", "")]);
-    assert_eq!(remedy(&fleet), "on b: mtxfleet check-config /etc/mtxfleet/agent.toml");
+
+    let mut fleet = fleet_with("b", |load| {
+        load.findings = vec![kinds::CONFIG_REFUSED.found("b", "")]
+    });
+    assert_eq!(
+        remedy(&fleet),
+        "on b: mtxfleet check-config /etc/mtxfleet/agent.toml"
+    );
     fleet[0].facts.as_mut().expect("the peer has facts").config = "/srv/b.toml".to_owned();
     assert_eq!(remedy(&fleet), "on b: mtxfleet check-config /srv/b.toml");
 }
@@ -165,11 +252,25 @@ fn first_live_node_emits_found_and_solved_events_once() {
     settings.id = id("a");
     let (mut world, _) = World::with(settings, None);
     world.apply(Event::Registry { reachable: true });
-    assert_eq!(problem_events(&advance(&mut world, 10, &fleet())), [] as [&str; 0]);
+    assert_eq!(
+        problem_events(&advance(&mut world, 10, &fleet())),
+        [] as [&str; 0]
+    );
+
     let without_redis = fleet_with("b", |load| load.redis = Some(false));
-    assert_eq!(problem_events(&advance(&mut world, 20, &without_redis)), ["problem.found"]);
-    assert_eq!(problem_events(&advance(&mut world, 1, &fleet())), [] as [&str; 0], "a single report may be late");
-    assert_eq!(problem_events(&advance(&mut world, 20, &fleet())), ["problem.solved"]);
+    assert_eq!(
+        problem_events(&advance(&mut world, 20, &without_redis)),
+        ["problem.found"]
+    );
+    assert_eq!(
+        problem_events(&advance(&mut world, 1, &fleet())),
+        [] as [&str; 0],
+        "a single report may be late"
+    );
+    assert_eq!(
+        problem_events(&advance(&mut world, 20, &fleet())),
+        ["problem.solved"]
+    );
 }
 
 #[test]
@@ -177,16 +278,41 @@ fn dead_nodes_and_an_unserved_role_are_reported() {
     let mut world = world();
     advance(&mut world, 10, &fleet());
     let mut dying = fleet_with("b", |load| load.suspects = vec![id("c"), id("d")]);
-    dying.iter_mut().filter(|peer| peer.node != id("b")).for_each(|peer| peer.alive = false);
+    dying
+        .iter_mut()
+        .filter(|peer| peer.node != id("b"))
+        .for_each(|peer| peer.alive = false);
     advance(&mut world, 8, &dying);
     assert_eq!(reported(&health(&world)), [("node_dead", vec!["c", "d"])]);
-    dying[0].load.as_mut().expect("the peer has a load report").state = NodeState::Draining;
+
+    dying[0]
+        .load
+        .as_mut()
+        .expect("the peer has a load report")
+        .state = NodeState::Draining;
     advance(&mut world, 5, &dying);
+
     let view = health(&world);
-    assert!(reported(&view).contains(&("nobody_serves", vec!["ingestion"])), "{view:?}");
-    let details = view.problems.iter().flat_map(|problem| &problem.concerns).map(|concerned| concerned.why.as_str());
-    assert!(details.collect::<Vec<_>>().contains(&"drained: b"), "{view:?}");
-    assert!(view.problems.iter().any(|problem| problem.remedy == "mtxfleet undrain b"), "{view:?}");
+    assert!(
+        reported(&view).contains(&("nobody_serves", vec!["ingestion"])),
+        "{view:?}"
+    );
+
+    let details = view
+        .problems
+        .iter()
+        .flat_map(|problem| &problem.concerns)
+        .map(|concerned| concerned.why.as_str());
+    assert!(
+        details.collect::<Vec<_>>().contains(&"drained: b"),
+        "{view:?}"
+    );
+    assert!(
+        view.problems
+            .iter()
+            .any(|problem| problem.remedy == "mtxfleet undrain b"),
+        "{view:?}"
+    );
 }
 
 #[test]
@@ -196,9 +322,15 @@ fn isolated_node_reports_itself_instead_of_its_peers() {
     let mut silent = fleet();
     silent.iter_mut().for_each(|peer| peer.alive = false);
     advance(&mut world, 10, &silent);
+
     let view = health(&world);
     assert_eq!(reported(&view)[0], ("hears_nobody", vec!["me"]), "{view:?}");
-    assert!(!reported(&view).iter().any(|(problem, _)| problem.starts_with("node_")), "{view:?}");
+    assert!(
+        !reported(&view)
+            .iter()
+            .any(|(problem, _)| problem.starts_with("node_")),
+        "{view:?}"
+    );
 }
 
 #[test]
@@ -216,24 +348,35 @@ fn peer_on_the_same_host_does_not_hide_unreachable_seeds() {
     assert!(!is_reported("me", 8), "other nodes may still be starting");
     assert!(is_reported("me", 8));
     assert!(!is_reported("b", 8));
-    assert!(!is_reported("me", 20), "the node has reached another host before");
+    assert!(
+        !is_reported("me", 20),
+        "the node has reached another host before"
+    );
 }
 
 #[test]
 fn lost_publisher_is_reported_until_another_node_has_it() {
-    let camera = StreamReport { pushed: true, ..stream("cam7", true, &[]) };
+    let camera = StreamReport {
+        pushed: true,
+        ..stream("cam7", true, &[])
+    };
     let mut at = fleet();
     at[0].streams = Arc::new([camera]);
+
     let mut world = world();
     advance(&mut world, 40, &at);
     assert_eq!(reported(&health(&world)), []);
+
     advance(&mut world, 13, &fleet());
     assert_eq!(reported(&health(&world)), [("camera_gone", vec!["cam7"])]);
     at.swap(0, 1);
-    (at[0].node, at[1].node) = (id("b"), id("c"));
+    at[0].node = id("b");
+    at[1].node = id("c");
     advance(&mut world, 10, &at);
     assert_eq!(reported(&health(&world)), []);
-    // A stream that was published for only a minute was probably a test, so it is forgotten after ten minutes.
+
+    // A stream that was published for only a minute was probably a test, so it is forgotten after
+    // ten minutes.
     advance(&mut world, 700, &fleet());
     assert_eq!(reported(&health(&world)), []);
 }
@@ -246,8 +389,12 @@ fn pulled_camera_is_reported_when_unreachable_but_not_when_removed() {
     advance(&mut world, 40, &at);
     advance(&mut world, 20, &fleet());
     assert_eq!(reported(&health(&world)), []);
+
     let name = StreamName::new("cam7").expect("valid");
-    at[0].cameras = Some(CamerasReport { unreachable: [&name].into_iter().collect(), ..CamerasReport::default() });
+    at[0].cameras = Some(CamerasReport {
+        unreachable: [&name].into_iter().collect(),
+        ..CamerasReport::default()
+    });
     advance(&mut world, 5, &at);
     assert_eq!(reported(&health(&world)), [("camera_silent", vec!["cam7"])]);
 }
@@ -260,11 +407,19 @@ fn inventories_differ_if_hashes_outnumber_cluster_keys() {
         let (mut world, _) = World::with(settings, None);
         let mut at = fleet();
         for (peer, hash) in at.iter_mut().zip(hashes) {
-            peer.cameras = Some(CamerasReport { inventory: Some(hash.to_owned()), ..CamerasReport::default() });
+            peer.cameras = Some(CamerasReport {
+                inventory: Some(hash.to_owned()),
+                ..CamerasReport::default()
+            });
         }
+
         advance(&mut world, 50, &at);
-        health(&world).problems.iter().any(|problem| problem.problem == "inventories_differ")
+        health(&world)
+            .problems
+            .iter()
+            .any(|problem| problem.problem == "inventories_differ")
     };
+
     assert!(!differ(false, ["1", "1", "1"]) && differ(false, ["1", "1", "2"]));
     assert!(!differ(true, ["1", "1", "2"]) && differ(true, ["1", "2", "3"]));
 }
@@ -273,19 +428,33 @@ fn inventories_differ_if_hashes_outnumber_cluster_keys() {
 fn mediamtx_config_with_the_wrong_agent_port_is_reported() {
     let mut world = world();
     let poll = |world: &mut World, asks: &[u16]| {
-        let takes =
-            Some(AcceptedSources { publishers: false, resolver_ports: asks.iter().copied().collect::<BTreeSet<_>>() });
+        let takes = Some(AcceptedSources {
+            publishers: false,
+            resolver_ports: asks.iter().copied().collect::<BTreeSet<_>>(),
+        });
         for _ in 0..25 {
             let at = world.after(1_000).now.mono;
-            let own_file = Arc::new(OwnFile { accepts: takes.clone(), ..OwnFile::default() });
+            let own_file = Arc::new(OwnFile {
+                accepts: takes.clone(),
+                ..OwnFile::default()
+            });
             world.apply(Event::Peers(fleet()));
-            world.apply(Event::Server(Ok(ServerSample { at, own_file, ..ServerSample::default() })));
+            world.apply(Event::Server(Ok(ServerSample {
+                at,
+                own_file,
+                ..ServerSample::default()
+            })));
             world.apply(Event::Tick);
         }
+
         health(world)
     };
+
     assert_eq!(reported(&poll(&mut world, &[8700])), []);
-    assert_eq!(reported(&poll(&mut world, &[9700])), [("other_file", vec!["me"])]);
+    assert_eq!(
+        reported(&poll(&mut world, &[9700])),
+        [("other_file", vec!["me"])]
+    );
     assert_eq!(reported(&poll(&mut world, &[8700])), []);
 }
 
@@ -299,40 +468,96 @@ fn anonymous_access_is_critical_only_if_access_settings_forbid_it() {
         settings.expected.open = wanted;
         let (mut world, _) = World::with(settings, None);
         world.apply(Event::Registry { reachable: true });
+
         for _ in 0..25 {
             let at = world.after(1_000).now.mono;
-            let takes = Some(AcceptedSources { publishers: true, ..AcceptedSources::default() });
-            let word = FileStatus { text: pending.to_owned(), waiting: vec![pending.to_owned()], own_settings: None };
-            let own_file =
-                Arc::new(OwnFile { accepts: takes, open: Some(open), lacks_fleet, status: word, ..OwnFile::default() });
+            let takes = Some(AcceptedSources {
+                publishers: true,
+                ..AcceptedSources::default()
+            });
+            let word = FileStatus {
+                text: pending.to_owned(),
+                waiting: vec![pending.to_owned()],
+                own_settings: None,
+            };
+            let own_file = Arc::new(OwnFile {
+                accepts: takes,
+                open: Some(open),
+                lacks_fleet,
+                status: word,
+                ..OwnFile::default()
+            });
+
             world.apply(Event::Peers(fleet()));
-            world.apply(Event::Server(Ok(ServerSample { at, own_file, ..ServerSample::default() })));
+            world.apply(Event::Server(Ok(ServerSample {
+                at,
+                own_file,
+                ..ServerSample::default()
+            })));
             world.apply(Event::Tick);
         }
+
         let view = health(&world);
         let of = |problem: &Problem| format!("{}: {}", problem.problem, problem.concerns[0].why);
-        (view.healthy, view.problems.iter().map(of).collect::<Vec<_>>())
+        (
+            view.healthy,
+            view.problems.iter().map(of).collect::<Vec<_>>(),
+        )
     };
+
     let check = |wanted, open, lacks_fleet| check_with_pending("", wanted, open, lacks_fleet);
-    let (nobody, watch) = (AnonymousAccess::default(), AnonymousAccess { watch: true, ..AnonymousAccess::default() });
-    let all = AnonymousAccess { publish: true, watch: true };
-    assert_eq!(check(None, all, false), (false, vec!["open_to_all: ".to_owned()]));
+    let nobody = AnonymousAccess::default();
+    let watch = AnonymousAccess {
+        watch: true,
+        ..AnonymousAccess::default()
+    };
+    let all = AnonymousAccess {
+        publish: true,
+        watch: true,
+    };
+    assert_eq!(
+        check(None, all, false),
+        (false, vec!["open_to_all: ".to_owned()])
+    );
     assert_eq!(check(Some(watch), watch, false), (true, Vec::new()));
-    let by_agent = check(Some(AnonymousAccess { publish: true, watch: false }), nobody, false);
+
+    let by_agent = check(
+        Some(AnonymousAccess {
+            publish: true,
+            watch: false,
+        }),
+        nobody,
+        false,
+    );
     assert_eq!(
         by_agent,
         (false, vec!["open_to_all: ".to_owned()]),
         "MediaMTX delegates to the agent, which allows anonymous publishing"
     );
+
     let wrong = |why: &str| (false, vec![format!("other_file: {why}")]);
     let suffix = "without credentials, although the [access] settings forbid that";
-    assert_eq!(check(Some(nobody), all, false), wrong(&format!("MediaMTX lets anyone publish and read {suffix}")));
-    assert_eq!(check(Some(nobody), watch, false), wrong(&format!("MediaMTX lets anyone read {suffix}")));
-    assert_eq!(check(None, watch, true), wrong("MediaMTX lacks the user account that mtxfleet uses internally"));
+    assert_eq!(
+        check(Some(nobody), all, false),
+        wrong(&format!("MediaMTX lets anyone publish and read {suffix}"))
+    );
+    assert_eq!(
+        check(Some(nobody), watch, false),
+        wrong(&format!("MediaMTX lets anyone read {suffix}"))
+    );
+    assert_eq!(
+        check(None, watch, true),
+        wrong("MediaMTX lacks the user account that mtxfleet uses internally")
+    );
+
     for (pending, is_reported) in [("authMethod", false), ("runOnReady", true)] {
         let (_, problems) = check_with_pending(pending, Some(nobody), all, false);
         let has = |kind: &str| problems.iter().any(|problem| problem.starts_with(kind));
-        assert_eq!((has("mediamtx_settings"), has("other_file")), (true, is_reported), "{problems:?}");
+        assert_eq!(
+            (has("mediamtx_settings"), has("other_file")),
+            (true, is_reported),
+            "{problems:?}"
+        );
     }
 }
 
@@ -340,20 +565,38 @@ fn anonymous_access_is_critical_only_if_access_settings_forbid_it() {
 fn ingestion_node_that_rejects_publishers_is_reported_unless_all_cameras_are_pulled() {
     let is_reported = |publishes: bool| {
         let mut settings = settings(Role::Ingestion);
-        let (settle, let_go_after) = (Duration::from_secs(1), Duration::from_secs(1));
-        settings.cameras = Some(CameraSettings { settle, release_after: let_go_after });
+        let settle = Duration::from_secs(1);
+        let let_go_after = Duration::from_secs(1);
+        settings.cameras = Some(CameraSettings {
+            settle,
+            release_after: let_go_after,
+        });
+
         let (mut world, _) = World::with(settings, None);
         let mut others = fleet();
-        others[0].streams = Arc::new([StreamReport { pushed: publishes, ..stream("cam7", true, &[]) }]);
+        others[0].streams = Arc::new([StreamReport {
+            pushed: publishes,
+            ..stream("cam7", true, &[])
+        }]);
+
         for _ in 0..50 {
             let at = world.after(1_000).now.mono;
-            let own_file = Arc::new(OwnFile { accepts: Some(AcceptedSources::default()), ..OwnFile::default() });
+            let own_file = Arc::new(OwnFile {
+                accepts: Some(AcceptedSources::default()),
+                ..OwnFile::default()
+            });
             world.apply(Event::Peers(others.clone()));
-            world.apply(Event::Server(Ok(ServerSample { at, own_file, ..ServerSample::default() })));
+            world.apply(Event::Server(Ok(ServerSample {
+                at,
+                own_file,
+                ..ServerSample::default()
+            })));
             world.apply(Event::Tick);
         }
+
         reported(&health(&world)).contains(&("other_file", vec!["me"]))
     };
+
     assert!(is_reported(true) && !is_reported(false));
 }
 
@@ -361,17 +604,37 @@ fn ingestion_node_that_rejects_publishers_is_reported_unless_all_cameras_are_pul
 fn missing_orchestrator_is_not_reported_for_a_role_that_needs_none() {
     let fleet_with_terms = |candidate: bool, cannot_grow: bool| {
         let mut fleet = fleet();
-        let terms = TermsReport { candidate, cannot_grow, ..TermsReport::default() };
-        fleet.iter_mut().filter(|peer| peer.node != id("d")).for_each(|peer| peer.terms = Some(terms.clone()));
+        let terms = TermsReport {
+            candidate,
+            cannot_grow,
+            ..TermsReport::default()
+        };
+        fleet
+            .iter_mut()
+            .filter(|peer| peer.node != id("d"))
+            .for_each(|peer| peer.terms = Some(terms.clone()));
         fleet
     };
-    // The node under test is a distribution node, so it is not itself a candidate for the ingestion role's
-    // orchestrator.
-    for (candidate, cannot_grow, is_missed) in [(false, true, false), (true, true, true), (false, false, true)] {
+
+    // The node under test is a distribution node, so it is not itself a candidate for the ingestion
+    // role's orchestrator.
+    for (candidate, cannot_grow, is_missed) in [
+        (false, true, false),
+        (true, true, true),
+        (false, false, true),
+    ] {
         let mut world = world();
         advance(&mut world, 25, &fleet_with_terms(candidate, cannot_grow));
-        let expected = if is_missed { vec![("nobody_leads", vec!["ingestion"])] } else { Vec::new() };
-        assert_eq!(reported(&health(&world)), expected, "candidate: {candidate}, cannot grow: {cannot_grow}");
+        let expected = if is_missed {
+            vec![("nobody_leads", vec!["ingestion"])]
+        } else {
+            Vec::new()
+        };
+        assert_eq!(
+            reported(&health(&world)),
+            expected,
+            "candidate: {candidate}, cannot grow: {cannot_grow}"
+        );
     }
 }
 
@@ -382,20 +645,38 @@ fn last_node_does_not_report_drained_peers_as_missing() {
     let (mut world, _) = World::with(settings, None);
     world.apply(Event::Registry { reachable: true });
     advance(&mut world, 10, &[]);
-    assert_eq!(reported(&health(&world)), [("hears_nobody", vec!["me"])], "the node has seeds but never reached them");
+    assert_eq!(
+        reported(&health(&world)),
+        [("hears_nobody", vec!["me"])],
+        "the node has seeds but never reached them"
+    );
+
     let mut others = vec![peer("b", Role::Distribution), peer("c", Role::Distribution)];
     advance(&mut world, 10, &others);
-    for (of, state) in others.iter_mut().zip([NodeState::Offline, NodeState::Draining]) {
+    for (of, state) in others
+        .iter_mut()
+        .zip([NodeState::Offline, NodeState::Draining])
+    {
         of.load.as_mut().expect("the peer has a load report").state = state;
     }
+
     advance(&mut world, 10, &others);
     others.iter_mut().for_each(|peer| peer.alive = false);
     advance(&mut world, 4, &others);
-    assert_eq!(reported(&health(&world)), [], "the drained peers have stopped responding");
+    assert_eq!(
+        reported(&health(&world)),
+        [],
+        "the drained peers have stopped responding"
+    );
+
     others.pop();
     advance(&mut world, 10, &others);
     advance(&mut world, 10, &[]);
-    assert_eq!(reported(&health(&world)), [], "gossip has forgotten the drained peers");
+    assert_eq!(
+        reported(&health(&world)),
+        [],
+        "gossip has forgotten the drained peers"
+    );
 }
 
 #[test]
@@ -410,13 +691,24 @@ fn unresponsive_worker_is_reported_only_if_it_had_time_to_acknowledge() {
             }
         };
         advance(&mut world, 10);
-        let order = DrainCommand { force: true, ..DrainCommand::default() };
-        world.apply(Event::DrainRequested { ticket: Ticket(1), order });
+
+        let order = DrainCommand {
+            force: true,
+            ..DrainCommand::default()
+        };
+        world.apply(Event::DrainRequested {
+            ticket: Ticket(1),
+            order,
+        });
         advance(&mut world, seconds);
         world.apply(Event::UndrainRequested { ticket: Ticket(2) });
         advance(&mut world, 10);
-        reported(&health(&world)).iter().map(|(problem, _)| (*problem).to_owned()).collect::<Vec<_>>()
+        reported(&health(&world))
+            .iter()
+            .map(|(problem, _)| (*problem).to_owned())
+            .collect::<Vec<_>>()
     };
+
     assert_eq!(cancelled_after(1), [] as [&str; 0]);
     assert_eq!(cancelled_after(15), ["worker_deaf"]);
 }
@@ -426,15 +718,26 @@ fn unknown_problems_are_ignored_and_excess_subjects_are_counted() {
     let found = fleet_with("b", |load| {
         load.findings = vec![ProblemReport {
             problem: "on_fire".into(),
-            subject: Subject { name: "b".into(), why: String::new() },
+            subject: Subject {
+                name: "b".into(),
+                why: String::new(),
+            },
         }];
-        load.findings.extend((0..30).map(|n| kinds::OTHER_KEY.found(format!("10.0.0.{n}"), "")));
+        load.findings
+            .extend((0..30).map(|n| kinds::OTHER_KEY.found(format!("10.0.0.{n}"), "")));
     });
     let mut world = world();
+
     advance(&mut world, 10, &found);
     let view = health(&world);
-    let [problem] = &view.problems[..] else { panic!("{view:?}") };
-    assert_eq!((problem.concerns.len(), problem.more, problem.count()), (Problem::MAX_SUBJECTS, 10, 30));
+    let [problem] = &view.problems[..] else {
+        panic!("{view:?}")
+    };
+
+    assert_eq!(
+        (problem.concerns.len(), problem.more, problem.count()),
+        (Problem::MAX_SUBJECTS, 10, 30)
+    );
     assert!(problem.remedy.contains("10.0.0.0"), "{}", problem.remedy);
 }
 
@@ -442,15 +745,33 @@ fn unknown_problems_are_ignored_and_excess_subjects_are_counted() {
 fn dry_run_changes_nothing_and_lists_the_legs_that_would_move() {
     let mut world = World::serving(Role::Distribution);
     world.sample(&[worker_session("a")]);
-    let ask = |force| DrainCommand { force, dry_run: true, ..DrainCommand::default() };
-    let effects = world.apply(Event::DrainRequested { ticket: Ticket(1), order: ask(false) });
-    let view = answer(&effects).expect("answered").as_ref().expect("admitted");
+    let ask = |force| DrainCommand {
+        force,
+        dry_run: true,
+        ..DrainCommand::default()
+    };
+    let effects = world.apply(Event::DrainRequested {
+        ticket: Ticket(1),
+        order: ask(false),
+    });
+    let view = answer(&effects)
+        .expect("answered")
+        .as_ref()
+        .expect("admitted");
     let preview = view.outlook.as_ref().expect("a dry run returns a preview");
+
     assert_eq!(preview.legs.len(), 1);
     assert_eq!(preview.legs[0].candidates.len(), 2, "{preview:?}");
     assert_eq!((view.phase, view.record.is_none()), (None::<Phase>, true));
-    let time_limited = DrainCommand { within_seconds: Some(30), ..ask(false) };
-    let time_limited = world.apply(Event::DrainRequested { ticket: Ticket(1), order: time_limited });
+
+    let time_limited = DrainCommand {
+        within_seconds: Some(30),
+        ..ask(false)
+    };
+    let time_limited = world.apply(Event::DrainRequested {
+        ticket: Ticket(1),
+        order: time_limited,
+    });
     let time_limited = answer(&time_limited)
         .expect("answered")
         .as_ref()
@@ -458,14 +779,41 @@ fn dry_run_changes_nothing_and_lists_the_legs_that_would_move() {
         .outlook
         .as_ref()
         .expect("a dry run returns a preview");
-    assert!(time_limited.viewer_window < preview.viewer_window, "viewers get less time");
-    assert!(!effects.iter().any(|effect| matches!(effect, Effect::Admit { .. } | Effect::Announce(_))), "{effects:?}");
+
+    assert!(
+        time_limited.viewer_window < preview.viewer_window,
+        "viewers get less time"
+    );
+    assert!(
+        !effects
+            .iter()
+            .any(|effect| matches!(effect, Effect::Admit { .. } | Effect::Announce(_))),
+        "{effects:?}"
+    );
+
     world.apply(Event::Peers(vec![peer("b", Role::Distribution)]));
-    let effects = world.apply(Event::DrainRequested { ticket: Ticket(1), order: ask(false) });
-    assert!(answer(&effects).expect("answered").is_err(), "too few nodes would remain");
-    world.apply(Event::Reloaded(Box::new(NodeSettings { minimum: 1, ..settings(Role::Distribution) })));
-    let effects = world.apply(Event::DrainRequested { ticket: Ticket(1), order: ask(false) });
-    assert!(answer(&effects).expect("answered").is_ok(), "the minimum is now lower");
+    let effects = world.apply(Event::DrainRequested {
+        ticket: Ticket(1),
+        order: ask(false),
+    });
+    assert!(
+        answer(&effects).expect("answered").is_err(),
+        "too few nodes would remain"
+    );
+
+    world.apply(Event::Reloaded(Box::new(NodeSettings {
+        minimum: 1,
+        ..settings(Role::Distribution)
+    })));
+
+    let effects = world.apply(Event::DrainRequested {
+        ticket: Ticket(1),
+        order: ask(false),
+    });
+    assert!(
+        answer(&effects).expect("answered").is_ok(),
+        "the minimum is now lower"
+    );
 }
 
 /// Lets the drain finish with no clients connected and returns its record.
@@ -473,16 +821,37 @@ fn drained(world: &mut World) -> DrainRecord {
     for _ in 0..100 {
         world.after(200).sample(&[]);
     }
-    world.node.drain_view(world.now.mono).and_then(|view| view.record).expect("drained")
+    world
+        .node
+        .drain_view(world.now.mono)
+        .and_then(|view| view.record)
+        .expect("drained")
 }
 
 #[test]
 fn second_drain_request_can_keep_the_machine() {
     let mut world = World::serving(Role::Distribution);
-    let order = |keep| DrainCommand { force: true, keep, ..DrainCommand::default() };
-    world.apply(Event::DrainRequested { ticket: Ticket(1), order: order(false) });
-    let joined = world.apply(Event::DrainRequested { ticket: Ticket(2), order: order(true) });
-    assert!(matches!(answer(&joined), Some(Err(DrainRefusal::AlreadyDraining { .. }))), "{joined:?}");
+    let order = |keep| DrainCommand {
+        force: true,
+        keep,
+        ..DrainCommand::default()
+    };
+    world.apply(Event::DrainRequested {
+        ticket: Ticket(1),
+        order: order(false),
+    });
+
+    let joined = world.apply(Event::DrainRequested {
+        ticket: Ticket(2),
+        order: order(true),
+    });
+    assert!(
+        matches!(
+            answer(&joined),
+            Some(Err(DrainRefusal::AlreadyDraining { .. }))
+        ),
+        "{joined:?}"
+    );
     assert!(drained(&mut world).keep);
 }
 
@@ -490,14 +859,34 @@ fn second_drain_request_can_keep_the_machine() {
 fn record_counts_only_frames_missed_during_the_drain() {
     let mut world = World::serving(Role::Distribution);
     world.sample(&[worker_session("a")]);
-    let order = DrainCommand { force: true, ..DrainCommand::default() };
-    world.apply(Event::DrainRequested { ticket: Ticket(1), order });
-    let drain = || world.node.drain_view(world.now.mono).expect("the node is draining").drain;
+    let order = DrainCommand {
+        force: true,
+        ..DrainCommand::default()
+    };
+    world.apply(Event::DrainRequested {
+        ticket: Ticket(1),
+        order,
+    });
+
+    let drain = || {
+        world
+            .node
+            .drain_view(world.now.mono)
+            .expect("the node is draining")
+            .drain
+    };
     let worker = || WorkerId::new("w-a").expect("valid");
     let leg = |name: &str| LegId::new(name).expect("valid");
-    let missed = |missed_frames| StitchCounters { missed_frames, ..StitchCounters::default() };
-    let before =
-        WorkerReport::Acknowledged { drain: drain(), worker: worker(), leg: leg("a"), counters: Some(missed(3)) };
+    let missed = |missed_frames| StitchCounters {
+        missed_frames,
+        ..StitchCounters::default()
+    };
+    let before = WorkerReport::Acknowledged {
+        drain: drain(),
+        worker: worker(),
+        leg: leg("a"),
+        counters: Some(missed(3)),
+    };
     let after = WorkerReport::Moved {
         drain: drain(),
         worker: worker(),
@@ -507,8 +896,12 @@ fn record_counts_only_frames_missed_during_the_drain() {
         extra_pause_ms: 0,
         counters: missed(15),
     };
+
     for report in [before, after] {
-        world.apply(Event::WorkerReport { report, via: Via::Http });
+        world.apply(Event::WorkerReport {
+            report,
+            via: Via::Http,
+        });
     }
     assert_eq!(drained(&mut world).legs[0].missed_frames, Some(12));
     assert_eq!(world.node.drain_totals().missed_frames, 12);
@@ -522,26 +915,55 @@ fn problem_ids_are_unique() {
 
 #[test]
 fn remedy_names_the_units_of_a_second_node_on_the_machine() {
-    let place = NodeFacts { unit: "distribution".to_owned(), ..NodeFacts::of(Role::Distribution) };
+    let place = NodeFacts {
+        unit: "distribution".to_owned(),
+        ..NodeFacts::of(Role::Distribution)
+    };
     let remedy = |kind: &Kind| adapt_remedy(kind.remedy, &place);
-    assert_eq!(remedy(&kinds::MEDIAMTX_AWAY), "on NAME: systemctl restart mediamtx@distribution");
-    let both = "on NAME: systemctl restart mtxfleet@distribution && systemctl restart mediamtx@distribution";
+    assert_eq!(
+        remedy(&kinds::MEDIAMTX_AWAY),
+        "on NAME: systemctl restart mediamtx@distribution"
+    );
+
+    let both = "on NAME: systemctl restart mtxfleet@distribution && systemctl restart \
+         mediamtx@distribution";
     assert_eq!(remedy(&kinds::OTHER_FILE), both);
-    assert_eq!(remedy(&kinds::BALANCER_SILENT), kinds::BALANCER_SILENT.remedy, "a machine has only one load balancer");
+    assert_eq!(
+        remedy(&kinds::BALANCER_SILENT),
+        kinds::BALANCER_SILENT.remedy,
+        "a machine has only one load balancer"
+    );
 }
 
 #[test]
 fn stale_report_from_a_dead_node_does_not_hide_a_failed_camera() {
     for alive in [true, false] {
         let mut world = World::serving(Role::Ingestion);
-        let other = Peer { alive, streams: [stream("cam1", true, &[])].into(), ..peer("b", Role::Ingestion) };
+        let other = Peer {
+            alive,
+            streams: [stream("cam1", true, &[])].into(),
+            ..peer("b", Role::Ingestion)
+        };
         world.apply(Event::Peers(vec![other]));
+
         for _ in 0..25 {
-            let path = PathSample { name: "cam1".into(), source: "rtspSource".into(), ..PathSample::default() };
+            let path = PathSample {
+                name: "cam1".into(),
+                source: "rtspSource".into(),
+                ..PathSample::default()
+            };
             let at = world.after(1_000).now.mono;
-            world.apply(Event::Server(Ok(ServerSample { at, paths: vec![path], ..ServerSample::default() })));
+            world.apply(Event::Server(Ok(ServerSample {
+                at,
+                paths: vec![path],
+                ..ServerSample::default()
+            })));
             world.apply(Event::Tick);
         }
-        assert_eq!(reported(&health(&world)).contains(&("camera_silent", vec!["cam1"])), !alive);
+
+        assert_eq!(
+            reported(&health(&world)).contains(&("camera_silent", vec!["cam1"])),
+            !alive
+        );
     }
 }

@@ -1,6 +1,8 @@
-//! Builds this node's own gossip record. Peers receive the same record that the node's components read locally.
+//! Builds this node's own gossip record. Peers receive the same record that the node's components
+//! read locally.
 //!
-//! The orchestrator's election terms, scaling plan, decisions and operator overrides are kept separately, in `sizing`.
+//! The orchestrator's election terms, scaling plan, decisions and operator overrides are kept
+//! separately, in `sizing`.
 
 use std::sync::Arc;
 
@@ -11,15 +13,18 @@ use crate::server::retention::HOLDS_RECORDINGS;
 use crate::{Node, Now};
 
 impl Node {
-    /// Rebuilds this node's own gossip record. Called once per event, after the event is dispatched. Changes later in
-    /// the same event update only parts of the record.
+    /// Rebuilds this node's own gossip record. Called once per event, after the event is
+    /// dispatched. Changes later in the same event update only parts of the record.
     pub fn refresh_record(&mut self, now: Now) {
-        let (load, tls) = (self.load(now), self.tls());
+        let load = self.load(now);
+        let tls = self.tls();
         let me = self.fleet.me_mut();
         if let Some(facts) = &mut me.peer.facts {
             facts.tls = tls;
         }
-        (me.peer.load, me.sampled_at) = (Some(load), self.server.sampled_at.unwrap_or(now.mono));
+
+        me.peer.load = Some(load);
+        me.sampled_at = self.server.sampled_at.unwrap_or(now.mono);
         self.refresh_streams();
         self.refresh_drain(now);
         self.refresh_cameras();
@@ -49,12 +54,17 @@ impl Node {
     }
 
     pub fn load(&self, now: Now) -> LoadReport {
-        let (settings, server) = (&self.settings, &self.server);
+        let settings = &self.settings;
+        let server = &self.server;
         let is_known = server.sampled_at.is_some();
-        let age = server.sampled_at.map(|sampled_at| now.mono.since(sampled_at)).unwrap_or_default();
+        let age = server
+            .sampled_at
+            .map(|sampled_at| now.mono.since(sampled_at))
+            .unwrap_or_default();
         let (state, protected, declines, leaves) = self.status(now);
-        // If MediaMTX delegates authentication to the agent, only the `[access]` settings show whether anonymous
-        // publishing is allowed.
+
+        // If MediaMTX delegates authentication to the agent, only the `[access]` settings show
+        // whether anonymous publishing is allowed.
         let by_access = settings.expected.open.filter(|open| open.publish);
         LoadReport {
             state,
@@ -94,38 +104,72 @@ impl Node {
 
     /// Returns the TLS endpoints that MediaMTX actually serves.
     ///
-    /// RTSPS is no longer advertised once TLS is disabled in the configuration. That is safe because the plain RTSP
-    /// port is open too.
+    /// RTSPS is no longer advertised once TLS is disabled in the configuration. That is safe
+    /// because the plain RTSP port is open too.
     fn tls(&self) -> NodeTls {
-        let (facts, file) = (&self.settings.facts, &self.server.own_file);
-        let port = |address: &str| address.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
-        // The advertised RTSP port may differ from the local one. Shift the RTSPS port by the same amount.
-        let shift =
-            port(&facts.rtsp).zip(port(&self.settings.own_rtsp)).map_or(0, |(far, near)| far.wrapping_sub(near));
-        let rtsps = file.rtsps.clone().filter(|_| facts.tls.agent.is_some() || file.tls_only_at.is_some());
-        let rtsps = rtsps.map(|rtsps| Rtsps { port: rtsps.port.wrapping_add(shift), ..rtsps });
-        let tls = NodeTls { rtsps, players: file.players_by_tls, ..facts.tls.clone() };
-        if tls.is_none() { NodeTls::default() } else { tls }
+        let facts = &self.settings.facts;
+        let file = &self.server.own_file;
+        let port = |address: &str| {
+            address
+                .rsplit_once(':')
+                .and_then(|(_, port)| port.parse::<u16>().ok())
+        };
+
+        // The advertised RTSP port may differ from the local one. Shift the RTSPS port by the same
+        // amount.
+        let shift = port(&facts.rtsp)
+            .zip(port(&self.settings.own_rtsp))
+            .map_or(0, |(far, near)| far.wrapping_sub(near));
+        let rtsps = file
+            .rtsps
+            .clone()
+            .filter(|_| facts.tls.agent.is_some() || file.tls_only_at.is_some());
+        let rtsps = rtsps.map(|rtsps| Rtsps {
+            port: rtsps.port.wrapping_add(shift),
+            ..rtsps
+        });
+        let tls = NodeTls {
+            rtsps,
+            players: file.players_by_tls,
+            ..facts.tls.clone()
+        };
+
+        if tls.is_none() {
+            NodeTls::default()
+        } else {
+            tls
+        }
     }
 
-    /// Returns the node's state, whether it is protected from scale-in, why it refuses to be drained by autoscaling,
-    /// and whether it is waiting for a replacement.
+    /// Returns the node's state, whether it is protected from scale-in, why it refuses to be
+    /// drained by autoscaling, and whether it is waiting for a replacement.
     fn status(&self, now: Now) -> (NodeState, bool, Option<String>, bool) {
         let drain = &self.drain;
         let is_kept = drain.state == NodeState::Offline && drain.keeps_machine();
-        let leaves = drain.state == NodeState::Active && self.machine.vacate_reason(now.wall).is_some()
+        let leaves = drain.state == NodeState::Active
+            && self.machine.vacate_reason(now.wall).is_some()
             || drain.state == NodeState::Draining && self.is_shutting_down();
         let is_protected = self.sizing.controls.is_protected() || is_kept;
-        // Decline scaling plans while this node must keep recordings. Orchestrators of every release, including older
-        // ones, do not drain a node that declines.
-        let declines = drain.declines().or_else(|| self.must_keep_recordings().then_some(HOLDS_RECORDINGS));
-        (drain.state, is_protected, declines.map(str::to_owned), leaves)
+
+        // Decline scaling plans while this node must keep recordings. Orchestrators of every
+        // release, including older ones, do not drain a node that declines.
+        let declines = drain
+            .declines()
+            .or_else(|| self.must_keep_recordings().then_some(HOLDS_RECORDINGS));
+        (
+            drain.state,
+            is_protected,
+            declines.map(str::to_owned),
+            leaves,
+        )
     }
 
-    /// Returns the number of cameras that count as this node's load. A camera that another node has taken over counts
-    /// as that node's load instead.
+    /// Returns the number of cameras that count as this node's load. A camera that another node has
+    /// taken over counts as that node's load instead.
     fn carried_cameras(&self) -> Option<u32> {
         let server = &self.server;
-        server.sampled_at.map(|_| server.load.cameras + self.cameras.unreachable_count(&self.settings.id))
+        server
+            .sampled_at
+            .map(|_| server.load.cameras + self.cameras.unreachable_count(&self.settings.id))
     }
 }

@@ -1,9 +1,9 @@
-//! Numbers this node's claims on streams. If two nodes claim the same stream, the higher number shows which received it
-//! from the camera most recently.
+//! Numbers this node's claims on streams. If two nodes claim the same stream, the higher number
+//! shows which received it from the camera most recently.
 //!
-//! The clocks of two machines cannot decide that, so claims use a Lamport clock ("Time, clocks, and the ordering of
-//! events in a distributed system", 1978). A node that receives a stream claims it with one more than the highest
-//! number it has seen, and keeps that number while the stream lasts.
+//! The clocks of two machines cannot decide that, so claims use a Lamport clock ("Time, clocks, and
+//! the ordering of events in a distributed system", 1978). A node that receives a stream claims it
+//! with one more than the highest number it has seen, and keeps that number while the stream lasts.
 
 use std::collections::BTreeMap;
 
@@ -16,18 +16,20 @@ pub struct Claims(BTreeMap<StreamName, Claim>);
 #[derive(Debug, Clone, Copy)]
 struct Claim {
     number: u64,
-    /// When the stream became available in the local MediaMTX. If this time changes, the camera has reconnected.
+    /// When the stream became available in the local MediaMTX. If this time changes, the camera has
+    /// reconnected.
     since: UnixMillis,
-    /// Whether the stream was found in the MediaMTX poll that is being processed. If not, this node's claim to own the
-    /// stream is dropped.
+    /// Whether the stream was found in the MediaMTX poll that is being processed. If not, this
+    /// node's claim to own the stream is dropped.
     is_held: bool,
 }
 
 impl Claims {
-    /// Numbers this node's claim to own each of its streams. If two nodes receive the same camera, the higher number
-    /// wins.
+    /// Numbers this node's claim to own each of its streams. If two nodes receive the same camera,
+    /// the higher number wins.
     ///
-    /// The claims of streams that are gone are dropped. Claims are kept while MediaMTX is not responding.
+    /// The claims of streams that are gone are dropped. Claims are kept while MediaMTX is not
+    /// responding.
     pub fn number(&mut self, streams: &mut [StreamReport], fleet: &Fleet) {
         for stream in streams.iter_mut().filter(|stream| stream.ready) {
             match self.0.get_mut(&stream.name) {
@@ -38,20 +40,29 @@ impl Claims {
                 _ if !stream.owned => {}
                 _ => {
                     stream.claim = 1 + highest(fleet, &stream.name);
-                    let claim = Claim { number: stream.claim, since: stream.since, is_held: true };
+                    let claim = Claim {
+                        number: stream.claim,
+                        since: stream.since,
+                        is_held: true,
+                    };
                     self.0.insert(stream.name.clone(), claim);
                 }
             }
         }
+
         self.0.retain(|_, claim| std::mem::take(&mut claim.is_held));
     }
 }
 
-/// Returns the highest number with which any peer claims to own the stream. Dead peers count too, because a new claim
-/// must supersede theirs.
+/// Returns the highest number with which any peer claims to own the stream. Dead peers count too,
+/// because a new claim must supersede theirs.
 fn highest(fleet: &Fleet, stream: &StreamName) -> u64 {
     let claims = fleet.others().flat_map(|member| member.peer.streams.iter());
-    claims.filter(|report| report.name == *stream).map(|report| report.claim).max().unwrap_or(0)
+    claims
+        .filter(|report| report.name == *stream)
+        .map(|report| report.claim)
+        .max()
+        .unwrap_or(0)
 }
 
 #[cfg(test)]
@@ -101,7 +112,11 @@ mod tests {
     fn new_stream_outranks_known_claims_and_keeps_its_number() {
         let mut claims = Claims::default();
         assert_eq!(numbered(&mut claims, cam(100, 0), &fleet(4)), 5);
-        assert_eq!(numbered(&mut claims, cam(100, 0), &fleet(6)), 5, "a higher claim by another node is not contested");
+        assert_eq!(
+            numbered(&mut claims, cam(100, 0), &fleet(6)),
+            5,
+            "a higher claim by another node is not contested"
+        );
         assert_eq!(
             numbered(&mut claims, cam(50, 0), &fleet(6)),
             7,
@@ -113,7 +128,10 @@ mod tests {
     fn returning_stream_is_reclaimed_and_withdrawn_stream_keeps_its_number() {
         let mut claims = Claims::default();
         assert_eq!(numbered(&mut claims, cam(100, 0), &fleet(4)), 5);
-        let withdrawn = StreamReport { owned: false, ..cam(100, 0) };
+        let withdrawn = StreamReport {
+            owned: false,
+            ..cam(100, 0)
+        };
         assert_eq!(numbered(&mut claims, withdrawn, &fleet(8)), 5);
         claims.number(&mut [], &fleet(8));
         assert_eq!(numbered(&mut claims, cam(100, 0), &fleet(8)), 9);

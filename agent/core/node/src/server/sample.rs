@@ -1,5 +1,5 @@
-//! The samples that the agent takes of its MediaMTX and its machine, normally once per second. Adapters produce them
-//! and deliver them to the node as events.
+//! The samples that the agent takes of its MediaMTX and its machine, normally once per second.
+//! Adapters produce them and deliver them to the node as events.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -31,8 +31,8 @@ pub struct OwnFile {
     pub accepts: Option<AcceptedSources>,
     /// What clients may do without credentials. `None` if unknown.
     pub open: Option<AnonymousAccess>,
-    /// Whether MediaMTX's user list lacks the fleet's own user. Every `mediamtx.yml` that mtxfleet generates contains
-    /// that user.
+    /// Whether MediaMTX's user list lacks the fleet's own user. Every `mediamtx.yml` that mtxfleet
+    /// generates contains that user.
     pub lacks_fleet: bool,
     /// The RTSPS port, if `rtspEncryption: strict` makes it the only RTSP port.
     pub tls_only_at: Option<u16>,
@@ -40,8 +40,8 @@ pub struct OwnFile {
     pub rtsps: Option<mtxfleet_wire::Rtsps>,
     /// Whether HLS, WHEP and RTMP accept only TLS, with the fleet's certificate.
     pub players_by_tls: bool,
-    /// The only certificate fingerprint that MediaMTX trusts when it pulls from an ingestion node. It is the
-    /// `sourceFingerprint` of the path that asks the agent for streams.
+    /// The only certificate fingerprint that MediaMTX trusts when it pulls from an ingestion node.
+    /// It is the `sourceFingerprint` of the path that asks the agent for streams.
     pub trusts: String,
     /// The `recordPath` values of recordings that workers can read. `None` if unknown.
     pub recorded: Option<BTreeSet<String>>,
@@ -51,27 +51,27 @@ pub struct OwnFile {
     pub status: FileStatus,
 }
 
-/// The status of the configuration file that the agent writes for MediaMTX. Empty if the agent does not manage the
-/// file.
+/// The status of the configuration file that the agent writes for MediaMTX. Empty if the agent does
+/// not manage the file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FileStatus {
     /// Why the file does not match the requested configuration. Empty if it does.
     pub text: String,
     /// The MediaMTX names of the settings that are pending until no client is connected.
     pub waiting: Vec<String>,
-    /// A keyed hash of the operator's MediaMTX overrides, gossiped to detect nodes whose overrides differ. Empty if
-    /// there are none. `None` if the agent does not write the file.
+    /// A keyed hash of the operator's MediaMTX overrides, gossiped to detect nodes whose overrides
+    /// differ. Empty if there are none. `None` if the agent does not write the file.
     pub own_settings: Option<String>,
 }
 
-/// The ways in which the paths in MediaMTX's configuration can get a stream: from a publishing camera, or by asking the
-/// agent.
+/// The ways in which the paths in MediaMTX's configuration can get a stream: from a publishing
+/// camera, or by asking the agent.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AcceptedSources {
     /// Whether some path accepts publishing cameras.
     pub publishers: bool,
-    /// The loopback ports that MediaMTX uses as the source of a catch-all path. On a distribution node, the agent's
-    /// stream resolver should listen on one of them.
+    /// The loopback ports that MediaMTX uses as the source of a catch-all path. On a distribution
+    /// node, the agent's stream resolver should listen on one of them.
     pub resolver_ports: BTreeSet<u16>,
 }
 
@@ -85,12 +85,14 @@ pub struct AnonymousAccess {
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct PathSample {
     pub name: String,
-    /// Whether a reader gets media immediately. This is the API's `available` field, called `ready` before 1.20.
+    /// Whether a reader gets media immediately. This is the API's `available` field, called `ready`
+    /// before 1.20.
     pub available: bool,
     pub available_since: Option<UnixMillis>,
     /// Whether MediaMTX reported `available_since` in a time zone other than UTC.
     pub has_local_time: bool,
-    /// The source type, such as `rtspSession` for a publisher or `rtspSource` for a pull. Empty if there is no source.
+    /// The source type, such as `rtspSession` for a publisher or `rtspSource` for a pull. Empty if
+    /// there is no source.
     pub source: String,
     pub inbound_bytes: u64,
     pub outbound_bytes: u64,
@@ -98,14 +100,16 @@ pub struct PathSample {
 }
 
 impl PathSample {
-    /// Whether MediaMTX connects to the source (`rtspSource`, `hlsSource`), as opposed to the source publishing
-    /// (`rtspSession`, `webRTCSession`).
+    /// Whether MediaMTX connects to the source (`rtspSource`, `hlsSource`), as opposed to the
+    /// source publishing (`rtspSession`, `webRTCSession`).
     pub fn is_pulled(&self) -> bool {
         self.source.ends_with("Source")
     }
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize,
+)]
 #[serde(rename_all = "lowercase")]
 pub enum Protocol {
     Rtsp,
@@ -148,8 +152,8 @@ pub struct SessionSample {
     pub id: String,
     pub state: SessionState,
     pub path: String,
-    /// The URL query without the `?`, such as `worker=anpr-1&leg=...`. The fleet's own connections use `pull=NODE` or
-    /// `warm=NODE`.
+    /// The URL query without the `?`, such as `worker=anpr-1&leg=...`. The fleet's own connections
+    /// use `pull=NODE` or `warm=NODE`.
     pub query: String,
     /// The client's `host:port` as MediaMTX sees it.
     pub remote: String,

@@ -1,8 +1,10 @@
-//! The MediaMTX versions that this release supports. `mtxfleet init` and the health summary both use this check.
+//! The MediaMTX versions that this release supports. `mtxfleet init` and the health summary both
+//! use this check.
 
 use std::fmt;
 
-/// The oldest version that works in a fleet. Versions before 1.19.1 do not even start with a generated `mediamtx.yml`.
+/// The oldest version that works in a fleet. Versions before 1.19.1 do not even start with a
+/// generated `mediamtx.yml`.
 const OLDEST_SUPPORTED: Version = Version(1, 20, 1);
 
 /// The first version that knows every key of a generated `mediamtx.yml`.
@@ -28,8 +30,13 @@ pub enum Support {
 impl Version {
     /// Parses a version such as `v1.20.1`. Returns `None` for a build without a version.
     pub fn parse(text: &str) -> Option<Self> {
-        let mut parts = text.trim().trim_start_matches('v').split(['.', '-', ' ']).map(|part| part.parse().ok());
-        Some(Self(parts.next()??, parts.next()??, parts.next()??)).filter(|version| *version != Self(0, 0, 0))
+        let mut parts = text
+            .trim()
+            .trim_start_matches('v')
+            .split(['.', '-', ' '])
+            .map(|part| part.parse().ok());
+        Some(Self(parts.next()??, parts.next()??, parts.next()??))
+            .filter(|version| *version != Self(0, 0, 0))
     }
 
     pub fn support(self) -> Support {
@@ -41,16 +48,24 @@ impl Version {
         }
     }
 
-    /// Explains what is wrong with this version and which versions to use. Returns `None` if it is supported.
+    /// Explains what is wrong with this version and which versions to use. Returns `None` if it is
+    /// supported.
     pub fn problem(self) -> Option<String> {
         let what = match self.support() {
-            Support::CannotStart => "is too old to start with the configuration that mtxfleet generates",
-            Support::Outdated => "is too old: iPhones may get no video, and a drain may disconnect viewers",
+            Support::CannotStart => {
+                "is too old to start with the configuration that mtxfleet generates"
+            }
+            Support::Outdated => {
+                "is too old: iPhones may get no video, and a drain may disconnect viewers"
+            }
             Support::Supported => return None,
             Support::Untested => "has not been tested with this release of mtxfleet",
         };
         let (major, minor) = NEWEST_TESTED;
-        Some(format!("MediaMTX {self} {what}; the supported versions are {OLDEST_SUPPORTED} to {major}.{minor}.x"))
+        Some(format!(
+            "MediaMTX {self} {what}; the supported versions are {OLDEST_SUPPORTED} to \
+             {major}.{minor}.x"
+        ))
     }
 }
 
@@ -78,7 +93,11 @@ mod tests {
             ("v0.0.0", None),
             ("main", None),
         ] {
-            assert_eq!(Version::parse(text).map(Version::support), expected, "{text}");
+            assert_eq!(
+                Version::parse(text).map(Version::support),
+                expected,
+                "{text}"
+            );
         }
     }
 }

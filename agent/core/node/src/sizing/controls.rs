@@ -1,30 +1,34 @@
-//! Operator overrides of autoscaling: pausing a role, replacing all its instances, and protecting a node.
+//! Operator overrides of autoscaling: pausing a role, replacing all its instances, and protecting a
+//! node.
 //!
-//! The pause state and the replacement command each carry a version number. Every agent saves them to disk and gossips
-//! them, and the newest version wins. They therefore survive a change of orchestrator and a restart of the whole fleet,
-//! and do not need Redis.
+//! The pause state and the replacement command each carry a version number. Every agent saves them
+//! to disk and gossips them, and the newest version wins. They therefore survive a change of
+//! orchestrator and a restart of the whole fleet, and do not need Redis.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mtxfleet_leader::OwnReport;
 use mtxfleet_leader::{Fleet, Member};
-use mtxfleet_wire::{Control, ControlCommand, Mono, NodeId, Renewal, RenewalCommand, RenewalStep, Role};
+use mtxfleet_wire::{
+    Control, ControlCommand, Mono, NodeId, Renewal, RenewalCommand, RenewalStep, Role,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::Now;
 use crate::effect::Effect;
 use crate::outbox::Outbox;
 
-/// The maximum length of an operator's reason, which is gossiped and saved. Longer text is truncated.
+/// The maximum length of an operator's reason, which is gossiped and saved. Longer text is
+/// truncated.
 const MAX_REASON_BYTES: usize = 500;
 
-/// The maximum number of outdated machine images that are carried over from earlier commands to replace instances. The
-/// limit keeps the gossip value small.
+/// The maximum number of outdated machine images that are carried over from earlier commands to
+/// replace instances. The limit keeps the gossip value small.
 const IMAGES_KEPT: usize = 100;
 
-/// The time that gossip needs to deliver all earlier operator commands, such as `pause` and `protect`, to a new node.
-/// It is counted from the node's first contact with a peer.
+/// The time that gossip needs to deliver all earlier operator commands, such as `pause` and
+/// `protect`, to a new node. It is counted from the node's first contact with a peer.
 const JOINED_WITHIN: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
@@ -32,14 +36,15 @@ pub struct Controls {
     registers: BTreeMap<Role, Control>,
     /// Whether an operator has protected this node, so that scaling plans do not drain it.
     protected: bool,
-    /// The version of the last command to replace instances (`mtxfleet renew`) at the time when this node joined the
-    /// fleet. `None` until the node has joined.
+    /// The version of the last command to replace instances (`mtxfleet renew`) at the time when
+    /// this node joined the fleet. `None` until the node has joined.
     joined_after: Option<u64>,
     in_contact_since: Option<Mono>,
     changed: bool,
 }
 
-/// The operator's autoscaling overrides (pauses, replacement commands and node protection) as they are saved to disk.
+/// The operator's autoscaling overrides (pauses, replacement commands and node protection) as they
+/// are saved to disk.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SavedControls {
@@ -50,15 +55,28 @@ pub struct SavedControls {
 }
 
 impl Controls {
-    /// Restores the operator's saved autoscaling overrides. `was_here` means that this machine has been in the fleet
-    /// before.
+    /// Restores the operator's saved autoscaling overrides. `was_here` means that this machine has
+    /// been in the fleet before.
     pub fn new(saved: SavedControls, was_here: bool) -> Self {
-        let SavedControls { protected, joined_after, .. } = saved;
-        // `joined_after` is saved only once an operator has run `mtxfleet renew`. A machine that was already in the
-        // fleet without it therefore joined before any such command, which is version 0.
+        let SavedControls {
+            protected,
+            joined_after,
+            ..
+        } = saved;
+
+        // `joined_after` is saved only once an operator has run `mtxfleet renew`. A machine that
+        // was already in the fleet without it therefore joined before any such command, which is
+        // version 0.
         let joined_after = joined_after.or(was_here.then_some(0));
-        let mut controls = Self { protected, joined_after, ..Self::default() };
-        saved.controls.iter().for_each(|control| controls.merge(control));
+        let mut controls = Self {
+            protected,
+            joined_after,
+            ..Self::default()
+        };
+        saved
+            .controls
+            .iter()
+            .for_each(|control| controls.merge(control));
         controls
     }
 
@@ -67,8 +85,8 @@ impl Controls {
         self.registers.get(&role).filter(|control| control.paused)
     }
 
-    /// Returns the operator's latest autoscaling override for this role: whether it is paused, and any request to
-    /// replace its instances.
+    /// Returns the operator's latest autoscaling override for this role: whether it is paused, and
+    /// any request to replace its instances.
     pub fn of(&self, role: Role) -> Option<&Control> {
         self.registers.get(&role)
     }
@@ -82,40 +100,52 @@ impl Controls {
         self.of(role)?.renewal.as_ref()
     }
 
-    /// Returns the version of the last command to replace instances that was issued before this node joined. A node
-    /// that has not joined yet counts as newer than any command.
+    /// Returns the version of the last command to replace instances that was issued before this
+    /// node joined. A node that has not joined yet counts as newer than any command.
     pub fn joined_after(&self) -> u64 {
         self.joined_after.unwrap_or(u64::MAX)
     }
 
-    /// Whether an operator has forced the replacement of this node's instance (`mtxfleet renew --force`), and so
-    /// accepted the loss of its recordings.
+    /// Whether an operator has forced the replacement of this node's instance
+    /// (`mtxfleet renew --force`), and so accepted the loss of its recordings.
     pub fn is_renewed_by_force(&self, facts: &mtxfleet_wire::NodeFacts) -> bool {
-        self.renewal(facts.role).filter(|renewal| renewal.force && !renewal.stopped).is_some_and(|renewal| {
-            let has_old_image =
-                renewal.old_images.as_ref().zip(facts.image.as_ref()).map(|(old, own)| old.contains(own));
-            has_old_image.unwrap_or(self.joined_after() < renewal.since)
-        })
+        self.renewal(facts.role)
+            .filter(|renewal| renewal.force && !renewal.stopped)
+            .is_some_and(|renewal| {
+                let has_old_image = renewal
+                    .old_images
+                    .as_ref()
+                    .zip(facts.image.as_ref())
+                    .map(|(old, own)| old.contains(own));
+                has_old_image.unwrap_or(self.joined_after() < renewal.since)
+            })
     }
 
     fn last_renewal(&self, role: Role) -> u64 {
         self.renewal(role).map_or(0, |renewal| renewal.version)
     }
 
-    /// Merges a role's operator overrides into the known ones. The pause state and the replacement command are merged
-    /// separately, because older agents forward only the pause state.
+    /// Merges a role's operator overrides into the known ones. The pause state and the replacement
+    /// command are merged separately, because older agents forward only the pause state.
     fn merge(&mut self, control: &Control) {
         let Some(known) = self.registers.get_mut(&control.role) else {
             self.registers.insert(control.role, control.clone());
             self.changed = true;
             return;
         };
+
         if control.supersedes(known) {
-            *known = Control { renewal: known.renewal.take(), ..control.clone() };
+            *known = Control {
+                renewal: known.renewal.take(),
+                ..control.clone()
+            };
             self.changed = true;
         }
         if let Some(renewal) = &control.renewal
-            && known.renewal.as_ref().is_none_or(|known| renewal.supersedes(known))
+            && known
+                .renewal
+                .as_ref()
+                .is_none_or(|known| renewal.supersedes(known))
         {
             known.renewal = Some(renewal.clone());
             self.changed = true;
@@ -124,19 +154,50 @@ impl Controls {
 
     fn saved(&self) -> SavedControls {
         let controls = self.registers.values().cloned().collect();
-        SavedControls { controls, protected: self.protected, joined_after: self.joined_after }
+        SavedControls {
+            controls,
+            protected: self.protected,
+            joined_after: self.joined_after,
+        }
     }
 
     /// Pauses or resumes autoscaling of a role in response to an operator's request to this agent.
     pub fn set_paused(&mut self, now: Now, me: &NodeId, set_paused: ControlCommand, paused: bool) {
-        let version = self.of(set_paused.role).map_or(0, |known| known.version).saturating_add(1);
-        let (by, why) = (me.clone(), truncate_reason(set_paused.why));
-        self.merge(&Control { role: set_paused.role, paused, version, by, why, at: now.wall, renewal: None });
+        let version = self
+            .of(set_paused.role)
+            .map_or(0, |known| known.version)
+            .saturating_add(1);
+        let by = me.clone();
+        let why = truncate_reason(set_paused.why);
+        self.merge(&Control {
+            role: set_paused.role,
+            paused,
+            version,
+            by,
+            why,
+            at: now.wall,
+            renewal: None,
+        });
     }
 
-    /// Starts, stops or continues the replacement of all instances of a role. `own` is this node's role.
-    pub fn renew(&mut self, now: Now, me: &NodeId, own: Role, order: RenewalCommand, fleet: &Fleet) {
-        let RenewalCommand { role, step, image, force, why } = order;
+    /// Starts, stops or continues the replacement of all instances of a role. `own` is this node's
+    /// role.
+    pub fn renew(
+        &mut self,
+        now: Now,
+        me: &NodeId,
+        own: Role,
+        order: RenewalCommand,
+        fleet: &Fleet,
+    ) {
+        let RenewalCommand {
+            role,
+            step,
+            image,
+            force,
+            why,
+        } = order;
+
         // This node received the command, so it joined the fleet before the command was issued.
         let last = self.last_renewal(own);
         self.joined_after.get_or_insert(last);
@@ -145,23 +206,58 @@ impl Controls {
         let (since, old_images) = match step {
             RenewalStep::Begin => {
                 let seen = fleet.everyone_of(role).filter_map(Member::image);
-                // Keep the machine images that earlier commands marked as old. Instances in a warm pool may still use
-                // them, and those instances are not visible here.
-                let before = known.and_then(|known| known.old_images.as_ref()).into_iter().flatten().take(IMAGES_KEPT);
-                (version, image.map(|new| seen.chain(before).filter(|image| **image != new).cloned().collect()))
+                // Keep the machine images that earlier commands marked as old. Instances in a warm
+                // pool may still use them, and those instances are not visible here.
+                let before = known
+                    .and_then(|known| known.old_images.as_ref())
+                    .into_iter()
+                    .flatten()
+                    .take(IMAGES_KEPT);
+                (
+                    version,
+                    image.map(|new| {
+                        seen.chain(before)
+                            .filter(|image| **image != new)
+                            .cloned()
+                            .collect()
+                    }),
+                )
             }
             RenewalStep::Stop | RenewalStep::Continue => {
                 known.map_or((0, None), |known| (known.since, known.old_images.clone()))
             }
         };
-        let (by, at, why) = (me.clone(), now.wall, truncate_reason(why));
+
+        let by = me.clone();
+        let at = now.wall;
+        let why = truncate_reason(why);
         let stopped = step == RenewalStep::Stop;
         let force = force || step != RenewalStep::Begin && known.is_some_and(|known| known.force);
-        let renewal = Some(Renewal { version, since, stopped, old_images, force, by: by.clone(), why, at });
+        let renewal = Some(Renewal {
+            version,
+            since,
+            stopped,
+            old_images,
+            force,
+            by: by.clone(),
+            why,
+            at,
+        });
+
         let known = self.of(role).cloned();
-        let register =
-            known.unwrap_or(Control { role, paused: false, version: 0, by, why: String::new(), at, renewal: None });
-        self.merge(&Control { renewal, ..register });
+        let register = known.unwrap_or(Control {
+            role,
+            paused: false,
+            version: 0,
+            by,
+            why: String::new(),
+            at,
+            renewal: None,
+        });
+        self.merge(&Control {
+            renewal,
+            ..register
+        });
     }
 
     pub fn protect(&mut self, protected: bool) {
@@ -171,9 +267,13 @@ impl Controls {
 
     /// Merges the operator's autoscaling overrides that peers gossip. `own` is this node's role.
     pub fn merge_from_peers(&mut self, now: Mono, own: Role, fleet: &Fleet) {
-        for control in fleet.others().flat_map(|member| member.peer.controls.iter()) {
+        for control in fleet
+            .others()
+            .flat_map(|member| member.peer.controls.iter())
+        {
             self.merge(control);
         }
+
         if self.joined_after.is_none() && fleet.has_live_peer() {
             let since = *self.in_contact_since.get_or_insert(now);
             if now.since(since) >= JOINED_WITHIN {
@@ -184,7 +284,8 @@ impl Controls {
         }
     }
 
-    /// If the operator's autoscaling overrides have changed, saves them to disk and then gossips them.
+    /// If the operator's autoscaling overrides have changed, saves them to disk and then gossips
+    /// them.
     pub fn publish(&mut self, out: &mut Outbox) {
         if std::mem::take(&mut self.changed) {
             let saved = self.saved();
@@ -208,7 +309,8 @@ mod tests {
 
     #[test]
     fn all_earlier_images_are_replaced_even_if_no_longer_visible() {
-        let (me, role) = (id("me"), Role::Distribution);
+        let me = id("me");
+        let role = Role::Distribution;
         let mut fleet = Fleet::new(me.clone(), Duration::from_secs(5));
         let mut controls = Controls::default();
         let image = |name: &str| ImageId::new(name).expect("valid");
@@ -224,10 +326,22 @@ mod tests {
                 why: String::new(),
             };
             controls.renew(Now::default(), &me, role, order, &fleet);
-            controls.renewal(role).and_then(|renewal| renewal.old_images.clone()).expect("an image was named")
+            controls
+                .renewal(role)
+                .and_then(|renewal| renewal.old_images.clone())
+                .expect("an image was named")
         };
+
         assert_eq!(order("b", "a"), [image("a")].into());
-        assert_eq!(order("c", "b"), [image("a"), image("b")].into(), "a machine with image a may wait in a warm pool");
-        assert_eq!(order("a", "c"), [image("b"), image("c")].into(), "rolling back to the first image");
+        assert_eq!(
+            order("c", "b"),
+            [image("a"), image("b")].into(),
+            "a machine with image a may wait in a warm pool"
+        );
+        assert_eq!(
+            order("a", "c"),
+            [image("b"), image("c")].into(),
+            "rolling back to the first image"
+        );
     }
 }

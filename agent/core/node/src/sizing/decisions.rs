@@ -1,7 +1,8 @@
-//! A log of this node's decisions as orchestrator, which lets operators see why it did or did not scale.
+//! A log of this node's decisions as orchestrator, which lets operators see why it did or did not
+//! scale.
 //!
-//! Most decisions repeat the previous one. Consecutive identical decisions are stored as one entry with a count, the
-//! first and last times, and the latest metrics.
+//! Most decisions repeat the previous one. Consecutive identical decisions are stored as one entry
+//! with a count, the first and last times, and the latest metrics.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::mem::Discriminant;
@@ -11,18 +12,20 @@ use std::time::Duration;
 use mtxfleet_leader::engine::{Decision, MetricRule, Reason, Rule};
 use mtxfleet_leader::{Evaluation, Note};
 use mtxfleet_wire::{
-    DecisionEffect, DecisionView, DecisionsReport, InputsView, MetricView, Mono, NodeId, OutcomeView, PlannedDrain,
-    Role, Token, UnixMillis, counted,
+    DecisionEffect, DecisionView, DecisionsReport, InputsView, MetricView, Mono, NodeId,
+    OutcomeView, PlannedDrain, Role, Token, UnixMillis, counted,
 };
 
-/// The maximum number of entries in the log of scaling decisions. That typically covers several hours.
+/// The maximum number of entries in the log of scaling decisions. That typically covers several
+/// hours.
 const MAX_ENTRIES: usize = 200;
 
 /// The maximum number of scaling decisions in the gossiped report. A typical report is about 8 kB.
 const MAX_REPORTED_ENTRIES: usize = 10;
 const MAX_REPORT_BYTES: usize = 24_000;
 
-/// How often the report of recent scaling decisions is gossiped while each decision only repeats the previous one.
+/// How often the report of recent scaling decisions is gossiped while each decision only repeats
+/// the previous one.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The circumstances in which a decision was made.
@@ -30,7 +33,8 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 pub struct DecisionContext<'a> {
     pub role: Role,
     pub by: &'a NodeId,
-    /// The fencing token of this node's term as orchestrator. `None` if the node has not been elected.
+    /// The fencing token of this node's term as orchestrator. `None` if the node has not been
+    /// elected.
     pub token: Option<Token>,
     pub at: UnixMillis,
     pub effect: DecisionEffect,
@@ -45,7 +49,12 @@ impl DecisionContext<'_> {
     }
 
     fn reasons(&self, decision: &Decision) -> Vec<String> {
-        decision.reasons.iter().map(ToString::to_string).chain(self.notes.iter().map(ToString::to_string)).collect()
+        decision
+            .reasons
+            .iter()
+            .map(ToString::to_string)
+            .chain(self.notes.iter().map(ToString::to_string))
+            .collect()
     }
 }
 
@@ -79,22 +88,40 @@ struct Kind {
 }
 
 impl DecisionLog {
-    /// Records a decision. Returns the new entry, or `None` if the decision repeats the previous one.
-    pub fn record(&mut self, context: &DecisionContext<'_>, steered: &Evaluation) -> Option<&DecisionView> {
+    /// Records a decision. Returns the new entry, or `None` if the decision repeats the previous
+    /// one.
+    pub fn record(
+        &mut self,
+        context: &DecisionContext<'_>,
+        steered: &Evaluation,
+    ) -> Option<&DecisionView> {
         let decision = &steered.decision;
         let outcome = decision.outcome;
-        *self.totals.entry((decision.rule.to_string(), outcome.name())).or_default() += 1;
+        *self
+            .totals
+            .entry((decision.rule.to_string(), outcome.name()))
+            .or_default() += 1;
+
         let seen = &decision.inputs;
         let kind = Kind {
             epoch: context.epoch(),
             effect: context.effect,
             outcome: decision.outcome,
             rule: decision.rule,
-            reasons: decision.reasons.iter().map(std::mem::discriminant).collect(),
+            reasons: decision
+                .reasons
+                .iter()
+                .map(std::mem::discriminant)
+                .collect(),
             notes: context.notes.iter().map(Note::key).collect(),
             counted: [seen.serving, seen.launching, seen.draining, seen.unhealthy],
-            victims: steered.victims.iter().map(|(node, _)| node.clone()).collect(),
+            victims: steered
+                .victims
+                .iter()
+                .map(|(node, _)| node.clone())
+                .collect(),
         };
+
         if let Some(last) = self.entries.back_mut().filter(|last| last.kind == kind) {
             let view = Arc::make_mut(&mut last.view);
             view.last = context.at;
@@ -104,6 +131,7 @@ impl DecisionLog {
             view.reasons = context.reasons(decision);
             return None;
         }
+
         self.number += 1;
         let view = DecisionView {
             role: context.role,
@@ -122,13 +150,20 @@ impl DecisionLog {
             victims: steered
                 .victims
                 .iter()
-                .map(|(node, why)| PlannedDrain { node: node.clone(), why: why.to_string() })
+                .map(|(node, why)| PlannedDrain {
+                    node: node.clone(),
+                    why: why.to_string(),
+                })
                 .collect(),
         };
+
         if self.entries.len() == MAX_ENTRIES {
             self.entries.pop_front();
         }
-        self.entries.push_back(Entry { view: Arc::new(view), kind });
+        self.entries.push_back(Entry {
+            view: Arc::new(view),
+            kind,
+        });
         self.fresh = true;
         self.entries.back().map(|entry| &*entry.view)
     }
@@ -140,42 +175,73 @@ impl DecisionLog {
 
     /// Returns the decision counts by rule and outcome since the agent started.
     pub fn totals(&self) -> Vec<(String, &'static str, u64)> {
-        self.totals.iter().map(|((rule, outcome), count)| (rule.clone(), *outcome, *count)).collect()
+        self.totals
+            .iter()
+            .map(|((rule, outcome), count)| (rule.clone(), *outcome, *count))
+            .collect()
     }
 
     /// Returns the report of recent scaling decisions if it is time to gossip it.
     pub fn report(&mut self, now: Mono, context: &DecisionContext<'_>) -> Option<DecisionsReport> {
-        let due = self.fresh || self.reported.is_none_or(|at| now.since(at) >= REPORT_INTERVAL);
+        let due = self.fresh
+            || self
+                .reported
+                .is_none_or(|at| now.since(at) >= REPORT_INTERVAL);
         if !due || self.entries.is_empty() {
             return None;
         }
+
         self.fresh = false;
         self.reported = Some(now);
         let mut bytes = 0;
         let newest = self.entries.iter().rev().take(MAX_REPORTED_ENTRIES);
         let fits = newest.take_while(|entry| {
-            bytes += serde_json::to_string(&*entry.view).map_or(MAX_REPORT_BYTES, |text| text.len());
+            bytes +=
+                serde_json::to_string(&*entry.view).map_or(MAX_REPORT_BYTES, |text| text.len());
             bytes <= MAX_REPORT_BYTES
         });
         let mut decisions: Vec<DecisionView> = fits.map(|entry| (*entry.view).clone()).collect();
         decisions.reverse();
+
         let dry_run = context.effect == DecisionEffect::DryRun;
-        Some(DecisionsReport { role: context.role, epoch: context.epoch(), dry_run, decisions })
+        Some(DecisionsReport {
+            role: context.role,
+            epoch: context.epoch(),
+            dry_run,
+            decisions,
+        })
     }
 }
 
 /// Writes a log line for a decision that differs from the previous one.
 pub fn log(decision: &DecisionView) {
-    let DecisionView { role, number, rule, wanted, .. } = decision;
+    let DecisionView {
+        role,
+        number,
+        rule,
+        wanted,
+        ..
+    } = decision;
     let what = match decision.outcome {
         OutcomeView::Nothing => "to do nothing".to_owned(),
         OutcomeView::Grow { cancel, launch } => {
-            format!("to launch {} and return {cancel} to service", counted(launch, "node"))
+            format!(
+                "to launch {} and return {cancel} to service",
+                counted(launch, "node")
+            )
         }
         OutcomeView::Shrink { drain } => format!("to drain {}", counted(drain, "node")),
     };
-    let only = if decision.effect == DecisionEffect::Live { "" } else { " (not applied as decided)" };
-    let victims = decision.victims.iter().map(|victim| format!("draining {} because {}", victim.node, victim.why));
+
+    let only = if decision.effect == DecisionEffect::Live {
+        ""
+    } else {
+        " (not applied as decided)"
+    };
+    let victims = decision
+        .victims
+        .iter()
+        .map(|victim| format!("draining {} because {}", victim.node, victim.why));
     let why: Vec<String> = decision.reasons.iter().cloned().chain(victims).collect();
     tracing::info!(%role, number, rule, wanted, effect = ?decision.effect, "decided {what}{only}: {}", why.join("; "));
 }
@@ -184,9 +250,16 @@ fn inputs_view(decision: &Decision, metrics: &[MetricRule]) -> InputsView {
     let seen = &decision.inputs;
     let loads = metrics.iter().filter_map(|rule| {
         let load = seen.loads.get(&rule.metric)?;
-        let (metric, per_node) = (rule.metric.as_str().to_owned(), rule.per_node);
-        Some(MetricView { metric, known: load.known, missing: load.missing, per_node })
+        let metric = rule.metric.as_str().to_owned();
+        let per_node = rule.per_node;
+        Some(MetricView {
+            metric,
+            known: load.known,
+            missing: load.missing,
+            per_node,
+        })
     });
+
     InputsView {
         serving: seen.serving,
         launching: seen.launching,

@@ -1,5 +1,5 @@
-//! An orchestrator's writes to Redis. Each carries a fencing token, and Redis applies the write only if no later
-//! orchestrator has been elected.
+//! An orchestrator's writes to Redis. Each carries a fencing token, and Redis applies the write
+//! only if no later orchestrator has been elected.
 
 use mtxfleet_wire::{Role, Token};
 
@@ -9,7 +9,7 @@ pub struct FencedWrites {
     pub number: Option<u64>,
     pub role: Role,
     pub token: Token,
-    /// The scaling decision to log, as JSON. If `None`, the request only checks that no later orchestrator has been
-    /// elected.
+    /// The scaling decision to log, as JSON. If `None`, the request only checks that no later
+    /// orchestrator has been elected.
     pub decision: Option<String>,
 }

@@ -1,5 +1,5 @@
-//! Connects the `leader` crate's election to the node. The election determines which node orchestrates this role, and
-//! whose plans this node follows.
+//! Connects the `leader` crate's election to the node. The election determines which node
+//! orchestrates this role, and whose plans this node follows.
 
 use std::time::Duration;
 
@@ -26,7 +26,10 @@ pub struct LeadershipSettings {
 
 impl LeadershipSettings {
     pub(super) fn election(self, role: Role, node: NodeId) -> Election {
-        let rules = ElectionSettings { candidate: self.candidate, ttl: self.lease_ttl };
+        let rules = ElectionSettings {
+            candidate: self.candidate,
+            ttl: self.lease_ttl,
+        };
         Election::new(role, node, self.run, rules, self.terms)
     }
 }
@@ -37,11 +40,17 @@ impl Sizing {
         self.election.observe(now, &neighbours);
     }
 
-    /// Advances the orchestrator election. Emits the resulting Redis lease requests, disk writes and gossip report.
-    /// `state` is this node's service state.
+    /// Advances the orchestrator election. Emits the resulting Redis lease requests, disk writes
+    /// and gossip report. `state` is this node's service state.
     pub fn elect(&mut self, now: Mono, state: NodeState, out: &mut Outbox) {
-        out.extend(self.election.tick(now, state).into_iter().map(Effect::Lease));
+        out.extend(
+            self.election
+                .tick(now, state)
+                .into_iter()
+                .map(Effect::Lease),
+        );
         out.extend(self.election.to_save(now).map(Effect::SaveTerms));
+
         let report = self.election.report(now);
         if update_if_changed(&mut self.reported_terms, &report) {
             out.push(Effect::Publish(OwnReport::Terms(report)));

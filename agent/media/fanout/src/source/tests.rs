@@ -1,4 +1,5 @@
-//! Tests with two mock owners in this process. Both serve the same camera, with different sequence numbers and timestamps.
+//! Tests with two mock owners in this process. Both serve the same camera, with different sequence
+//! numbers and timestamps.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Mutex;
@@ -34,10 +35,12 @@ fn camera() -> (broadcast::Sender<u32>, JoinHandle<()>) {
             let _ = taken.send(number);
         }
     });
+
     (frames, task)
 }
 
-/// From this frame on, the camera sends the parameter sets `CHANGED`. The SDP of the mock owners keeps the old ones.
+/// From this frame on, the camera sends the parameter sets `CHANGED`. The SDP of the mock owners
+/// keeps the old ones.
 const CHANGES_AT: u32 = 120;
 const CHANGED: [&[u8]; 2] = [&[0x67, 0x4d, 0x40, 0x1f, 9], &[0x68, 0xee, 9]];
 
@@ -54,15 +57,20 @@ struct Server {
 
 impl Server {
     async fn start(frames: &broadcast::Sender<u32>, first: u32) -> Self {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a port");
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
+            .await
+            .expect("a port");
         let at = listener.local_addr().expect("bound");
         let requested = Arc::<Mutex<Vec<String>>>::default();
         let (count, readers) = watch::channel(0);
-        let (frames, urls) = (frames.clone(), Arc::clone(&requested));
+        let frames = frames.clone();
+        let urls = Arc::clone(&requested);
         let task = tokio::spawn(async move {
             let mut connections = tokio::task::JoinSet::new();
             while let Ok((socket, _)) = listener.accept().await {
-                let (frames, urls, count) = (frames.clone(), Arc::clone(&urls), count.clone());
+                let frames = frames.clone();
+                let urls = Arc::clone(&urls);
+                let count = count.clone();
                 connections.spawn(async move {
                     count.send_modify(|count| *count += 1);
                     let _ = connection(socket, frames, first, &urls).await;
@@ -70,16 +78,28 @@ impl Server {
                 });
             }
         });
-        Self { at, requested, readers, task }
+
+        Self {
+            at,
+            requested,
+            readers,
+            task,
+        }
     }
 
     fn owner(&self, name: &str) -> Owner {
-        Owner { node: NodeId::new(name).expect("valid"), rtsp: self.at.to_string() }
+        Owner {
+            node: NodeId::new(name).expect("valid"),
+            rtsp: self.at.to_string(),
+        }
     }
 
     async fn wait_readers(&mut self, count: usize) {
         let waited = self.readers.wait_for(|readers| *readers == count);
-        tokio::time::timeout(TIMEOUT, waited).await.expect("in time").expect("it runs");
+        tokio::time::timeout(TIMEOUT, waited)
+            .await
+            .expect("in time")
+            .expect("it runs");
     }
 }
 
@@ -137,7 +157,10 @@ async fn connection(
             }
             incoming = reader.next() => incoming.ok()??,
         };
-        let Incoming::Request(request) = incoming else { continue };
+
+        let Incoming::Request(request) = incoming else {
+            continue;
+        };
         let method = format!("{:?}", request.method());
         let url = request.request_uri()?.to_string();
         let sequence = request.text(&rtsp_types::headers::CSEQ)?;
@@ -148,12 +171,28 @@ async fn connection(
         let (more, body) = match method.as_str() {
             "Describe" => {
                 urls.lock().expect("not poisoned").push(url);
-                (format!("Content-Type: application/sdp\r\nContent-Length: {}\r\n", sdp.len()), &*sdp)
+                (
+                    format!(
+                        "Content-Type: application/sdp\r\nContent-Length: {}\r\n",
+                        sdp.len()
+                    ),
+                    &*sdp,
+                )
             }
-            "Setup" => ("Transport: RTP/AVP/TCP;unicast;interleaved=0-1\r\nSession: 1\r\n".to_owned(), ""),
+            "Setup" => (
+                "Transport: RTP/AVP/TCP;unicast;interleaved=0-1\r\nSession: 1\r\n".to_owned(),
+                "",
+            ),
             _ => ("Session: 1\r\n".to_owned(), ""),
         };
-        write.write_all(format!("RTSP/1.0 200 OK\r\nCSeq: {sequence}\r\n{more}\r\n{body}").as_bytes()).await.ok()?;
+
+        write
+            .write_all(
+                format!("RTSP/1.0 200 OK\r\nCSeq: {sequence}\r\n{more}\r\n{body}").as_bytes(),
+            )
+            .await
+            .ok()?;
+
         match method.as_str() {
             "Play" => playing = Some(frames.subscribe()),
             "Teardown" => return None,
@@ -173,8 +212,8 @@ struct Client {
     may_skip_once: bool,
 }
 
-/// A frame with its timestamp and content, a parameter set, a sender report with its Unix time in seconds, or a
-/// packet without a payload.
+/// A frame with its timestamp and content, a parameter set, a sender report with its Unix time in
+/// seconds, or a packet without a payload.
 #[derive(Debug, PartialEq)]
 enum Received {
     Frame(u32, u64),
@@ -186,22 +225,37 @@ enum Received {
 impl Client {
     /// Plays `cam1`. The DESCRIBE request is passed in as already read, as the resolver does.
     async fn play(source: &Arc<Source>) -> Self {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a port");
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
+            .await
+            .expect("a port");
         let at = listener.local_addr().expect("bound");
         let (socket, accepted) = tokio::join!(TcpStream::connect(at), listener.accept());
         let request = format!("DESCRIBE rtsp://{at}/cam1?pull=d1 RTSP/1.0\r\nCSeq: 1\r\n\r\n");
         serve(source, accepted.expect("accepted").0, request);
+
         let (read, mut writer) = socket.expect("connected").into_split();
         let mut reader = MessageReader::new(read);
         let described = reader.next().await;
-        let Ok(Some(Incoming::Response(described))) = described else { panic!("{described:?}") };
-        assert_eq!(described.text(&rtsp_types::headers::CONTENT_BASE), Some(&*format!("rtsp://{at}/cam1?pull=d1/")));
+        let Ok(Some(Incoming::Response(described))) = described else {
+            panic!("{described:?}")
+        };
+
+        assert_eq!(
+            described.text(&rtsp_types::headers::CONTENT_BASE),
+            Some(&*format!("rtsp://{at}/cam1?pull=d1/"))
+        );
+
         let sdp = String::from_utf8(described.body().clone()).expect("text");
         let set_up = "Transport: RTP/AVP/TCP;unicast;interleaved=0-1\r\n";
         let requests = format!(
-            "SETUP rtsp://{at}/cam1/trackID=0 RTSP/1.0\r\nCSeq: 2\r\n{set_up}\r\nPLAY rtsp://{at}/cam1/ RTSP/1.0\r\nCSeq: 3\r\n\r\n"
+            "SETUP rtsp://{at}/cam1/trackID=0 RTSP/1.0\r\nCSeq: 2\r\n{set_up}\r\n\
+             PLAY rtsp://{at}/cam1/ RTSP/1.0\r\nCSeq: 3\r\n\r\n"
         );
-        writer.write_all(requests.as_bytes()).await.expect("written");
+        writer
+            .write_all(requests.as_bytes())
+            .await
+            .expect("written");
+
         for _ in 0..2 {
             let answer = reader.next().await;
             assert!(
@@ -209,28 +263,50 @@ impl Client {
                 "{answer:?}"
             );
         }
-        Self { reader, _writer: writer, sdp, last: None, may_skip_once: false }
+
+        Self {
+            reader,
+            _writer: writer,
+            sdp,
+            last: None,
+            may_skip_once: false,
+        }
     }
 
-    /// Reads until `frames` more frames have arrived, and checks that the sequence numbers are contiguous.
+    /// Reads until `frames` more frames have arrived, and checks that the sequence numbers are
+    /// contiguous.
     async fn more(&mut self, frames: usize) -> Vec<Received> {
         let mut received = Vec::new();
         let mut left = frames;
         while left > 0 {
-            let incoming = tokio::time::timeout(TIMEOUT, self.reader.next()).await.expect("in time").expect("open");
-            let Some(Incoming::Data { channel, data }) = incoming else { panic!("{incoming:?}") };
-            let word = |at: usize| u32::from_be_bytes([data[at], data[at + 1], data[at + 2], data[at + 3]]);
+            let incoming = tokio::time::timeout(TIMEOUT, self.reader.next())
+                .await
+                .expect("in time")
+                .expect("open");
+            let Some(Incoming::Data { channel, data }) = incoming else {
+                panic!("{incoming:?}")
+            };
+
+            let word = |at: usize| {
+                u32::from_be_bytes([data[at], data[at + 1], data[at + 2], data[at + 3]])
+            };
             if channel == 1 {
                 received.push(Received::Report(u64::from(word(8)) - 2_208_988_800));
                 continue;
             }
+
             let sequence = word(0) as u16;
-            let skipped = self.last.map_or(0, |last| sequence.wrapping_sub(last).wrapping_sub(1));
+            let skipped = self
+                .last
+                .map_or(0, |last| sequence.wrapping_sub(last).wrapping_sub(1));
             assert!(
-                skipped == 0 || (self.may_skip_once && u64::from(skipped) == mtxfleet_stitch::OWNER_CHANGE_SKIP),
+                skipped == 0
+                    || (self.may_skip_once
+                        && u64::from(skipped) == mtxfleet_stitch::OWNER_CHANGE_SKIP),
                 "{sequence} follows {:?}",
                 self.last
             );
+
             self.may_skip_once &= skipped == 0;
             self.last = Some(sequence);
             if data.len() == 12 {
@@ -241,37 +317,58 @@ impl Client {
                 received.push(Received::Set(data[12..].to_vec()));
                 continue;
             }
+
             let frame = (u64::from(word(13)) << 32) | u64::from(word(17));
             received.push(Received::Frame(word(4), frame));
             left -= 1;
         }
+
         received
     }
 }
 
 fn numbers(received: &[Received]) -> Vec<(u32, u64)> {
-    let frame =
-        |received: &Received| if let Received::Frame(time, frame) = received { Some((*time, *frame)) } else { None };
+    let frame = |received: &Received| {
+        if let Received::Frame(time, frame) = received {
+            Some((*time, *frame))
+        } else {
+            None
+        }
+    };
     received.iter().filter_map(frame).collect()
 }
 
 fn source(owner: &watch::Sender<Option<Owner>>, max_streams: usize) -> Arc<Source> {
     let owner = owner.subscribe();
-    let config = SourceConfig { node: NodeId::new("d1").expect("valid"), connector: None, max_streams };
+    let config = SourceConfig {
+        node: NodeId::new("d1").expect("valid"),
+        connector: None,
+        max_streams,
+    };
     Arc::new(Source::new(config, Box::new(move |_| Some(owner.clone()))))
 }
 
 fn serve(source: &Arc<Source>, socket: TcpStream, request: String) {
     let source = Arc::clone(source);
-    tokio::spawn(
-        async move { source.serve(socket, request.as_bytes(), Successor::default(), HandoverKind::Splice).await },
-    );
+    tokio::spawn(async move {
+        source
+            .serve(
+                socket,
+                request.as_bytes(),
+                Successor::default(),
+                HandoverKind::Splice,
+            )
+            .await
+    });
 }
 
 #[tokio::test]
 async fn change_of_owner_loses_and_repeats_no_frame() {
     let (frames, camera) = camera();
-    let mut servers = [Server::start(&frames, 1_000).await, Server::start(&frames, 77_000).await];
+    let mut servers = [
+        Server::start(&frames, 1_000).await,
+        Server::start(&frames, 77_000).await,
+    ];
     let owner = watch::Sender::new(Some(servers[0].owner("i1")));
     let source = source(&owner, 1);
     let mut client = Client::play(&source).await;
@@ -280,19 +377,43 @@ async fn change_of_owner_loses_and_repeats_no_frame() {
     servers[1].wait_readers(1).await;
     servers[0].wait_readers(0).await;
     received.extend(client.more(60).await);
+
     let got = numbers(&received);
     let factor = 0x9e37_79b9_7f4a_7c15_u64;
     for pair in got.windows(2) {
         assert_eq!(pair[1].0, pair[0].0.wrapping_add(TICKS), "{pair:?}");
-        assert_eq!(pair[1].1, pair[0].1.wrapping_add(factor), "the next frame: {pair:?}");
+        assert_eq!(
+            pair[1].1,
+            pair[0].1.wrapping_add(factor),
+            "the next frame: {pair:?}"
+        );
     }
-    let last_report = received.iter().rfind(|received| matches!(received, Received::Report(_)));
-    assert!(matches!(last_report, Some(Received::Report(3_600..3_700))), "expected the camera's time: {last_report:?}");
+
+    let last_report = received
+        .iter()
+        .rfind(|received| matches!(received, Received::Report(_)));
+    assert!(
+        matches!(last_report, Some(Received::Report(3_600..3_700))),
+        "expected the camera's time: {last_report:?}"
+    );
+
     let totals = source.totals();
-    assert_eq!((totals.streams, totals.handovers, totals.unproven_handovers, totals.lost_packets), (1, 1, 0, 0));
+    assert_eq!(
+        (
+            totals.streams,
+            totals.handovers,
+            totals.unproven_handovers,
+            totals.lost_packets
+        ),
+        (1, 1, 0, 0)
+    );
+
     for server in &servers {
         let requested = server.requested.lock().expect("not poisoned").clone();
-        assert!(requested.len() == 1 && requested[0].contains("/cam1?pull=d1&leg="), "{requested:?}");
+        assert!(
+            requested.len() == 1 && requested[0].contains("/cam1?pull=d1&leg="),
+            "{requested:?}"
+        );
     }
     camera.abort();
 }
@@ -305,14 +426,34 @@ async fn changed_parameter_sets_appear_in_the_stream_and_in_the_sdp() {
     let source = source(&owner, 2);
     let mut early = Client::play(&source).await;
     assert!(early.sdp.contains(SPROP), "{}", early.sdp);
+
     let received = early.more(CHANGES_AT as usize + 2 * GOP as usize).await;
-    // The first parameter sets are the ones that the relay sends to MediaMTX before the stream starts. The camera
-    // itself sends only the changed ones.
-    let sets: Vec<&[u8]> =
-        received.iter().filter_map(|c| if let Received::Set(set) = c { Some(&set[..]) } else { None }).collect();
-    assert!(sets.len() > 2 && sets[2..].chunks(2).all(|sets| sets == CHANGED), "{sets:?}");
+    // The first parameter sets are the ones that the relay sends to MediaMTX before the stream
+    // starts. The camera itself sends only the changed ones.
+    let sets: Vec<&[u8]> = received
+        .iter()
+        .filter_map(|c| {
+            if let Received::Set(set) = c {
+                Some(&set[..])
+            } else {
+                None
+            }
+        })
+        .collect();
+
+    assert!(
+        sets.len() > 2 && sets[2..].chunks(2).all(|sets| sets == CHANGED),
+        "{sets:?}"
+    );
+
     let mut late = Client::play(&source).await;
-    assert!(late.sdp.contains("profile-level-id=4D401F; sprop-parameter-sets=Z01AHwk=,aO4J"), "{}", late.sdp);
+    assert!(
+        late.sdp
+            .contains("profile-level-id=4D401F; sprop-parameter-sets=Z01AHwk=,aO4J"),
+        "{}",
+        late.sdp
+    );
+
     let received = late.more(1).await;
     assert!(
         matches!(&received[..], [.., Received::Set(sps), Received::Set(pps), Received::Frame(..)] if [&sps[..], pps] == CHANGED),
@@ -324,7 +465,10 @@ async fn changed_parameter_sets_appear_in_the_stream_and_in_the_sdp() {
 #[tokio::test]
 async fn connection_survives_the_death_of_the_owner() {
     let (frames, camera) = camera();
-    let [first, mut second] = [Server::start(&frames, 1_000).await, Server::start(&frames, 77_000).await];
+    let [first, mut second] = [
+        Server::start(&frames, 1_000).await,
+        Server::start(&frames, 77_000).await,
+    ];
     let owner = watch::Sender::new(Some(first.owner("i1")));
     let source = source(&owner, 1);
     let mut client = Client::play(&source).await;
@@ -335,8 +479,12 @@ async fn connection_survives_the_death_of_the_owner() {
     owner.send_replace(Some(second.owner("i2")));
     second.wait_readers(1).await;
     received.extend(client.more(40).await);
+
     for pair in numbers(&received).windows(2) {
-        assert!((1..500).contains(&(pair[1].0.wrapping_sub(pair[0].0) / TICKS)), "{pair:?}");
+        assert!(
+            (1..500).contains(&(pair[1].0.wrapping_sub(pair[0].0) / TICKS)),
+            "{pair:?}"
+        );
     }
     camera.abort();
 }
@@ -346,19 +494,31 @@ async fn frames_that_are_ready_together_are_queued_for_one_write() {
     let (frames, camera) = camera();
     let server = Server::start(&frames, 1_000).await;
     let owner = watch::Sender::new(Some(server.owner("i1")));
-    let follow = Follow { owner: owner.subscribe(), node: NodeId::new("d1").expect("valid") };
-    let mut upstream =
-        Stream::open(StreamConfig { transparent: true, ..StreamConfig::following("cam1", follow, None) })
-            .await
-            .expect("it opens");
+    let follow = Follow {
+        owner: owner.subscribe(),
+        node: NodeId::new("d1").expect("valid"),
+    };
+    let mut upstream = Stream::open(StreamConfig {
+        transparent: true,
+        ..StreamConfig::following("cam1", follow, None)
+    })
+    .await
+    .expect("it opens");
     let (channel, _from) = played(1 << 20).await;
     let mut status = upstream.watch();
     let enough = status.wait_for(|status| status.counters.frames >= u64::from(GOP) + 3);
-    drop(tokio::time::timeout(TIMEOUT, enough).await.expect("in time").expect("it runs"));
+
+    drop(
+        tokio::time::timeout(TIMEOUT, enough)
+            .await
+            .expect("in time")
+            .expect("it runs"),
+    );
+
     // Poll `forward` only once, so that the writer task has no chance to run.
     let name = StreamName::new("cam1").expect("valid");
-    let forwarded =
-        std::pin::pin!(forward(&name, &mut upstream, &channel)).poll(&mut Context::from_waker(Waker::noop()));
+    let forwarded = std::pin::pin!(forward(&name, &mut upstream, &channel))
+        .poll(&mut Context::from_waker(Waker::noop()));
     assert!(forwarded.is_pending());
     assert!(channel.queued()[0] > 0);
     assert!(!upstream.has_more(), "all frames were forwarded");
@@ -369,18 +529,27 @@ async fn frames_that_are_ready_together_are_queued_for_one_write() {
 async fn stream_of_a_silent_camera_can_be_played() {
     let server = Server::start(&broadcast::Sender::new(1), 1_000).await;
     let owner = watch::Sender::new(Some(server.owner("i1")));
-    let client = tokio::time::timeout(TIMEOUT, Client::play(&source(&owner, 1))).await.expect("in time");
+    let client = tokio::time::timeout(TIMEOUT, Client::play(&source(&owner, 1)))
+        .await
+        .expect("in time");
     assert!(client.sdp.contains(SPROP), "{}", client.sdp);
 }
 
 #[tokio::test]
 async fn stream_without_a_usable_owner_gets_404() {
-    let config = SourceConfig { node: NodeId::new("d1").expect("valid"), connector: None, max_streams: 1 };
+    let config = SourceConfig {
+        node: NodeId::new("d1").expect("valid"),
+        connector: None,
+        max_streams: 1,
+    };
     let source = Arc::new(Source::new(config, Box::new(|_| None)));
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a port");
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
+        .await
+        .expect("a port");
     let at = listener.local_addr().expect("bound");
     let (socket, accepted) = tokio::join!(TcpStream::connect(at), listener.accept());
     let request = format!("DESCRIBE rtsp://{at}/cam1 RTSP/1.0\r\nCSeq: 1\r\n\r\n");
+
     serve(&source, accepted.expect("accepted").0, request);
     let (read, _writer) = socket.expect("connected").into_split();
     let answer = MessageReader::new(read).next().await;
@@ -388,7 +557,10 @@ async fn stream_without_a_usable_owner_gets_404() {
         matches!(&answer, Ok(Some(Incoming::Response(r))) if r.status() == rtsp_types::StatusCode::NotFound),
         "{answer:?}"
     );
-    assert_eq!((source.totals().streams, source.totals().not_opened), (0, 1));
+    assert_eq!(
+        (source.totals().streams, source.totals().not_opened),
+        (0, 1)
+    );
 }
 
 #[tokio::test]
@@ -399,8 +571,18 @@ async fn mediamtx_gets_the_ssrc_a_sender_report_and_parameter_sets_before_the_fi
     let source = source(&owner, 1);
     let received = Client::play(&source).await.more(1).await;
     assert!(
-        matches!(&received[..], [Received::Empty, Received::Report(_), Received::Set(_), Received::Set(_), ..]),
+        matches!(
+            &received[..],
+            [
+                Received::Empty,
+                Received::Report(_),
+                Received::Set(_),
+                Received::Set(_),
+                ..
+            ]
+        ),
         "{received:?}"
     );
+
     camera.abort();
 }

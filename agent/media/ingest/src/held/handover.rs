@@ -1,5 +1,5 @@
-//! Hands a publishing camera to the new process in an upgrade: the camera's socket, the socket to its node, and the
-//! buffered packets. Neither the camera nor the node notices.
+//! Hands a publishing camera to the new process in an upgrade: the camera's socket, the socket to
+//! its node, and the buffered packets. Neither the camera nor the node notices.
 
 use std::io;
 use std::net::SocketAddr;
@@ -10,7 +10,9 @@ use std::time::Duration;
 use bytes::BytesMut;
 use mtxfleet_rtmp::ChunkReader;
 use mtxfleet_rtsp::message::parse;
-use mtxfleet_rtsp::{HandoverConnection, HandoverKind, TlsSnapshot, path, request_bytes, transfer, user_of};
+use mtxfleet_rtsp::{
+    HandoverConnection, HandoverKind, TlsSnapshot, path, request_bytes, transfer, user_of,
+};
 use mtxfleet_wire::{Mono, NodeId};
 use rtsp_types::{Message, Request};
 use serde::{Deserialize, Serialize};
@@ -23,23 +25,24 @@ use crate::input::{Buffers, Input, RtmpInput, RtspInput};
 #[derive(Serialize, Deserialize)]
 struct Handover {
     client: SocketAddr,
-    /// The user name that the node accepted. It is absent if a process of an earlier release hands the camera over.
+    /// The user name that the node accepted. It is absent if a process of an earlier release hands
+    /// the camera over.
     user: Option<String>,
-    /// Input from the camera that has not been processed yet. The next field holds output that has not been sent to it
-    /// yet.
+    /// Input from the camera that has not been processed yet. The next field holds output that has
+    /// not been sent to it yet.
     read: Vec<u8>,
     answers: Vec<u8>,
     node: NodeId,
     node_read: NodeInput,
-    /// The age and length of each chunk in the buffer of the camera's recent packets. The chunks' bytes follow in a
-    /// separate message.
+    /// The age and length of each chunk in the buffer of the camera's recent packets. The chunks'
+    /// bytes follow in a separate message.
     kept: Vec<(Duration, usize)>,
     #[serde(flatten)]
     protocol: Protocol,
 }
 
-/// The protocol-specific state of a camera that is handed to a new process. An earlier release accepts only the RTSP
-/// variant, so it never takes over an RTMP publisher.
+/// The protocol-specific state of a camera that is handed to a new process. An earlier release
+/// accepts only the RTSP variant, so it never takes over an RTMP publisher.
 #[derive(Serialize, Deserialize)]
 #[serde(untagged)]
 enum Protocol {
@@ -68,8 +71,8 @@ struct RtmpState {
 
 /// The unparsed bytes from the node, with the TLS state if the connection is encrypted.
 ///
-/// A process of an earlier release can parse only the `Plain` variant. It therefore never takes over a connection that
-/// it cannot decrypt.
+/// A process of an earlier release can parse only the `Plain` variant. It therefore never takes
+/// over a connection that it cannot decrypt.
 #[derive(Serialize, Deserialize)]
 #[serde(untagged)]
 enum NodeInput {
@@ -89,18 +92,34 @@ impl Held {
 
     pub(super) async fn hand_over(&mut self, mut call: HandoverConnection) -> io::Result<()> {
         let leg = match &mut self.legs[..] {
-            [leg] if self.plan.is_settled() && leg.is_idle(&self.buffers.ring) && self.disconnected_at.is_none() => leg,
-            _ => return Err(io::Error::other("the camera is moving between nodes, or its node is lagging")),
+            [leg]
+                if self.plan.is_settled()
+                    && leg.is_idle(&self.buffers.ring)
+                    && self.disconnected_at.is_none() =>
+            {
+                leg
+            }
+            _ => {
+                return Err(io::Error::other(
+                    "the camera is moving between nodes, or its node is lagging",
+                ));
+            }
         };
-        let ((camera, _), (node, tls)) =
-            (transfer::export(&mut self.camera)?, transfer::export(&mut leg.connection.socket)?);
+
+        let (camera, _) = transfer::export(&mut self.camera)?;
+        let (node, tls) = transfer::export(&mut leg.connection.socket)?;
         let read = leg.connection.read.to_vec();
-        let (now, handshake) = (self.now, &self.handshake);
+        let now = self.now;
+        let handshake = &self.handshake;
         let Buffers { ring, answers, .. } = &self.buffers;
         let protocol = match (&handshake.requests, &self.input) {
             (Requests::Rtsp(requests), Input::Rtsp(input)) => Protocol::Rtsp(RtspState {
                 announce: request_bytes(&requests.announce),
-                setups: requests.setups.iter().map(|(setup, channel)| (request_bytes(setup), *channel)).collect(),
+                setups: requests
+                    .setups
+                    .iter()
+                    .map(|(setup, channel)| (request_bytes(setup), *channel))
+                    .collect(),
                 record: request_bytes(&requests.record),
                 session: input.session.clone(),
                 node_session: leg.connection.session.clone(),
@@ -112,8 +131,13 @@ impl Held {
                 chunks: input.chunks.clone(),
                 node_chunks: leg.connection.chunks.clone(),
             }),
-            _ => return Err(io::Error::other("the handshake and the input use different protocols")),
+            _ => {
+                return Err(io::Error::other(
+                    "the handshake and the input use different protocols",
+                ));
+            }
         };
+
         let handover = Handover {
             client: handshake.client,
             user: Some(handshake.user.clone()),
@@ -125,16 +149,28 @@ impl Held {
                 Some(tls) => NodeInput::Tls { read, tls },
                 None => NodeInput::Plain(read),
             },
-            kept: ring.chunks().map(|(came, bytes)| (now.since(came), bytes.len())).collect(),
+            kept: ring
+                .chunks()
+                .map(|(came, bytes)| (now.since(came), bytes.len()))
+                .collect(),
         };
-        let kept = ring.chunks().map(|(_, bytes)| bytes).collect::<Vec<_>>().concat();
-        call.send_json(&handover, &[camera.as_fd(), node.as_fd()]).await?;
+
+        let kept = ring
+            .chunks()
+            .map(|(_, bytes)| bytes)
+            .collect::<Vec<_>>()
+            .concat();
+        call.send_json(&handover, &[camera.as_fd(), node.as_fd()])
+            .await?;
         call.send(&kept, &[]).await?;
         call.give().await
     }
 }
 
-pub(crate) async fn take_over(publishing: &Arc<Publishing>, mut call: HandoverConnection) -> io::Result<()> {
+pub(crate) async fn take_over(
+    publishing: &Arc<Publishing>,
+    mut call: HandoverConnection,
+) -> io::Result<()> {
     let (handover, files) = call.receive_json::<Handover>().await?;
     let (kept, _) = call.receive().await?;
     let [camera, node] = files.try_into().map_err(|_| io::ErrorKind::InvalidData)?;
@@ -142,19 +178,28 @@ pub(crate) async fn take_over(publishing: &Arc<Publishing>, mut call: HandoverCo
         NodeInput::Plain(read) => (read, None),
         NodeInput::Tls { read, tls } => (read, Some(tls)),
     };
-    let (camera, mut connection) =
-        (transfer::import(camera, None)?, publishing.connection(handover.node, transfer::import(node, tls)?));
+    let camera = transfer::import(camera, None)?;
+    let mut connection = publishing.connection(handover.node, transfer::import(node, tls)?);
     connection.read = node_read[..].into();
+
     let mut user = handover.user;
     let (path, input, requests) = match handover.protocol {
-        Protocol::Rtsp(RtspState { announce, setups, record, session, node_session }) => {
-            let setups = setups.iter().map(|(setup, channel)| Ok((request(setup)?, *channel)));
+        Protocol::Rtsp(RtspState {
+            announce,
+            setups,
+            record,
+            session,
+            node_session,
+        }) => {
+            let setups = setups
+                .iter()
+                .map(|(setup, channel)| Ok((request(setup)?, *channel)));
             let requests = Box::new(RtspRequests {
                 announce: request(&announce)?,
                 setups: setups.collect::<io::Result<_>>()?,
                 record: request(&record)?,
-                // A camera that is handed over never uses SRTP, because SRTP arrives inside TLS and a camera's TLS
-                // connection cannot be handed over.
+                // A camera that is handed over never uses SRTP, because SRTP arrives inside TLS and
+                // a camera's TLS connection cannot be handed over.
                 is_srtp: false,
             });
             user.get_or_insert_with(|| user_of(&requests.announce));
@@ -165,25 +210,58 @@ pub(crate) async fn take_over(publishing: &Arc<Publishing>, mut call: HandoverCo
                 Requests::Rtsp(requests),
             )
         }
-        Protocol::Rtmp(RtmpState { path, setup, headers, chunks, node_chunks }) => {
+        Protocol::Rtmp(RtmpState {
+            path,
+            setup,
+            headers,
+            chunks,
+            node_chunks,
+        }) => {
             connection.chunks = node_chunks;
-            (path, Input::Rtmp(RtmpInput::new(chunks, headers)), Requests::Rtmp(setup))
+            (
+                path,
+                Input::Rtmp(RtmpInput::new(chunks, headers)),
+                Requests::Rtmp(setup),
+            )
         }
     };
+
     if publishing.holds(&path) {
-        return Err(io::Error::other("a newer camera is already publishing to this path"));
+        return Err(io::Error::other(
+            "a newer camera is already publishing to this path",
+        ));
     }
-    let (user, authenticated) = (user.unwrap_or_default(), tokio::time::Instant::now());
-    let handshake = Handshake { client: handover.client, user, authenticated, path, requests };
+
+    let user = user.unwrap_or_default();
+    let authenticated = tokio::time::Instant::now();
+    let handshake = Handshake {
+        client: handover.client,
+        user,
+        authenticated,
+        path,
+        requests,
+    };
     call.take().await?;
-    let mut held = Held::new(publishing, camera, BytesMut::new(), input, handshake, connection);
-    let (now, mut kept) = (held.now, &kept[..]);
+
+    let mut held = Held::new(
+        publishing,
+        camera,
+        BytesMut::new(),
+        input,
+        handshake,
+        connection,
+    );
+    let now = held.now;
+    let mut kept = &kept[..];
     for (age, length) in handover.kept {
         let chunk = kept.split_off(..length).unwrap_or_default();
-        held.input.restore(&mut held.buffers, Mono(now.0.saturating_sub(age)), chunk);
+        held.input
+            .restore(&mut held.buffers, Mono(now.0.saturating_sub(age)), chunk);
     }
+
     held.legs[0].mark_caught_up(&held.buffers.ring);
-    (held.buffers.read, held.buffers.answers) = (handover.read[..].into(), handover.answers[..].into());
+    held.buffers.read = handover.read[..].into();
+    held.buffers.answers = handover.answers[..].into();
     held.run().await;
     Ok(())
 }

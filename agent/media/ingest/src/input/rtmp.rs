@@ -1,7 +1,7 @@
 //! Reads the messages of an RTMP publisher into the ring buffer, from which they are sent to nodes.
 //!
-//! Each message is stored as one self-contained chunk, with its body and timestamp unchanged. The metadata and sequence
-//! headers are also kept, because a new node needs them first.
+//! Each message is stored as one self-contained chunk, with its body and timestamp unchanged. The
+//! metadata and sequence headers are also kept, because a new node needs them first.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,8 +13,8 @@ use super::Buffers;
 use crate::keyframe_injector::flv;
 use crate::ring::{Ring, StartPoint};
 
-/// MediaMTX reads 2 s of an RTMP stream to find its tracks before it offers the stream (v1.20.1). A new node gets at
-/// least this much backlog, so that it offers the stream immediately.
+/// MediaMTX reads 2 s of an RTMP stream to find its tracks before it offers the stream (v1.20.1). A
+/// new node gets at least this much backlog, so that it offers the stream immediately.
 const MIN_REPLAY: Duration = Duration::from_millis(2300);
 
 /// Frames are assumed to be reordered by less than this many milliseconds.
@@ -22,7 +22,8 @@ const MAX_REORDERING_MS: u32 = 1000;
 
 /// The maximum size of a sequence header or other message that is kept for replay to a new node.
 ///
-/// Real headers have a few hundred bytes. The limit bounds memory, because a publisher can name 512 tracks.
+/// Real headers have a few hundred bytes. The limit bounds memory, because a publisher can name 512
+/// tracks.
 const MAX_KEPT_BYTES: usize = 64 * 1024;
 
 #[derive(Debug, Default)]
@@ -32,27 +33,44 @@ pub(crate) struct RtmpInput {
     metadata: BTreeMap<Track, Message>,
     /// The last frame of each audio track, with its offset in the ring buffer.
     ///
-    /// MediaMTX detects most audio tracks by their frames, so a new node needs one even if the track is muted.
+    /// MediaMTX detects most audio tracks by their frames, so a new node needs one even if the
+    /// track is muted.
     last_audio: BTreeMap<Track, (u64, Message)>,
     /// The latest presentation time of a video frame.
     newest: Option<u32>,
 }
 
 impl RtmpInput {
-    /// Creates the reader. After an upgrade, `kept` holds the headers and other messages that [`Self::kept_messages`]
-    /// returned in the previous process.
+    /// Creates the reader. After an upgrade, `kept` holds the headers and other messages that
+    /// [`Self::kept_messages`] returned in the previous process.
     pub(crate) fn new(chunks: ChunkReader, kept: Vec<Message>) -> Self {
-        let mut input = Self { chunks, ..Self::default() };
+        let mut input = Self {
+            chunks,
+            ..Self::default()
+        };
         kept.into_iter().for_each(|message| input.keep(message, 0));
         input
     }
 
-    /// Returns the metadata, sequence headers and audio frames that a new node needs before it can start at the offset
-    /// `start` in the ring buffer.
+    /// Returns the metadata, sequence headers and audio frames that a new node needs before it can
+    /// start at the offset `start` in the ring buffer.
     pub(crate) fn kept_messages(&self, start: u64) -> impl Iterator<Item = &Message> {
-        let muted = self.last_audio.values().filter(move |(at, _)| *at < start).map(|(_, frame)| frame);
-        let of_tracks = self.metadata.iter().filter(|(track, _)| **track != Track::Data).map(|(_, message)| message);
-        self.metadata.get(&Track::Data).into_iter().chain(self.sequence_headers.values()).chain(of_tracks).chain(muted)
+        let muted = self
+            .last_audio
+            .values()
+            .filter(move |(at, _)| *at < start)
+            .map(|(_, frame)| frame);
+        let of_tracks = self
+            .metadata
+            .iter()
+            .filter(|(track, _)| **track != Track::Data)
+            .map(|(_, message)| message);
+        self.metadata
+            .get(&Track::Data)
+            .into_iter()
+            .chain(self.sequence_headers.values())
+            .chain(of_tracks)
+            .chain(muted)
     }
 
     pub(super) fn process(&mut self, buffers: &mut Buffers, now: Mono) -> Result<(), ChunkError> {
@@ -63,6 +81,7 @@ impl RtmpInput {
                 self.buffer(buffers, now, message);
             }
         }
+
         if let Some(acknowledgement) = self.chunks.take_acknowledgement() {
             buffers.send_to_camera(&acknowledgement.encode());
         }
@@ -75,27 +94,46 @@ impl RtmpInput {
 
     fn buffer(&mut self, buffers: &mut Buffers, arrived: Mono, message: Message) {
         match Tag::of(&message) {
-            Some(Tag { track, content: Content::SequenceHeader, is_enhanced, .. }) => {
-                let is_repeated = self.sequence_headers.get(&track).is_some_and(|known| known.body == message.body);
-                // Drop a repeated Enhanced RTMP sequence header. MediaMTX ignores one, except in the first 2 s of a
-                // stream, when it disconnects the publisher.
+            Some(Tag {
+                track,
+                content: Content::SequenceHeader,
+                is_enhanced,
+                ..
+            }) => {
+                let is_repeated = self
+                    .sequence_headers
+                    .get(&track)
+                    .is_some_and(|known| known.body == message.body);
+
+                // Drop a repeated Enhanced RTMP sequence header. MediaMTX ignores one, except in
+                // the first 2 s of a stream, when it disconnects the publisher.
                 if is_repeated && is_enhanced {
                     return;
                 }
-                // A new node gets the current headers, so it must not start at a frame that precedes one of them.
+
+                // A new node gets the current headers, so it must not start at a frame that
+                // precedes one of them.
                 if !is_repeated {
                     buffers.ring.forget_frames();
                 }
             }
-            Some(Tag { track, content: Content::Frame { is_keyframe, composition_offset }, .. })
-                if track == self.main_track().unwrap_or(track) =>
-            {
+            Some(Tag {
+                track,
+                content:
+                    Content::Frame {
+                        is_keyframe,
+                        composition_offset,
+                    },
+                ..
+            }) if track == self.main_track().unwrap_or(track) => {
                 let time = message.timestamp.wrapping_add_signed(composition_offset);
-                let is_late =
-                    self.newest.is_some_and(|newest| (1..MAX_REORDERING_MS).contains(&newest.wrapping_sub(time)));
+                let is_late = self.newest.is_some_and(|newest| {
+                    (1..MAX_REORDERING_MS).contains(&newest.wrapping_sub(time))
+                });
                 if !is_late {
                     self.newest = Some(time);
                 }
+
                 buffers.ring.begin_frame(arrived, is_late && !is_keyframe);
                 if is_keyframe {
                     buffers.mark_keyframe();
@@ -103,6 +141,7 @@ impl RtmpInput {
             }
             _ => {}
         }
+
         let at = buffers.ring.end();
         if message.is_media() {
             buffers.push_packets(arrived, message.encode());
@@ -112,16 +151,24 @@ impl RtmpInput {
         self.keep(message, at);
     }
 
-    /// Returns the track whose frames are the starting points for a new node. Video tracks sort first.
+    /// Returns the track whose frames are the starting points for a new node. Video tracks sort
+    /// first.
     fn main_track(&self) -> Option<Track> {
         self.sequence_headers.keys().next().copied()
     }
 
     fn keep(&mut self, message: Message, at: u64) {
-        match Tag::of(&message).filter(|_| message.body.len() <= MAX_KEPT_BYTES).map(|tag| (tag.track, tag.content)) {
-            Some((track, Content::SequenceHeader)) => _ = self.sequence_headers.insert(track, message),
+        match Tag::of(&message)
+            .filter(|_| message.body.len() <= MAX_KEPT_BYTES)
+            .map(|tag| (tag.track, tag.content))
+        {
+            Some((track, Content::SequenceHeader)) => {
+                _ = self.sequence_headers.insert(track, message)
+            }
             Some((track, Content::Metadata)) => _ = self.metadata.insert(track, message),
-            Some((track @ Track::Audio(_), Content::Frame { .. })) => _ = self.last_audio.insert(track, (at, message)),
+            Some((track @ Track::Audio(_), Content::Frame { .. })) => {
+                _ = self.last_audio.insert(track, (at, message))
+            }
             _ => {}
         }
     }
@@ -129,17 +176,38 @@ impl RtmpInput {
     pub(super) fn start(&self, ring: &Ring, wanted: Mono, oldest: Mono, now: Mono) -> StartPoint {
         let position = ring.position(wanted.min(Mono(now.0.saturating_sub(MIN_REPLAY))), oldest);
         let backlog = ring.copy(position.replaced.unwrap_or(position.at));
-        let keyframe = ring.bridge.keyframe.first().filter(|_| position.replaced.is_some());
+        let keyframe = ring
+            .bridge
+            .keyframe
+            .first()
+            .filter(|_| position.replaced.is_some());
         let injected = keyframe.and_then(|keyframe| {
             let header = self.sequence_headers.get(&self.main_track()?)?;
-            flv::inject(Message::decode_all(keyframe).next()?, header, &Vec::from_iter(Message::decode_all(&backlog)))
+            flv::inject(
+                Message::decode_all(keyframe).next()?,
+                header,
+                &Vec::from_iter(Message::decode_all(&backlog)),
+            )
         });
-        // Give the headers the timestamp of the first frame. MediaMTX looks for tracks during the 2 s after the first
-        // message, which may be a header. Old timestamps would end that period before it has seen every track.
-        let first = injected.clone().or_else(|| Message::decode_all(&backlog).next());
+
+        // Give the headers the timestamp of the first frame. MediaMTX looks for tracks during the
+        // 2 s after the first message, which may be a header. Old timestamps would end that period
+        // before it has seen every track.
+        let first = injected
+            .clone()
+            .or_else(|| Message::decode_all(&backlog).next());
         let timestamp = first.map_or(self.newest.unwrap_or_default(), |message| message.timestamp);
-        let kept = self.kept_messages(position.at).map(|message| Message { timestamp, ..message.clone() });
-        StartPoint { at: position.at, first: kept.chain(injected).flat_map(|message| message.encode()).collect() }
+        let kept = self.kept_messages(position.at).map(|message| Message {
+            timestamp,
+            ..message.clone()
+        });
+        StartPoint {
+            at: position.at,
+            first: kept
+                .chain(injected)
+                .flat_map(|message| message.encode())
+                .collect(),
+        }
     }
 }
 

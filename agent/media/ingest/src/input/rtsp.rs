@@ -1,4 +1,5 @@
-//! Reads the interleaved packets of a camera that publishes over RTSP, and responds to its requests.
+//! Reads the interleaved packets of a camera that publishes over RTSP, and responds to its
+//! requests.
 
 use bytes::Buf as _;
 use mtxfleet_rtsp::message::{INTERLEAVED_PREFIX_LEN, interleaved_prefix, parse};
@@ -19,11 +20,14 @@ pub(crate) struct RtspInput {
 
 impl RtspInput {
     pub(crate) fn new(requests: &RtspRequests, session: Option<String>) -> Self {
-        Self { session, video: Video::new(requests.announce.body(), &requests.setups) }
+        Self {
+            session,
+            video: Video::new(requests.announce.body(), &requests.setups),
+        }
     }
 
-    /// Buffers the packets and answers the requests that have been received from the camera. Returns whether it has
-    /// sent TEARDOWN.
+    /// Buffers the packets and answers the requests that have been received from the camera.
+    /// Returns whether it has sent TEARDOWN.
     pub(super) fn process(&mut self, buffers: &mut Buffers, now: Mono) -> bool {
         let mut is_over = false;
         loop {
@@ -41,15 +45,20 @@ impl RtspInput {
                         }
                         length
                     }
-                    Err(_) => buffers.read.iter().take_while(|byte| **byte != b'$').count(),
+                    Err(_) => buffers
+                        .read
+                        .iter()
+                        .take_while(|byte| **byte != b'$')
+                        .count(),
                 },
             };
+
             buffers.read.advance(length);
         }
     }
 
-    /// Moves the complete packets at the start of the read buffer into the ring buffer of recent packets, with the
-    /// arrival time `arrived`.
+    /// Moves the complete packets at the start of the read buffer into the ring buffer of recent
+    /// packets, with the arrival time `arrived`.
     pub(super) fn buffer_packets(&mut self, buffers: &mut Buffers, arrived: Mono) {
         let push = |buffers: &mut Buffers, length: usize| {
             if length > 0 {
@@ -62,8 +71,15 @@ impl RtspInput {
             && let Some(packet) = buffers.read[length + INTERLEAVED_PREFIX_LEN..].get(..packet_len)
         {
             let next = INTERLEAVED_PREFIX_LEN + packet_len;
-            let PacketKind { begins, is_late, is_keyframe } =
-                self.video.as_mut().map(|video| video.classify(channel, packet)).unwrap_or_default();
+            let PacketKind {
+                begins,
+                is_late,
+                is_keyframe,
+            } = self
+                .video
+                .as_mut()
+                .map(|video| video.classify(channel, packet))
+                .unwrap_or_default();
             if begins {
                 push(buffers, std::mem::take(&mut length));
                 buffers.ring.begin_frame(arrived, is_late);
@@ -71,26 +87,31 @@ impl RtspInput {
             if is_keyframe {
                 buffers.mark_keyframe();
             }
+
             length += next;
         }
+
         push(buffers, length);
     }
 
     pub(super) fn start(&self, ring: &Ring, wanted: Mono, oldest: Mono) -> StartPoint {
         let start = ring.start(wanted, oldest);
         match &self.video {
-            Some(video) if ring.bridge.keyframe.is_empty() => {
-                StartPoint { first: video.parameter_sets_before(&ring.copy(start.at)).into(), ..start }
-            }
+            Some(video) if ring.bridge.keyframe.is_empty() => StartPoint {
+                first: video.parameter_sets_before(&ring.copy(start.at)).into(),
+                ..start
+            },
             _ => start,
         }
     }
 
-    /// Builds the response to a request that the camera sends while recording, such as a keep-alive or PAUSE. Such
-    /// requests are not forwarded, so the node sees a pause only as missing packets.
+    /// Builds the response to a request that the camera sends while recording, such as a keep-alive
+    /// or PAUSE. Such requests are not forwarded, so the node sees a pause only as missing packets.
     fn response(&self, request: &Request<Vec<u8>>) -> Vec<u8> {
         let status = match request.method() {
-            Method::Announce | Method::Describe | Method::Setup | Method::Play => StatusCode::MethodNotValidInThisState,
+            Method::Announce | Method::Describe | Method::Setup | Method::Play => {
+                StatusCode::MethodNotValidInThisState
+            }
             _ => StatusCode::Ok,
         };
         let mut answer = Response::builder(Version::V1_0, status).build(Vec::new());
@@ -100,6 +121,7 @@ impl RtspInput {
         if let Some(session) = &self.session {
             answer.insert_header(headers::SESSION, session.clone());
         }
+
         let mut bytes = Vec::new();
         // Writing to a `Vec` cannot fail.
         _ = answer.write(&mut bytes);

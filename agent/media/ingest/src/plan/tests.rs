@@ -1,5 +1,5 @@
-//! Tests the choice of nodes for a camera, including a seeded simulation of a camera among nodes that drain, freeze,
-//! crash and recover.
+//! Tests the choice of nodes for a camera, including a seeded simulation of a camera among nodes
+//! that drain, freeze, crash and recover.
 
 use std::collections::BTreeSet;
 
@@ -30,13 +30,15 @@ enum Server {
     Dead,
 }
 
-/// The simulated nodes, the true state of their servers, and the connections that the plan has opened.
+/// The simulated nodes, the true state of their servers, and the connections that the plan has
+/// opened.
 struct World {
     rng: Rng,
     now: Mono,
     plan: Plan,
     nodes: Vec<(Node, Server)>,
-    /// The connections that are being opened, each with its node's index and the time at which the attempt completes.
+    /// The connections that are being opened, each with its node's index and the time at which the
+    /// attempt completes.
     opening: Vec<(LegId, usize, Mono)>,
     legs: Vec<(LegId, usize)>,
     frozen_since: Vec<Mono>,
@@ -49,7 +51,9 @@ fn node(number: usize) -> Node {
 
 impl World {
     fn new(seed: u64) -> Self {
-        let nodes: Vec<_> = (0..3).map(|number| (node(number), Server::Healthy)).collect();
+        let nodes: Vec<_> = (0..3)
+            .map(|number| (node(number), Server::Healthy))
+            .collect();
         let plan = Plan::new(nodes[0].0.id.clone(), Mono::default());
         Self {
             rng: Rng(seed),
@@ -76,7 +80,11 @@ impl World {
             }
             _ => *server = Server::Healthy,
         }
-        self.log.push(format!("{:?} {} {server:?} open: {}", self.now.0, node.id, node.is_open));
+
+        self.log.push(format!(
+            "{:?} {} {server:?} open: {}",
+            self.now.0, node.id, node.is_open
+        ));
         if *server == Server::Dead {
             for (id, _) in self.legs.extract_if(.., |(_, node)| *node == at) {
                 self.plan.closed(id, PathState::Gone, self.now);
@@ -93,18 +101,37 @@ impl World {
                     self.plan.opened(id, now);
                     self.legs.push((id, at));
                 }
-                _ => self.plan.failed(id, &OpenError::Unreachable(String::new()), now),
+                _ => self
+                    .plan
+                    .failed(id, &OpenError::Unreachable(String::new()), now),
             }
         }
+
         let known: Vec<Node> = self.nodes.iter().map(|(node, _)| node.clone()).collect();
         let ranked = || known.iter().filter(|node| node.is_open).cloned().collect();
-        let stuck: BTreeSet<LegId> = self.legs.iter().filter(|(_, at)| self.is_stuck(*at)).map(|(id, _)| *id).collect();
-        for command in self.plan.step(now, &known, ranked, |id| stuck.contains(&id)) {
+        let stuck: BTreeSet<LegId> = self
+            .legs
+            .iter()
+            .filter(|(_, at)| self.is_stuck(*at))
+            .map(|(id, _)| *id)
+            .collect();
+        for command in self
+            .plan
+            .step(now, &known, ranked, |id| stuck.contains(&id))
+        {
             self.log.push(format!("{:?} {command:?}", now.0));
             match command {
                 Command::Open(id, node) => {
-                    let at = self.nodes.iter().position(|(known, _)| known.id == node.id).unwrap();
-                    let takes = if self.nodes[at].1 == Server::Frozen { OPEN_TIMEOUT } else { STEP };
+                    let at = self
+                        .nodes
+                        .iter()
+                        .position(|(known, _)| known.id == node.id)
+                        .unwrap();
+                    let takes = if self.nodes[at].1 == Server::Frozen {
+                        OPEN_TIMEOUT
+                    } else {
+                        STEP
+                    };
                     self.opening.push((id, at, now + takes));
                 }
                 Command::Close(id) => self.legs.retain(|(leg, _)| *leg != id),
@@ -114,12 +141,15 @@ impl World {
     }
 
     fn is_stuck(&self, at: usize) -> bool {
-        self.nodes[at].1 == Server::Frozen && self.now.since(self.frozen_since[at]) >= Duration::from_millis(1500)
+        self.nodes[at].1 == Server::Frozen
+            && self.now.since(self.frozen_since[at]) >= Duration::from_millis(1500)
     }
 
     fn is_served(&self) -> bool {
         let owner = self.plan.owner();
-        self.legs.iter().any(|(id, at)| owner == Some(*id) && self.nodes[*at].1 == Server::Healthy)
+        self.legs
+            .iter()
+            .any(|(id, at)| owner == Some(*id) && self.nodes[*at].1 == Server::Healthy)
     }
 }
 
@@ -134,10 +164,23 @@ fn camera_always_reaches_a_healthy_node() {
             while world.now.since(since) < quiet {
                 world.step();
                 let log = || world.log.join("\n");
-                assert!(world.legs.len() <= 3, "seed {seed}: more than one leg per node\n{}", log());
-                let can_be_served = world.nodes.iter().any(|(node, server)| node.is_open && *server == Server::Healthy);
+                assert!(
+                    world.legs.len() <= 3,
+                    "seed {seed}: more than one leg per node\n{}",
+                    log()
+                );
+
+                let can_be_served = world
+                    .nodes
+                    .iter()
+                    .any(|(node, server)| node.is_open && *server == Server::Healthy);
                 if can_be_served && world.now.since(since) >= SETTLES_WITHIN {
-                    assert!(world.is_served(), "seed {seed}, {:?}\n{}", world.now.0, log());
+                    assert!(
+                        world.is_served(),
+                        "seed {seed}, {:?}\n{}",
+                        world.now.0,
+                        log()
+                    );
                 }
             }
         }
@@ -147,7 +190,10 @@ fn camera_always_reaches_a_healthy_node() {
 impl Plan {
     /// Returns the nodes to which the camera is being published.
     fn nodes(&self) -> impl Iterator<Item = &NodeId> {
-        self.legs.iter().filter(|leg| leg.is_recording).map(|leg| &leg.node)
+        self.legs
+            .iter()
+            .filter(|leg| leg.is_recording)
+            .map(|leg| &leg.node)
     }
 }
 
@@ -161,17 +207,33 @@ const fn at(ms: u64) -> Mono {
 
 #[test]
 fn draining_node_keeps_its_leg_until_it_closes_it() {
-    let (mut plan, mut nodes) = (Plan::new(node(0).id, at(0)), three());
+    let mut plan = Plan::new(node(0).id, at(0));
+    let mut nodes = three();
     let step = |plan: &mut Plan, now, nodes: &[Node]| {
-        plan.step(at(now), nodes, || nodes.iter().filter(|node| node.is_open).cloned().collect(), |_| false)
+        plan.step(
+            at(now),
+            nodes,
+            || nodes.iter().filter(|node| node.is_open).cloned().collect(),
+            |_| false,
+        )
     };
     assert_eq!(step(&mut plan, 100, &nodes), []);
+
     nodes[0].is_open = false;
-    assert_eq!(step(&mut plan, 200, &nodes), [Command::Open(1, Box::new(nodes[1].clone()))]);
-    assert_eq!(step(&mut plan, 300, &nodes), [], "only one leg is opened at a time");
+    assert_eq!(
+        step(&mut plan, 200, &nodes),
+        [Command::Open(1, Box::new(nodes[1].clone()))]
+    );
+    assert_eq!(
+        step(&mut plan, 300, &nodes),
+        [],
+        "only one leg is opened at a time"
+    );
+
     plan.opened(1, at(400));
     assert_eq!((plan.owner(), plan.nodes().count()), (Some(1), 2));
     assert_eq!(step(&mut plan, 100_000, &nodes), []);
+
     plan.closed(0, PathState::Free, at(100_100));
     assert_eq!(step(&mut plan, 100_200, &nodes), []);
     assert_eq!(plan.nodes().collect::<Vec<_>>(), [&nodes[1].id]);
@@ -179,11 +241,20 @@ fn draining_node_keeps_its_leg_until_it_closes_it() {
 
 #[test]
 fn superseded_leg_on_an_active_node_is_closed() {
-    let (mut plan, nodes) = (Plan::new(node(0).id, at(0)), three());
-    plan.legs.push(PlannedLeg { id: 1, node: node(1).id, since: at(1000), is_recording: true });
+    let mut plan = Plan::new(node(0).id, at(0));
+    let nodes = three();
+    plan.legs.push(PlannedLeg {
+        id: 1,
+        node: node(1).id,
+        since: at(1000),
+        is_recording: true,
+    });
     plan.next = 2;
     assert_eq!(plan.step(at(10_900), &nodes, Vec::new, |_| false), []);
-    assert_eq!(plan.step(at(11_000), &nodes, Vec::new, |_| false), [Command::Close(0)]);
+    assert_eq!(
+        plan.step(at(11_000), &nodes, Vec::new, |_| false),
+        [Command::Close(0)]
+    );
 }
 
 #[test]
@@ -191,26 +262,61 @@ fn camera_is_disconnected_when_replaced_or_rejected_everywhere() {
     let nodes = three();
     let mut plan = Plan::new(node(0).id, at(0));
     plan.closed(0, PathState::Taken, at(100));
-    assert_eq!(plan.step(at(200), &nodes, three, |_| false), [], "the node may be about to drain");
-    assert_eq!(plan.step(at(1100), &nodes, three, |_| false), [Command::End(EndReason::Disconnected)]);
+    assert_eq!(
+        plan.step(at(200), &nodes, three, |_| false),
+        [],
+        "the node may be about to drain"
+    );
+    assert_eq!(
+        plan.step(at(1100), &nodes, three, |_| false),
+        [Command::End(EndReason::Disconnected)]
+    );
+
     let mut plan = Plan::new(node(0).id, at(0));
     plan.closed(0, PathState::Free, at(100));
     for id in 1..=3 {
-        assert!(matches!(plan.step(at(100 * id), &nodes, three, |_| false)[..], [Command::Open(..)]));
-        plan.failed(id, &OpenError::Refused("status 401".to_owned()), at(100 * id));
+        assert!(matches!(
+            plan.step(at(100 * id), &nodes, three, |_| false)[..],
+            [Command::Open(..)]
+        ));
+        plan.failed(
+            id,
+            &OpenError::Refused("status 401".to_owned()),
+            at(100 * id),
+        );
     }
-    assert_eq!(plan.step(at(400), &nodes, three, |_| false), [Command::End(EndReason::Refused)]);
+
+    assert_eq!(
+        plan.step(at(400), &nodes, three, |_| false),
+        [Command::End(EndReason::Refused)]
+    );
 }
 
 #[test]
 fn camera_of_a_draining_node_moves_to_a_node_that_was_recently_stuck() {
-    let (mut nodes, at) = ([node(0), node(1)], |seconds| Mono(Duration::from_secs(seconds)));
+    let mut nodes = [node(0), node(1)];
+    let at = |seconds| Mono(Duration::from_secs(seconds));
     let mut plan = Plan::new(nodes[0].id.clone(), at(0));
     let opens = |id, node: &Node| [Command::Open(id, Box::new(node.clone()))];
-    assert_eq!(plan.step(at(1), &nodes, || nodes.to_vec(), |leg| leg == 0), opens(1, &nodes[1]));
+    assert_eq!(
+        plan.step(at(1), &nodes, || nodes.to_vec(), |leg| leg == 0),
+        opens(1, &nodes[1])
+    );
+
     plan.opened(1, at(1));
-    assert_eq!(plan.step(at(1), &nodes, || nodes.to_vec(), |leg| leg == 0), [Command::Close(0)]);
-    assert_eq!(plan.step(at(3), &nodes, || nodes.to_vec(), |_| true), [], "two slow nodes must not swap the camera");
+    assert_eq!(
+        plan.step(at(1), &nodes, || nodes.to_vec(), |leg| leg == 0),
+        [Command::Close(0)]
+    );
+    assert_eq!(
+        plan.step(at(3), &nodes, || nodes.to_vec(), |_| true),
+        [],
+        "two slow nodes must not swap the camera"
+    );
+
     nodes[1].is_open = false;
-    assert_eq!(plan.step(at(3), &nodes, || nodes[..1].to_vec(), |_| false), opens(2, &nodes[0]));
+    assert_eq!(
+        plan.step(at(3), &nodes, || nodes[..1].to_vec(), |_| false),
+        opens(2, &nodes[0])
+    );
 }

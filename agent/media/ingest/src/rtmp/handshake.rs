@@ -1,5 +1,5 @@
-//! Opens RTMP connections to nodes, and replays to another node the bytes with which a publisher started. Those bytes
-//! contain the publisher's own credentials.
+//! Opens RTMP connections to nodes, and replays to another node the bytes with which a publisher
+//! started. Those bytes contain the publisher's own credentials.
 
 use std::io;
 use std::net::SocketAddr;
@@ -16,12 +16,12 @@ use crate::Publishing;
 use crate::handshake::Connection;
 use crate::plan::{OpenError, PathState};
 
-/// The timeout for a node's first RTMP handshake packet. It is needed because the kernel still accepts connections for
-/// a frozen server.
+/// The timeout for a node's first RTMP handshake packet. It is needed because the kernel still
+/// accepts connections for a frozen server.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The maximum bytes in each direction of a connection until the node responds to `publish`. Real clients send less
-/// than 5 KiB.
+/// The maximum bytes in each direction of a connection until the node responds to `publish`. Real
+/// clients send less than 5 KiB.
 pub(super) const MAX_SETUP_BYTES: usize = 64 * 1024;
 
 /// Everything that has been received in one direction of a new connection.
@@ -36,12 +36,22 @@ pub(super) struct Transcript {
 
 impl Transcript {
     pub(super) fn new(bytes: BytesMut, forwarded: usize) -> Self {
-        Self { bytes, chunks: ChunkReader::default(), parsed: HANDSHAKE_BYTES, forwarded }
+        Self {
+            bytes,
+            chunks: ChunkReader::default(),
+            parsed: HANDSHAKE_BYTES,
+            forwarded,
+        }
     }
 
     /// Parses new messages until `wanted` returns a value.
-    pub(super) fn find<T>(&mut self, mut wanted: impl FnMut(&Message) -> Option<T>) -> Result<Option<T>, ChunkError> {
-        let Some(mut rest) = self.bytes.get(self.parsed..) else { return Ok(None) };
+    pub(super) fn find<T>(
+        &mut self,
+        mut wanted: impl FnMut(&Message) -> Option<T>,
+    ) -> Result<Option<T>, ChunkError> {
+        let Some(mut rest) = self.bytes.get(self.parsed..) else {
+            return Ok(None);
+        };
         let mut found = None;
         while found.is_none()
             && let Some(message) = self.chunks.read(&mut rest)?
@@ -52,7 +62,8 @@ impl Transcript {
         Ok(found)
     }
 
-    /// Forwards the handshake and the parsed chunks, so that the receiver is never left in the middle of a chunk.
+    /// Forwards the handshake and the parsed chunks, so that the receiver is never left in the
+    /// middle of a chunk.
     pub(super) async fn forward(&mut self, to: &mut Socket) -> io::Result<()> {
         let end = self.parsed.min(self.bytes.len());
         to.write_all(&self.bytes[self.forwarded..end]).await?;
@@ -66,17 +77,27 @@ impl Transcript {
     }
 }
 
-/// Connects to the node and sends the publisher's first handshake packet. The result contains the node's own packet.
+/// Connects to the node and sends the publisher's first handshake packet. The result contains the
+/// node's own packet.
 pub(super) async fn greet(
     publishing: &Publishing,
     node: &Node,
     client: SocketAddr,
     hello: &[u8],
 ) -> io::Result<Connection> {
-    let (address, encryption) = node.rtmp.as_ref().ok_or_else(|| io::Error::other("its RTMP address is unknown"))?;
-    let socket = node::open(*address, encryption, publishing.settings.send_proxy.then_some(client)).await?;
+    let (address, encryption) = node
+        .rtmp
+        .as_ref()
+        .ok_or_else(|| io::Error::other("its RTMP address is unknown"))?;
+    let socket = node::open(
+        *address,
+        encryption,
+        publishing.settings.send_proxy.then_some(client),
+    )
+    .await?;
     let mut connection = publishing.connection(node.id.clone(), socket);
     connection.read.resize(HELLO_BYTES, 0);
+
     let exchange = async {
         connection.socket.write_all(hello).await?;
         connection.socket.flush().await?;
@@ -86,16 +107,23 @@ pub(super) async fn greet(
     Ok(connection)
 }
 
-/// Prepares a connection on which the node has accepted `publish`, so that the publisher's buffered messages can be
-/// sent on it.
-pub(super) async fn start_publishing(connection: &mut Connection, mut from_node: Transcript) -> io::Result<()> {
+/// Prepares a connection on which the node has accepted `publish`, so that the publisher's buffered
+/// messages can be sent on it.
+pub(super) async fn start_publishing(
+    connection: &mut Connection,
+    mut from_node: Transcript,
+) -> io::Result<()> {
     connection.read = from_node.bytes.split_off(from_node.parsed);
     connection.chunks = Some(from_node.chunks);
-    connection.socket.write_all(&Message::max_chunk_size().encode()).await?;
+    connection
+        .socket
+        .write_all(&Message::max_chunk_size().encode())
+        .await?;
     connection.socket.flush().await
 }
 
-/// Replays `setup`, which is everything that the publisher sent up to `publish`. The caller must apply a timeout.
+/// Replays `setup`, which is everything that the publisher sent up to `publish`. The caller must
+/// apply a timeout.
 pub(crate) async fn replay(
     publishing: &Publishing,
     node: &Node,
@@ -104,8 +132,12 @@ pub(crate) async fn replay(
 ) -> Result<Connection, OpenError> {
     let mut connection = greet(publishing, node, client, &setup[..HELLO_BYTES]).await?;
     // The second handshake packet echoes the server's first.
-    connection.socket.write_all(&[&connection.read[1..], &setup[HANDSHAKE_BYTES..]].concat()).await?;
+    connection
+        .socket
+        .write_all(&[&connection.read[1..], &setup[HANDSHAKE_BYTES..]].concat())
+        .await?;
     connection.socket.flush().await?;
+
     let mut from_node = Transcript::new(connection.read.split(), 0);
     loop {
         match from_node.find(Status::of).map_err(io::Error::from)? {
@@ -113,17 +145,29 @@ pub(crate) async fn replay(
             Some(Status::Rejected(code)) => return Err(OpenError::Refused(code)),
             None => from_node.bytes.reserve(4096),
         }
+
         // MediaMTX sends no status if the path is not configured.
-        if from_node.bytes.len() > MAX_SETUP_BYTES || connection.socket.read_buf(&mut from_node.bytes).await? == 0 {
+        if from_node.bytes.len() > MAX_SETUP_BYTES
+            || connection.socket.read_buf(&mut from_node.bytes).await? == 0
+        {
             return Err(OpenError::Refused("no response to publish".to_owned()));
         }
     }
+
     start_publishing(&mut connection, from_node).await?;
     Ok(connection)
 }
 
-/// Finds out why a node closed the publisher's connection. A node that is still running did so deliberately: another
-/// publisher took the path, or MediaMTX does not support the stream. Publishing again would repeat that forever.
-pub(crate) async fn path_state(publishing: &Publishing, node: &Node, client: SocketAddr, setup: &[u8]) -> PathState {
-    greet(publishing, node, client, &setup[..HELLO_BYTES]).await.map_or(PathState::Gone, |_| PathState::Taken)
+/// Finds out why a node closed the publisher's connection. A node that is still running did so
+/// deliberately: another publisher took the path, or MediaMTX does not support the stream.
+/// Publishing again would repeat that forever.
+pub(crate) async fn path_state(
+    publishing: &Publishing,
+    node: &Node,
+    client: SocketAddr,
+    setup: &[u8],
+) -> PathState {
+    greet(publishing, node, client, &setup[..HELLO_BYTES])
+        .await
+        .map_or(PathState::Gone, |_| PathState::Taken)
 }

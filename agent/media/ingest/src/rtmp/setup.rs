@@ -1,8 +1,9 @@
-//! Handles a new connection on the RTMP port until the balancer knows whether it is a publisher that can be moved
-//! between nodes.
+//! Handles a new connection on the RTMP port until the balancer knows whether it is a publisher
+//! that can be moved between nodes.
 //!
-//! All bytes are forwarded unchanged between the client and one node, which decides on access by itself. If the
-//! balancer cannot tell which stream and user the node accepted, it does not hold the publisher.
+//! All bytes are forwarded unchanged between the client and one node, which decides on access by
+//! itself. If the balancer cannot tell which stream and user the node accepted, it does not hold
+//! the publisher.
 
 use std::io;
 use std::net::SocketAddr;
@@ -22,18 +23,20 @@ use crate::handshake::{Connection, Handshake, Requests};
 use crate::held::Held;
 use crate::input::{Input, RtmpInput};
 
-/// An RTMP connection that the balancer cannot parse is reported as unprotected from drains after this time.
+/// An RTMP connection that the balancer cannot parse is reported as unprotected from drains after
+/// this time.
 ///
 /// By then, MediaMTX has normally closed it if the data or the credentials were invalid.
 const REPORT_DELAY: Duration = Duration::from_secs(5);
 
-/// An RTMP connection that the balancer cannot parse counts as authenticated if it is still open this long before the
-/// handshake deadline.
+/// An RTMP connection that the balancer cannot parse counts as authenticated if it is still open
+/// this long before the handshake deadline.
 ///
 /// MediaMTX closes a connection that has not authenticated within 25 s.
 const DEADLINE_MARGIN: Duration = Duration::from_secs(2);
 
-/// How the first part of an RTMP connection ended, in which the balancer relays the client's commands to one node.
+/// How the first part of an RTMP connection ended, in which the balancer relays the client's
+/// commands to one node.
 enum Outcome {
     Closed,
     Answered(Request, Status),
@@ -54,25 +57,57 @@ pub(crate) async fn serve(
     address: SocketAddr,
     slot: &Slot,
 ) -> io::Result<()> {
-    let (began, mut hello) = (Instant::now(), BytesMut::zeroed(HELLO_BYTES));
+    let began = Instant::now();
+    let mut hello = BytesMut::zeroed(HELLO_BYTES);
     hello[0] = client.read_u8().await?;
     if ![VERSION_PLAIN, VERSION_ENCRYPTED].contains(&hello[0]) {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "the client does not use RTMP"));
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            "the client does not use RTMP",
+        ));
     }
+
     client.read_exact(&mut hello[1..]).await?;
     let Some(mut node) = connect_to_best(publishing, address, &hello).await else {
-        tracing::warn!(client = %address, "no ingestion node is reachable by RTMP; if any is in service, check `mediamtx.rtmp` and --rtmp-port");
+        tracing::warn!(client = %address, "no ingestion node is reachable by RTMP; if any is in service, check \
+             `mediamtx.rtmp` and --rtmp-port");
         return Ok(());
     };
-    let (from_client, from_node) = (Transcript::new(hello, HELLO_BYTES), Transcript::new(node.read.split(), 0));
-    let mut relay = Relay { client, node, from_client, from_node };
+
+    let from_client = Transcript::new(hello, HELLO_BYTES);
+    let from_node = Transcript::new(node.read.split(), 0);
+    let mut relay = Relay {
+        client,
+        node,
+        from_client,
+        from_node,
+    };
     let logins = &publishing.settings.logins;
-    let request = match relay.run(|request| logins.allows_login(address, &request.credentials)).await? {
+    let request = match relay
+        .run(|request| logins.allows_login(address, &request.credentials))
+        .await?
+    {
         Outcome::Closed => return Ok(()),
         Outcome::Answered(request, status) => {
-            let Request { publishes, path, credentials } = &request;
-            let code = if status == Status::Accepted { StatusCode::Ok } else { StatusCode::Unauthorized };
-            logins.record(address, *publishes, path, &credentials.0, Some(credentials), code);
+            let Request {
+                publishes,
+                path,
+                credentials,
+            } = &request;
+            let code = if status == Status::Accepted {
+                StatusCode::Ok
+            } else {
+                StatusCode::Unauthorized
+            };
+            logins.record(
+                address,
+                *publishes,
+                path,
+                &credentials.0,
+                Some(credentials),
+                code,
+            );
+
             if status != Status::Accepted {
                 return Ok(());
             }
@@ -81,7 +116,9 @@ pub(crate) async fn serve(
         Outcome::Unreadable(why) => {
             let reporting = async {
                 sleep(REPORT_DELAY).await;
-                let _reported = publishing.unprotected.add(publishing.report_unprotected(address, "", why));
+                let _reported = publishing
+                    .unprotected
+                    .add(publishing.report_unprotected(address, "", why));
                 sleep_until(began + HANDSHAKE_TIMEOUT - DEADLINE_MARGIN).await;
                 slot.authenticated();
                 std::future::pending().await
@@ -92,9 +129,14 @@ pub(crate) async fn serve(
             };
         }
     };
+
     slot.authenticated();
     if !request.publishes {
-        let fallback = Fallback::new(&request.path, false, "it reads from the port for RTMP publishers");
+        let fallback = Fallback::new(
+            &request.path,
+            false,
+            "it reads from the port for RTMP publishers",
+        );
         return relay.splice(publishing, Some(fallback)).await;
     }
     if relay.from_client.chunks.has_incomplete_message() {
@@ -102,20 +144,46 @@ pub(crate) async fn serve(
         let fallback = publishing.report_unprotected(address, &request.path, why);
         return relay.splice(publishing, Some(fallback)).await;
     }
-    let Relay { client, mut node, mut from_client, from_node } = relay;
+
+    let Relay {
+        client,
+        mut node,
+        mut from_client,
+        from_node,
+    } = relay;
     start_publishing(&mut node, from_node).await?;
+
     let read = from_client.take_rest();
-    let (Request { path, credentials: (user, _), .. }, requests) =
-        (request, Requests::Rtmp(from_client.bytes.to_vec()));
-    let handshake = Handshake { client: address, user, authenticated: began, path, requests };
+    let (
+        Request {
+            path,
+            credentials: (user, _),
+            ..
+        },
+        requests,
+    ) = (request, Requests::Rtmp(from_client.bytes.to_vec()));
+    let handshake = Handshake {
+        client: address,
+        user,
+        authenticated: began,
+        path,
+        requests,
+    };
+
     let input = Input::Rtmp(RtmpInput::new(from_client.chunks, Vec::new()));
-    Held::new(publishing, client, read, input, handshake, node).run().await;
+    Held::new(publishing, client, read, input, handshake, node)
+        .run()
+        .await;
     Ok(())
 }
 
-/// Connects to the most preferred node that responds. The RTMP handshake does not name the stream, so nodes are ranked
-/// by the client's address.
-async fn connect_to_best(publishing: &Publishing, client: SocketAddr, hello: &[u8]) -> Option<Connection> {
+/// Connects to the most preferred node that responds. The RTMP handshake does not name the stream,
+/// so nodes are ranked by the client's address.
+async fn connect_to_best(
+    publishing: &Publishing,
+    client: SocketAddr,
+    hello: &[u8],
+) -> Option<Connection> {
     for node in publishing.ranked(&client.ip().to_canonical().to_string()) {
         match greet(publishing, &node, client, hello).await {
             Ok(connection) => return Some(connection),
@@ -128,30 +196,46 @@ async fn connect_to_best(publishing: &Publishing, client: SocketAddr, hello: &[u
 }
 
 impl Relay {
-    /// Relays both directions until the node responds to `publish` or `play`. Nothing that the client sent after that
-    /// command is forwarded. The command itself is forwarded only if `is_allowed` returns true.
+    /// Relays both directions until the node responds to `publish` or `play`. Nothing that the
+    /// client sent after that command is forwarded. The command itself is forwarded only if
+    /// `is_allowed` returns true.
     async fn run(&mut self, is_allowed: impl Fn(&Request) -> bool) -> io::Result<Outcome> {
-        const UNPARSED: Outcome = Outcome::Unreadable("the balancer cannot parse its RTMP messages");
-        let Self { client, node, from_client, from_node } = self;
+        const UNPARSED: Outcome =
+            Outcome::Unreadable("the balancer cannot parse its RTMP messages");
+        let Self {
+            client,
+            node,
+            from_client,
+            from_node,
+        } = self;
         if from_client.bytes[0] == VERSION_ENCRYPTED {
             return Ok(Outcome::Unreadable("it uses RTMPE encryption"));
         }
-        let (mut commands, mut request) = (Commands::default(), None);
+
+        let mut commands = Commands::default();
+        let mut request = None;
         while from_client.bytes.len().max(from_node.bytes.len()) <= MAX_SETUP_BYTES {
             if request.is_none() {
-                let Ok(found) = from_client.find(|message| commands.observe(message)) else { break };
+                let Ok(found) = from_client.find(|message| commands.observe(message)) else {
+                    break;
+                };
                 let Ok(found) = found.transpose() else { break };
                 if found.as_ref().is_some_and(|request| !is_allowed(request)) {
                     return Ok(Outcome::Closed);
                 }
                 request = found;
             }
+
             from_client.forward(&mut node.socket).await?;
-            let Ok(status) = from_node.find(Status::of) else { break };
+            let Ok(status) = from_node.find(Status::of) else {
+                break;
+            };
+
             from_node.forward(client).await?;
             if let Some(status) = status {
                 return Ok(request.map_or(UNPARSED, |request| Outcome::Answered(request, status)));
             }
+
             from_client.bytes.reserve(4096);
             from_node.bytes.reserve(4096);
             let read = tokio::select! {
@@ -162,13 +246,27 @@ impl Relay {
                 return Ok(Outcome::Closed);
             }
         }
+
         Ok(UNPARSED)
     }
 
-    async fn splice(mut self, publishing: &Publishing, fallback: Option<Fallback>) -> io::Result<()> {
-        let (for_node, for_client) = (self.from_client.take_rest(), self.from_node.take_rest());
-        Splice { client: self.client, node: self.node.socket, for_node, for_client }
-            .run(&publishing.settings.successor, fallback.map(|fallback| (&publishing.unprotected, fallback)))
-            .await
+    async fn splice(
+        mut self,
+        publishing: &Publishing,
+        fallback: Option<Fallback>,
+    ) -> io::Result<()> {
+        let for_node = self.from_client.take_rest();
+        let for_client = self.from_node.take_rest();
+        Splice {
+            client: self.client,
+            node: self.node.socket,
+            for_node,
+            for_client,
+        }
+        .run(
+            &publishing.settings.successor,
+            fallback.map(|fallback| (&publishing.unprotected, fallback)),
+        )
+        .await
     }
 }

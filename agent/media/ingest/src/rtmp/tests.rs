@@ -19,12 +19,18 @@ use crate::publishing::tests::{example_node, publishing};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The mock node closes the connection when it receives this body, as MediaMTX does for an unsupported codec.
+/// The mock node closes the connection when it receives this body, as MediaMTX does for an
+/// unsupported codec.
 const UNSUPPORTED: &[u8] = b"\x12 Sorenson";
 const HEADER: &[u8] = b"\x17\0\0\0\0 header";
 
 fn message(kind: u8, timestamp: u32, body: &[u8]) -> Message {
-    Message { kind, timestamp, stream: 1, body: body.to_vec() }
+    Message {
+        kind,
+        timestamp,
+        stream: 1,
+        body: body.to_vec(),
+    }
 }
 
 fn keyframe(timestamp: u32) -> Message {
@@ -32,8 +38,13 @@ fn keyframe(timestamp: u32) -> Message {
 }
 
 fn status(level: &str) -> Message {
-    let (start, end) = (b"\x02\0\x08onStatus\x05\x05\x03\0\x05level\x02\0", b"\0\x04code\x02\0\x01c\0\0\x09");
-    message(20, 0, &[&start[..], &[level.len() as u8], level.as_bytes(), end].concat())
+    let start = b"\x02\0\x08onStatus\x05\x05\x03\0\x05level\x02\0";
+    let end = b"\0\x04code\x02\0\x01c\0\0\x09";
+    message(
+        20,
+        0,
+        &[&start[..], &[level.len() as u8], level.as_bytes(), end].concat(),
+    )
 }
 
 struct MockNode {
@@ -45,27 +56,46 @@ struct MockNode {
 impl MockNode {
     /// The node accepts only the user `ann`.
     async fn start(number: usize) -> Self {
-        let (listener, (sender, received)) =
-            (TcpListener::bind("127.0.0.1:0").await.unwrap(), mpsc::unbounded_channel());
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (sender, received) = mpsc::unbounded_channel();
         let node = example_node(number, listener.local_addr().unwrap());
         let task = tokio::spawn(async move {
             while let Ok((socket, _)) = listener.accept().await {
                 _ = Self::serve(socket, &sender).await;
             }
         });
-        Self { node, received, task }
+        Self {
+            node,
+            received,
+            task,
+        }
     }
 
-    async fn serve(mut socket: TcpStream, received: &mpsc::UnboundedSender<Message>) -> io::Result<()> {
+    async fn serve(
+        mut socket: TcpStream,
+        received: &mpsc::UnboundedSender<Message>,
+    ) -> io::Result<()> {
         socket.read_exact(&mut [0; HELLO_BYTES]).await?;
         socket.write_all(&[3; HANDSHAKE_BYTES]).await?;
-        socket.read_exact(&mut [0; HANDSHAKE_BYTES - HELLO_BYTES]).await?;
-        let (mut chunks, mut commands, mut read) = (ChunkReader::default(), Commands::default(), BytesMut::new());
+        socket
+            .read_exact(&mut [0; HANDSHAKE_BYTES - HELLO_BYTES])
+            .await?;
+
+        let mut chunks = ChunkReader::default();
+        let mut commands = Commands::default();
+        let mut read = BytesMut::new();
         while socket.read_buf(&mut read).await? > 0 {
             while let Some(message) = chunks.read(&mut read)? {
                 if let Some(Ok(request)) = commands.observe(&message) {
                     socket
-                        .write_all(&status(if request.credentials.0 == "ann" { "status" } else { "error" }).encode())
+                        .write_all(
+                            &status(if request.credentials.0 == "ann" {
+                                "status"
+                            } else {
+                                "error"
+                            })
+                            .encode(),
+                        )
                         .await?;
                 } else if let Some(response) = message.ping_response() {
                     socket.write_all(&response.encode()).await?;
@@ -76,12 +106,19 @@ impl MockNode {
                 }
             }
         }
+
         Ok(())
     }
 
     async fn expect(&mut self, messages: &[Message]) {
         for expected in messages {
-            assert_eq!(timeout(TIMEOUT, self.received.recv()).await.expect("test timed out").as_ref(), Some(expected));
+            assert_eq!(
+                timeout(TIMEOUT, self.received.recv())
+                    .await
+                    .expect("test timed out")
+                    .as_ref(),
+                Some(expected)
+            );
         }
     }
 }
@@ -89,36 +126,63 @@ impl MockNode {
 /// Returns the client's end of a new connection to the balancer.
 async fn connect(publishing: &Arc<Publishing>) -> TcpStream {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-    let ((socket, address), publishing) = (listener.accept().await.unwrap(), Arc::clone(publishing));
+    let client = TcpStream::connect(listener.local_addr().unwrap())
+        .await
+        .unwrap();
+    let (socket, address) = listener.accept().await.unwrap();
+    let publishing = Arc::clone(publishing);
     tokio::spawn(async move {
         let slot = Slot::default();
-        slot.supervise(publishing.serve_rtmp(Socket::Left(socket), address, &slot)).await
+        slot.supervise(publishing.serve_rtmp(Socket::Left(socket), address, &slot))
+            .await
     });
     client
 }
 
-/// Sends the handshake, the commands and a first frame without waiting, and checks the node's response.
+/// Sends the handshake, the commands and a first frame without waiting, and checks the node's
+/// response.
 async fn start(publishing: &Arc<Publishing>, action: &str, user: &str) -> TcpStream {
     let url = format!("rtmp://lb/site?user={user}");
-    let connect = [&b"\x02\0\x07connect\x05\x03\0\x05tcUrl\x02\0"[..], &[url.len() as u8], url.as_bytes(), b"\0\0\x09"];
-    let action = [&[2, 0, action.len() as u8][..], action.as_bytes(), b"\x05\x05\x02\0\0"];
+    let connect = [
+        &b"\x02\0\x07connect\x05\x03\0\x05tcUrl\x02\0"[..],
+        &[url.len() as u8],
+        url.as_bytes(),
+        b"\0\0\x09",
+    ];
+    let action = [
+        &[2, 0, action.len() as u8][..],
+        action.as_bytes(),
+        b"\x05\x05\x02\0\0",
+    ];
     let mut client = self::connect(publishing).await;
+
     client.write_all(&[3; HANDSHAKE_BYTES]).await.unwrap();
-    for sent in
-        [message(20, 0, &connect.concat()), message(20, 0, &action.concat()), message(9, 0, HEADER), keyframe(0)]
-    {
+    for sent in [
+        message(20, 0, &connect.concat()),
+        message(20, 0, &action.concat()),
+        message(9, 0, HEADER),
+        keyframe(0),
+    ] {
         client.write_all(&sent.encode()).await.unwrap();
     }
+
     let expected = status(if user == "ann" { "status" } else { "error" }).encode();
     let mut response = vec![0; HANDSHAKE_BYTES + expected.len()];
-    timeout(TIMEOUT, client.read_exact(&mut response)).await.expect("test timed out").unwrap();
+    timeout(TIMEOUT, client.read_exact(&mut response))
+        .await
+        .expect("test timed out")
+        .unwrap();
     assert_eq!(response[HANDSHAKE_BYTES..], expected[..]);
     client
 }
 
 async fn expect_closed(mut client: TcpStream) {
-    assert!(timeout(TIMEOUT, client.read_u8()).await.expect("test timed out").is_err());
+    assert!(
+        timeout(TIMEOUT, client.read_u8())
+            .await
+            .expect("test timed out")
+            .is_err()
+    );
 }
 
 async fn with_one_node() -> (MockNode, watch::Sender<Arc<Vec<Node>>>, Arc<Publishing>) {
@@ -141,16 +205,25 @@ async fn send_until_moved(client: &mut TcpStream, publishing: &Publishing) {
 #[tokio::test]
 async fn publisher_moves_when_its_node_drains_or_dies() {
     for dies in [false, true] {
-        let ((mut first, nodes, publishing), mut next) = (with_one_node().await, MockNode::start(2).await);
+        let (mut first, nodes, publishing) = with_one_node().await;
+        let mut next = MockNode::start(2).await;
         let mut client = start(&publishing, "publish", "ann").await;
         first.expect(&[message(9, 0, HEADER), keyframe(0)]).await;
         assert_eq!(publishing.status().cameras, ["site"]);
+
         if dies {
             first.task.abort();
         }
-        nodes.send_replace(Arc::new(vec![Node { is_open: dies, ..first.node }, next.node.clone()]));
+        nodes.send_replace(Arc::new(vec![
+            Node {
+                is_open: dies,
+                ..first.node
+            },
+            next.node.clone(),
+        ]));
         send_until_moved(&mut client, &publishing).await;
         next.expect(&[message(9, 0, HEADER), keyframe(0)]).await;
+
         assert!(!dies || publishing.status().rescued == 1);
     }
 }
@@ -162,7 +235,10 @@ async fn rejected_publisher_gets_the_status_and_is_reported() {
         expect_closed(start(&publishing, "publish", "bob").await).await;
     }
     let refusal = publishing.settings.logins.repeated_failures().remove(0);
-    assert!(refusal.stream == "site" && refusal.why.contains("as bob"), "{refusal:?}");
+    assert!(
+        refusal.stream == "site" && refusal.why.contains("as bob"),
+        "{refusal:?}"
+    );
     assert_eq!(publishing.status(), crate::Status::default());
 }
 
@@ -170,7 +246,10 @@ async fn rejected_publisher_gets_the_status_and_is_reported() {
 async fn publisher_is_disconnected_if_a_running_node_closes_its_connection() {
     let (_mock, _nodes, publishing) = with_one_node().await;
     let mut client = start(&publishing, "publish", "ann").await;
-    client.write_all(&message(9, 40, UNSUPPORTED).encode()).await.unwrap();
+    client
+        .write_all(&message(9, 40, UNSUPPORTED).encode())
+        .await
+        .unwrap();
     expect_closed(client).await;
     assert_eq!(publishing.status().moved, 0);
 }
@@ -181,7 +260,10 @@ async fn publisher_is_disconnected_when_its_user_is_revoked() {
     let client = start(&publishing, "publish", "ann").await;
     mock.expect(&[message(9, 0, HEADER)]).await;
     let (session, revoked) = publishing.settings.sessions.list().remove(0);
-    assert_eq!((&*session.user, &*session.stream, session.publishes), ("ann", "site", true));
+    assert_eq!(
+        (&*session.user, &*session.stream, session.publishes),
+        ("ann", "site", true)
+    );
     revoked.cancel();
     expect_closed(client).await;
 }
@@ -192,7 +274,14 @@ async fn reader_is_forwarded_and_reported() {
     let _client = start(&publishing, "play", "ann").await;
     mock.expect(&[message(9, 0, HEADER)]).await;
     let listed = publishing.unprotected.list().remove(0);
-    assert_eq!((&*listed.stream, listed.publishes, publishing.status().cameras.len()), ("site", false, 0));
+    assert_eq!(
+        (
+            &*listed.stream,
+            listed.publishes,
+            publishing.status().cameras.len()
+        ),
+        ("site", false, 0)
+    );
 }
 
 #[tokio::test]
@@ -201,13 +290,26 @@ async fn encrypted_publisher_is_forwarded_and_reported_but_a_stalled_handshake_t
         let (_mock, _nodes, publishing) = with_one_node().await;
         let mut client = connect(&publishing).await;
         client.write_all(&[version; HELLO_BYTES]).await.unwrap();
-        timeout(TIMEOUT, client.read_exact(&mut [0; HANDSHAKE_BYTES])).await.expect("test timed out").unwrap();
+        timeout(TIMEOUT, client.read_exact(&mut [0; HANDSHAKE_BYTES]))
+            .await
+            .expect("test timed out")
+            .unwrap();
         tokio::time::pause();
         sleep(2 * HANDSHAKE_TIMEOUT).await;
         tokio::time::resume();
-        let reasons = Vec::from_iter(publishing.unprotected.list().into_iter().map(|listed| listed.reason));
+
+        let reasons = Vec::from_iter(
+            publishing
+                .unprotected
+                .list()
+                .into_iter()
+                .map(|listed| listed.reason),
+        );
         if version == 6 {
-            assert_eq!((reasons, publishing.status().passed_on), (vec!["it uses RTMPE encryption".to_owned()], 1));
+            assert_eq!(
+                (reasons, publishing.status().passed_on),
+                (vec!["it uses RTMPE encryption".to_owned()], 1)
+            );
         } else {
             assert!(reasons.is_empty());
             expect_closed(client).await;
@@ -219,13 +321,18 @@ async fn encrypted_publisher_is_forwarded_and_reported_but_a_stalled_handshake_t
 async fn next_process_takes_over_in_the_middle_of_a_message_and_can_move_the_publisher() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("socket");
-    let (listener, successor) = (UnixListener::bind(&path).unwrap(), Successor::at(path));
-    let ((mut first, nodes, new), mut next) = (with_one_node().await, MockNode::start(2).await);
+    let listener = UnixListener::bind(&path).unwrap();
+    let successor = Successor::at(path);
+    let (mut first, nodes, new) = with_one_node().await;
+    let mut next = MockNode::start(2).await;
     let old = publishing(nodes.subscribe(), successor.clone());
     let mut client = start(&old, "publish", "ann").await;
     let long = message(9, 20, &[&b"\x27\x01"[..], &[0; 200]].concat());
     let encoded = long.encode();
-    client.write_all(&[&encoded[..12 + 128], &[0xc3]].concat()).await.unwrap();
+    client
+        .write_all(&[&encoded[..12 + 128], &[0xc3]].concat())
+        .await
+        .unwrap();
     first.expect(&[message(9, 0, HEADER), keyframe(0)]).await;
 
     successor.started.cancel();
@@ -233,10 +340,14 @@ async fn next_process_takes_over_in_the_middle_of_a_message_and_can_move_the_pub
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             let mut call = HandoverConnection::from(stream);
-            assert_eq!(call.receive_json::<HandoverKind>().await.unwrap().0, HandoverKind::Camera);
+            assert_eq!(
+                call.receive_json::<HandoverKind>().await.unwrap().0,
+                HandoverKind::Camera
+            );
             _ = taking_over.take_over(call).await;
         }
     });
+
     let handed_over = async {
         while !new.holds("site") {
             sleep(Duration::from_millis(10)).await;
@@ -246,7 +357,13 @@ async fn next_process_takes_over_in_the_middle_of_a_message_and_can_move_the_pub
     client.write_all(&encoded[12 + 128..]).await.unwrap();
     first.expect(&[long]).await;
 
-    nodes.send_replace(Arc::new(vec![Node { is_open: false, ..first.node }, next.node.clone()]));
+    nodes.send_replace(Arc::new(vec![
+        Node {
+            is_open: false,
+            ..first.node
+        },
+        next.node.clone(),
+    ]));
     send_until_moved(&mut client, &new).await;
     next.expect(&[message(9, 0, HEADER), keyframe(0)]).await;
     assert!(!old.holds("site"));

@@ -1,5 +1,5 @@
-//! Reads the SRTP master key from the `KeyMgmt` header of a SETUP request (RFC 4567). Over TLS, the header holds an unencrypted
-//! MIKEY message (RFC 3830).
+//! Reads the SRTP master key from the `KeyMgmt` header of a SETUP request (RFC 4567). Over TLS, the
+//! header holds an unencrypted MIKEY message (RFC 3830).
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -11,14 +11,16 @@ const TIMESTAMP: u8 = 5;
 const SECURITY_POLICY: u8 = 10;
 const RAND: u8 = 11;
 
-/// The security policy parameters that must have these values if present (section 6.10.1): AES-CM, a 16-byte key, HMAC-SHA1, SRTP
-/// and SRTCP encrypted, SRTP authenticated, and a 10-byte tag. MediaMTX supports the same profile and no other.
+/// The security policy parameters that must have these values if present (section 6.10.1): AES-CM,
+/// a 16-byte key, HMAC-SHA1, SRTP and SRTCP encrypted, SRTP authenticated, and a 10-byte tag.
+/// MediaMTX supports the same profile and no other.
 const REQUIRED_POLICY: [(u8, u8); 7] = [(0, 1), (1, 16), (2, 1), (7, 1), (8, 1), (10, 1), (11, 10)];
 
 /// The MIKEY key type that is used directly as the SRTP master key (RFC 3830, section 6.13).
 const TEK: u8 = 2;
 
-/// The MIKEY key validity type that is followed by a master key identifier (RFC 3830, section 6.13).
+/// The MIKEY key validity type that is followed by a master key identifier (RFC 3830, section
+/// 6.13).
 const VALIDITY_SPI: u8 = 1;
 
 pub(crate) struct MasterKey {
@@ -65,17 +67,26 @@ impl<'a> Reader<'a> {
 impl MasterKey {
     /// Returns `None` if the header is malformed or asks for another profile.
     pub(crate) fn from_header(header: &str) -> Option<Self> {
-        let data = header.rsplit_once("data=")?.1.split(';').next()?.trim().trim_matches('"');
+        let data = header
+            .rsplit_once("data=")?
+            .1
+            .split(';')
+            .next()?
+            .trim()
+            .trim_matches('"');
         Self::from_message(Reader(&STANDARD.decode(data).ok()?))
     }
 
     fn from_message(mut message: Reader<'_>) -> Option<Self> {
-        let [1, _data_type, mut next, _prf, _, _, _, _, sessions, 0] = message.array()? else { return None };
+        let [1, _data_type, mut next, _prf, _, _, _, _, sessions, 0] = message.array()? else {
+            return None;
+        };
         let mut rollovers = Vec::new();
         for _ in 0..sessions {
             let _policy = message.u8()?;
             rollovers.push((message.u32()?, message.u32()?));
         }
+
         let mut key_data = None;
         while next != LAST_PAYLOAD {
             match std::mem::replace(&mut next, message.u8()?) {
@@ -87,12 +98,16 @@ impl MasterKey {
                     let mut parameters = message.field()?;
                     while let Some(kind) = parameters.u8() {
                         let value = parameters.short_field()?;
-                        if REQUIRED_POLICY.iter().any(|required| required.0 == kind && value != [required.1]) {
+                        if REQUIRED_POLICY
+                            .iter()
+                            .any(|required| required.0 == kind && value != [required.1])
+                        {
                             return None;
                         }
                     }
                 }
-                // The encryption algorithm before the key and the MAC algorithm after it must both be NULL.
+                // The encryption algorithm before the key and the MAC algorithm after it must both
+                // be NULL.
                 KEMAC if message.u8()? == 0 => {
                     key_data = Some(message.field()?);
                     message.u8().filter(|mac| *mac == 0)?;
@@ -100,10 +115,25 @@ impl MasterKey {
                 _ => return None,
             }
         }
+
         let mut key_data = key_data?;
-        let [LAST_PAYLOAD, types] = key_data.array()? else { return None };
-        let mut secret = key_data.field().filter(|secret| secret.0.len() == 30 && types >> 4 == TEK)?;
-        let mki_bytes = if types & 0x0f == VALIDITY_SPI { key_data.short_field()?.len() } else { 0 };
-        Some(Self { key: secret.array()?, salt: secret.array()?, mki_bytes, rollovers })
+        let [LAST_PAYLOAD, types] = key_data.array()? else {
+            return None;
+        };
+
+        let mut secret = key_data
+            .field()
+            .filter(|secret| secret.0.len() == 30 && types >> 4 == TEK)?;
+        let mki_bytes = if types & 0x0f == VALIDITY_SPI {
+            key_data.short_field()?.len()
+        } else {
+            0
+        };
+        Some(Self {
+            key: secret.array()?,
+            salt: secret.array()?,
+            mki_bytes,
+            rollovers,
+        })
     }
 }

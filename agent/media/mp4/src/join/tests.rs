@@ -6,20 +6,31 @@ use super::*;
 use crate::fixtures::{numbered_frames, numbers};
 use crate::fragmented::FragmentWriter;
 
-/// Joins recordings that are each given as frame numbers and the time of the first frame in milliseconds.
+/// Joins recordings that are each given as frame numbers and the time of the first frame in
+/// milliseconds.
 ///
 /// Returns the result after it has been written as fragments and read again.
 fn joined(pieces: &[(Vec<u32>, u64)]) -> Vec<MediaSample> {
-    let (mut joiner, mut writer, mut file) = (Joiner::default(), FragmentWriter::default(), Vec::new());
+    let mut joiner = Joiner::default();
+    let mut writer = FragmentWriter::default();
+    let mut file = Vec::new();
     for (frames, start) in pieces {
         joiner.begin(UnixMillis(1_000_000 + start));
-        let mut batches: Vec<_> =
-            numbered_frames(frames).chunks(500).map(|chunk| joiner.push(chunk).expect("a valid piece")).collect();
+        let mut batches: Vec<_> = numbered_frames(frames)
+            .chunks(500)
+            .map(|chunk| joiner.push(chunk).expect("a valid piece"))
+            .collect();
         batches.push(joiner.finish());
+
         for batch in batches.iter().filter(|batch| !batch.is_empty()) {
-            file.extend(writer.write(joiner.init().expect("described"), batch).expect("written"));
+            file.extend(
+                writer
+                    .write(joiner.init().expect("described"), batch)
+                    .expect("written"),
+            );
         }
     }
+
     Demuxer::default().push(&file).expect("a valid file")
 }
 
@@ -28,7 +39,11 @@ fn frames(range: Range<u32>) -> Vec<u32> {
 }
 
 fn times(samples: &[MediaSample], track: usize) -> Vec<i64> {
-    samples.iter().filter(|sample| sample.track == track).map(|sample| sample.dts).collect()
+    samples
+        .iter()
+        .filter(|sample| sample.track == track)
+        .map(|sample| sample.dts)
+        .collect()
 }
 
 fn is_even(times: &[i64], step: i64) -> bool {
@@ -39,9 +54,16 @@ fn is_even(times: &[i64], step: i64) -> bool {
 fn overlapping_pieces_give_every_frame_once_whatever_the_clocks_say() {
     for clock_error in [-7_000, -30, 0, 45, 7_000] {
         let start = |frame: i64| (frame * 40 + clock_error) as u64;
-        let output = joined(&[(frames(0..313), 0), (frames(200..700), start(200)), (frames(675..800), 675 * 40)]);
+        let output = joined(&[
+            (frames(0..313), 0),
+            (frames(200..700), start(200)),
+            (frames(675..800), 675 * 40),
+        ]);
         assert_eq!(numbers(&output), frames(0..800), "{clock_error} ms");
-        assert!(is_even(&times(&output, 0), 3_600) && is_even(&times(&output, 1), 320), "{clock_error} ms");
+        assert!(
+            is_even(&times(&output, 0), 3_600) && is_even(&times(&output, 1), 320),
+            "{clock_error} ms"
+        );
         assert_eq!(times(&output, 1).len(), 800, "audio");
     }
 }
@@ -49,13 +71,21 @@ fn overlapping_pieces_give_every_frame_once_whatever_the_clocks_say() {
 #[test]
 fn last_piece_is_cut_when_both_clocks_have_reached_the_end() {
     for (clock_error, count) in [(2_000, 600), (0, 600), (-2_000, 650)] {
-        let (mut joiner, mut output) = (Joiner::default(), Vec::new());
+        let mut joiner = Joiner::default();
+        let mut output = Vec::new();
         for (range, start) in [(0..313, 0), (200..900, 8_000 + clock_error)] {
-            joiner.begin(UnixMillis(u64::try_from(1_000_000 + start).expect("positive")));
+            joiner.begin(UnixMillis(
+                u64::try_from(1_000_000 + start).expect("positive"),
+            ));
             joiner.end_at(UnixMillis(1_024_000));
-            output.extend(joiner.push(&numbered_frames(&frames(range))).expect("a valid piece"));
+            output.extend(
+                joiner
+                    .push(&numbered_frames(&frames(range)))
+                    .expect("a valid piece"),
+            );
             output.extend(joiner.finish());
         }
+
         assert_eq!(numbers(&output), frames(0..count), "{clock_error} ms");
         assert_eq!(times(&output, 1).len(), count as usize, "audio");
     }
@@ -78,7 +108,10 @@ fn time_never_runs_backwards_when_the_next_clock_is_behind() {
 #[test]
 fn still_scene_is_joined_by_the_clocks() {
     let still = |range: Range<u32>| range.map(|number| number % 25).collect();
-    assert_eq!(numbers(&joined(&[(still(0..210), 0), (still(100..400), 4_100)])), still(0..400));
+    assert_eq!(
+        numbers(&joined(&[(still(0..210), 0), (still(100..400), 4_100)])),
+        still(0..400)
+    );
 }
 
 #[test]
@@ -90,17 +123,28 @@ fn damaged_last_frame_does_not_repeat_the_overlap() {
 
 #[test]
 fn piece_that_adds_nothing_is_skipped() {
-    let output = joined(&[(frames(0..100), 0), (frames(25..60), 1_000), (vec![], 0), (frames(75..125), 3_000)]);
+    let output = joined(&[
+        (frames(0..100), 0),
+        (frames(25..60), 1_000),
+        (vec![], 0),
+        (frames(75..125), 3_000),
+    ]);
     assert_eq!(numbers(&output), frames(0..125));
 }
 
 #[test]
 fn another_codec_is_an_error() {
     let mut other = numbered_frames(&frames(25..50));
-    let entry = other.windows(4).rposition(|kind| kind == b"avc1").expect("a sample entry");
+    let entry = other
+        .windows(4)
+        .rposition(|kind| kind == b"avc1")
+        .expect("a sample entry");
     other[entry..entry + 4].copy_from_slice(b"xyz1");
+
     let mut joiner = Joiner::default();
-    joiner.push(&numbered_frames(&frames(0..25))).expect("valid");
+    joiner
+        .push(&numbered_frames(&frames(0..25)))
+        .expect("valid");
     joiner.begin(UnixMillis(1_000));
     assert!(matches!(joiner.push(&other), Err(JoinError::CodecChanged)));
 }
@@ -108,10 +152,18 @@ fn another_codec_is_an_error() {
 #[test]
 fn pre_roll_gets_its_times_back() {
     let mut demuxer = Demuxer::default();
-    let mut samples = demuxer.push(&numbered_frames(&frames(0..25))).expect("valid");
+    let mut samples = demuxer
+        .push(&numbered_frames(&frames(0..25)))
+        .expect("valid");
     samples.retain(|sample| sample.track == 0);
+
     // Time 0 lies between two frames.
-    samples.iter_mut().for_each(|sample| sample.dts -= 10 * 3_600 - 653);
-    let file = FragmentWriter::default().write(demuxer.init().expect("described"), &samples).expect("written");
+    samples
+        .iter_mut()
+        .for_each(|sample| sample.dts -= 10 * 3_600 - 653);
+
+    let file = FragmentWriter::default()
+        .write(demuxer.init().expect("described"), &samples)
+        .expect("written");
     assert_eq!(Demuxer::default().push(&file).expect("valid"), samples);
 }

@@ -1,6 +1,6 @@
-//! Cuts a time range out of the segments of one uninterrupted recording (a run) and produces a single file. Like
-//! MediaMTX's playback server, it starts at the last keyframe before the range. The caller feeds the segments in order,
-//! each from its first byte.
+//! Cuts a time range out of the segments of one uninterrupted recording (a run) and produces a
+//! single file. Like MediaMTX's playback server, it starts at the last keyframe before the range.
+//! The caller feeds the segments in order, each from its first byte.
 
 use std::io;
 
@@ -20,8 +20,8 @@ pub struct Cut {
     /// The unconsumed bytes of the current segment. `at` is their file offset.
     raw: BytesMut,
     at: u64,
-    /// The first segment's header, which becomes the output's header. The next field keeps the fragments since the last
-    /// keyframe, because the output may have to start with them.
+    /// The first segment's header, which becomes the output's header. The next field keeps the
+    /// fragments since the last keyframe, because the output may have to start with them.
     head: BytesMut,
     held: Vec<Fragment>,
     /// The start of the output, in nanoseconds since MediaMTX last started recording.
@@ -32,8 +32,8 @@ pub struct Cut {
 #[derive(Debug)]
 struct Fragment {
     bytes: BytesMut,
-    /// The time from which the fragment's timestamps are counted. The next field, `begin`, is the fragment's start.
-    /// Both are in nanoseconds since MediaMTX last started recording.
+    /// The time from which the fragment's timestamps are counted. The next field, `begin`, is the
+    /// fragment's start. Both are in nanoseconds since MediaMTX last started recording.
     base: i128,
     begin: i128,
     /// The fragment's start in nanoseconds since the Unix epoch.
@@ -44,12 +44,23 @@ impl Cut {
     #[must_use]
     pub fn new(from: UnixMillis, to: UnixMillis) -> Self {
         let (parser, raw, head, held) = Default::default();
-        Self { from, to, parser, raw, at: 0, head, held, origin: None, is_over: false }
+        Self {
+            from,
+            to,
+            parser,
+            raw,
+            at: 0,
+            head,
+            held,
+            origin: None,
+            is_over: false,
+        }
     }
 
     /// Prepares for the next segment.
     pub fn next_segment(&mut self) {
-        (self.parser, self.at) = (Parser::default(), 0);
+        self.parser = Parser::default();
+        self.at = 0;
         self.raw.clear();
     }
 
@@ -66,7 +77,10 @@ impl Cut {
     pub fn push(&mut self, piece: &[u8]) -> io::Result<Vec<Bytes>> {
         let invalid = |why: String| io::Error::new(io::ErrorKind::InvalidData, why);
         self.raw.extend_from_slice(piece);
-        self.parser.push(piece).map_err(|error| invalid(error.to_string()))?;
+        self.parser
+            .push(piece)
+            .map_err(|error| invalid(error.to_string()))?;
+
         // Discard the parsed samples. Cutting uses only fragment times.
         while self.parser.next().is_some() {}
         let mut out = Vec::new();
@@ -82,11 +96,21 @@ impl Cut {
             let Some(segment) = self.parser.segment() else {
                 return Err(invalid("the file is not a recording segment".to_owned()));
             };
-            let Some((times, has_keyframe)) = self.parser.extent(&bytes) else { continue };
-            let (base, wall) = (i128::from(segment.dts), times.start.as_nanos() as i64);
+            let Some((times, has_keyframe)) = self.parser.extent(&bytes) else {
+                continue;
+            };
+
+            let base = i128::from(segment.dts);
+            let wall = times.start.as_nanos() as i64;
             let begin = base + i128::from(wall) - i128::from(segment.ntp);
-            let fragment = Fragment { bytes, base, begin, wall };
-            let [begin, end] = [times.start, times.end].map(|time| UnixMillis(time.as_millis() as u64));
+            let fragment = Fragment {
+                bytes,
+                base,
+                begin,
+                wall,
+            };
+            let [begin, end] =
+                [times.start, times.end].map(|time| UnixMillis(time.as_millis() as u64));
             if begin > self.to {
                 self.is_over = true;
             } else if let Some(origin) = self.origin {
@@ -101,6 +125,7 @@ impl Cut {
                 }
             }
         }
+
         Ok(out)
     }
 
@@ -115,8 +140,10 @@ impl Cut {
     fn begin(&mut self, out: &mut Vec<Bytes>) {
         let held = std::mem::take(&mut self.held);
         let Some(first) = held.first() else { return };
-        let (origin, wall) = (first.begin, first.wall);
+        let origin = first.begin;
+        let wall = first.wall;
         self.origin = Some(origin);
+
         let mut head = std::mem::take(&mut self.head);
         // Rewrite the segment metadata so that the output's timeline starts at 0.
         within(&mut head, &[b"moov", b"udta", b"mtxi"], &mut |own| {
@@ -126,36 +153,55 @@ impl Cut {
             }
         });
         out.push(head.freeze());
-        out.extend(held.into_iter().map(|fragment| self.moved(fragment, origin)));
+        out.extend(
+            held.into_iter()
+                .map(|fragment| self.moved(fragment, origin)),
+        );
     }
 
     /// Returns the fragment with its decode times rebased to `origin`.
     fn moved(&self, fragment: Fragment, origin: i128) -> Bytes {
-        let Fragment { mut bytes, base, .. } = fragment;
+        let Fragment {
+            mut bytes, base, ..
+        } = fragment;
         within(&mut bytes, &[b"moof", b"traf"], &mut |track| {
             let mut id = 0;
-            within(track, &[b"tfhd"], &mut |header| id = number(header.get(4..8)));
+            within(track, &[b"tfhd"], &mut |header| {
+                id = number(header.get(4..8))
+            });
+
             let ticks = (base - origin) * i128::from(self.parser.timescale(id)) / SECOND;
             within(track, &[b"tfdt"], &mut |time| {
                 let is_long = time.first() == Some(&1);
-                let Some(value) = time.get_mut(4..if is_long { 12 } else { 8 }) else { return };
+                let Some(value) = time.get_mut(4..if is_long { 12 } else { 8 }) else {
+                    return;
+                };
                 let moved = (i128::from(number(Some(value))) + ticks).max(0) as u64;
                 let length = value.len();
                 value.copy_from_slice(&moved.to_be_bytes()[8 - length..]);
             });
         });
+
         bytes.freeze()
     }
 }
 
 fn number(bytes: Option<&[u8]>) -> u64 {
-    bytes.into_iter().flatten().fold(0, |sum, byte| sum << 8 | u64::from(*byte))
+    bytes
+        .into_iter()
+        .flatten()
+        .fold(0, |sum, byte| sum << 8 | u64::from(*byte))
 }
 
 /// Calls `each` with the body of every box at the nested path `way`.
 fn within(mut bytes: &mut [u8], way: &[&[u8; 4]], each: &mut dyn FnMut(&mut [u8])) {
-    let Some((kind, below)) = way.split_first() else { return each(bytes) };
-    while let Some(size) = bytes.first_chunk::<4>().map(|size| u32::from_be_bytes(*size) as usize) {
+    let Some((kind, below)) = way.split_first() else {
+        return each(bytes);
+    };
+    while let Some(size) = bytes
+        .first_chunk::<4>()
+        .map(|size| u32::from_be_bytes(*size) as usize)
+    {
         if size < 8 || size > bytes.len() {
             return;
         }

@@ -1,5 +1,6 @@
-//! Stops the balancer's HAProxy for a drain, through its master socket. A graceful stop closes the ports and ends idle
-//! HTTP connections. Long-lived sessions, such as RTMP, remain until they are closed one by one.
+//! Stops the balancer's HAProxy for a drain, through its master socket. A graceful stop closes the
+//! ports and ends idle HTTP connections. Long-lived sessions, such as RTMP, remain until they are
+//! closed one by one.
 
 use std::io;
 use std::path::Path;
@@ -21,7 +22,11 @@ pub(super) struct Session {
 impl Session {
     /// Closes the session. Returns false if it had already ended.
     pub(super) async fn close(&self, dir: &Path) -> bool {
-        let response = request(dir, &format!("@!{} shutdown session {}", self.worker, self.id)).await;
+        let response = request(
+            dir,
+            &format!("@!{} shutdown session {}", self.worker, self.id),
+        )
+        .await;
         response.is_ok_and(|error| error.trim().is_empty())
     }
 }
@@ -46,15 +51,27 @@ pub(crate) async fn terminate(dir: &Path) {
 pub(super) async fn sessions(dir: &Path) -> Vec<Session> {
     let mut sessions = Vec::new();
     for worker in processes(dir, "worker").await {
-        let table = request(dir, &format!("@!{worker} show sess")).await.unwrap_or_default();
+        let table = request(dir, &format!("@!{worker} show sess"))
+            .await
+            .unwrap_or_default();
         let clients = table.lines().filter(|line| line.contains(" proto=tcp"));
-        sessions.extend(clients.filter_map(|line| Some(Session { worker, id: line.split_once(':')?.0.to_owned() })));
+        sessions.extend(clients.filter_map(|line| {
+            Some(Session {
+                worker,
+                id: line.split_once(':')?.0.to_owned(),
+            })
+        }));
     }
+
     sessions
 }
 
 async fn signal_master(dir: &Path, signal: Signal) {
-    for master in processes(dir, "master").await.into_iter().filter_map(Pid::from_raw) {
+    for master in processes(dir, "master")
+        .await
+        .into_iter()
+        .filter_map(Pid::from_raw)
+    {
         if let Err(error) = kill_process(master, signal) {
             tracing::warn!(%error, "cannot stop HAProxy");
         }
@@ -66,7 +83,11 @@ async fn processes(dir: &Path, kind: &str) -> Vec<i32> {
     let table = request(dir, "show proc").await.unwrap_or_default();
     let id = |line: &str| {
         let mut fields = line.split_whitespace();
-        fields.next()?.parse().ok().filter(|id| *id > 0 && fields.next() == Some(kind))
+        fields
+            .next()?
+            .parse()
+            .ok()
+            .filter(|id| *id > 0 && fields.next() == Some(kind))
     };
     table.lines().filter_map(id).collect()
 }

@@ -1,5 +1,5 @@
-//! Decides from a request whether its client can be served from the balancer's own copy of the stream, which viewers
-//! share, and with which options.
+//! Decides from a request whether its client can be served from the balancer's own copy of the
+//! stream, which viewers share, and with which options.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -18,22 +18,22 @@ const DEFAULT_LATEST: Duration = Duration::from_secs(2);
 /// The query parameters that mark a client as a worker or as another node.
 const NON_VIEWER_PARAMETERS: [&str; 4] = ["worker", "leg", "pull", "warm"];
 
-/// A viewer that is served from the balancer's own copy of a stream. It is sent to a new process in an upgrade, so the
-/// field names must not change.
+/// A viewer that is served from the balancer's own copy of a stream. It is sent to a new process in
+/// an upgrade, so the field names must not change.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Admitted {
     pub stream: StreamName,
     pub access: Access,
     pub own: SocketAddr,
     pub latest: Option<Duration>,
-    /// The user name of the ticket that the node accepted. A ticket is a credential that the balancer sends in place of
-    /// the viewer's password.
+    /// The user name of the ticket that the node accepted. A ticket is a credential that the
+    /// balancer sends in place of the viewer's password.
     pub ticket_user: Option<String>,
 }
 
 impl Admitted {
-    /// Checks whether the client can be served from a shared stream, and returns the reason if it cannot. `ends` holds
-    /// the local and the remote address.
+    /// Checks whether the client can be served from a shared stream, and returns the reason if it
+    /// cannot. `ends` holds the local and the remote address.
     pub(super) fn new(
         request: &Request<Vec<u8>>,
         target: &Target,
@@ -42,14 +42,34 @@ impl Admitted {
         if !is_viewer(target) {
             return Err("it is a worker or a node");
         }
-        // A Digest response is valid for one node only. The balancer could not reuse it to move the shared stream to
-        // another node.
-        let login = request.header(&headers::AUTHORIZATION).map(|header| parse_basic_auth(header.as_str()));
-        let login = login.map(|login| login.ok_or("it does not use Basic authentication")).transpose()?;
-        let stream = StreamName::new(target.path.as_str()).map_err(|_| "its path is not a valid stream name")?;
-        let query = target.query.split('&').filter(|pair| pair.split('=').next() != Some("latest"));
-        let access = Access { login, query: query.collect::<Vec<_>>().join("&"), client: ends.1 };
-        Ok(Self { stream, access, own: ends.0, latest: latest(target), ticket_user: None })
+
+        // A Digest response is valid for one node only. The balancer could not reuse it to move the
+        // shared stream to another node.
+        let login = request
+            .header(&headers::AUTHORIZATION)
+            .map(|header| parse_basic_auth(header.as_str()));
+        let login = login
+            .map(|login| login.ok_or("it does not use Basic authentication"))
+            .transpose()?;
+        let stream = StreamName::new(target.path.as_str())
+            .map_err(|_| "its path is not a valid stream name")?;
+        let query = target
+            .query
+            .split('&')
+            .filter(|pair| pair.split('=').next() != Some("latest"));
+        let access = Access {
+            login,
+            query: query.collect::<Vec<_>>().join("&"),
+            client: ends.1,
+        };
+
+        Ok(Self {
+            stream,
+            access,
+            own: ends.0,
+            latest: latest(target),
+            ticket_user: None,
+        })
     }
 }
 
@@ -59,21 +79,32 @@ pub(super) fn is_viewer(target: &Target) -> bool {
 
 /// Returns the key that is hashed to choose a node.
 ///
-/// Normally the key is the path, so that all clients of a stream reach the same node. If a worker adds `&apart` to ask
-/// for a different node, the key includes the query.
+/// Normally the key is the path, so that all clients of a stream reach the same node. If a worker
+/// adds `&apart` to ask for a different node, the key includes the query.
 pub(super) fn node_key(target: &Target) -> String {
-    if target.query.ends_with("&apart") { format!("{}?{}", target.path, target.query) } else { target.path.clone() }
+    if target.query.ends_with("&apart") {
+        format!("{}?{}", target.path, target.query)
+    } else {
+        target.path.clone()
+    }
 }
 
 fn latest(target: &Target) -> Option<Duration> {
     let (_, value) = parameters(target).find(|(name, _)| *name == "latest")?;
     let seconds = value.and_then(|value| value.parse().ok());
-    Some(seconds.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok()).unwrap_or(DEFAULT_LATEST))
+    Some(
+        seconds
+            .and_then(|seconds| Duration::try_from_secs_f64(seconds).ok())
+            .unwrap_or(DEFAULT_LATEST),
+    )
 }
 
 fn parameters(target: &Target) -> impl Iterator<Item = (&str, Option<&str>)> {
     let pairs = target.query.split('&').filter(|pair| !pair.is_empty());
-    pairs.map(|pair| pair.split_once('=').map_or((pair, None), |(name, value)| (name, Some(value))))
+    pairs.map(|pair| {
+        pair.split_once('=')
+            .map_or((pair, None), |(name, value)| (name, Some(value)))
+    })
 }
 
 #[cfg(test)]
@@ -81,29 +112,46 @@ mod tests {
     use super::*;
 
     fn target(query: &str) -> Target {
-        Target { path: "site/cam1".to_owned(), query: query.to_owned(), track: None }
+        Target {
+            path: "site/cam1".to_owned(),
+            query: query.to_owned(),
+            track: None,
+        }
     }
 
     #[test]
     fn query_distinguishes_workers_and_nodes_from_viewers() {
-        for (query, expected) in
-            [("", true), ("token=worker", true), ("worker=a&leg=b", false), ("token=x&pull=d1", false)]
-        {
+        for (query, expected) in [
+            ("", true),
+            ("token=worker", true),
+            ("worker=a&leg=b", false),
+            ("token=x&pull=d1", false),
+        ] {
             assert_eq!(is_viewer(&target(query)), expected, "{query}");
         }
+
         assert_eq!(node_key(&target("worker=a&leg=b")), "site/cam1");
-        assert_eq!(node_key(&target("worker=a&leg=b&apart")), "site/cam1?worker=a&leg=b&apart");
+        assert_eq!(
+            node_key(&target("worker=a&leg=b&apart")),
+            "site/cam1?worker=a&leg=b&apart"
+        );
     }
 
     #[test]
     fn viewer_can_ask_for_the_latest_frames() {
         let limits = ["a=b", "latest", "a&latest=0.5"].map(|query| latest(&target(query)));
-        assert_eq!(limits, [None, Some(DEFAULT_LATEST), Some(Duration::from_millis(500))]);
+        assert_eq!(
+            limits,
+            [None, Some(DEFAULT_LATEST), Some(Duration::from_millis(500))]
+        );
     }
 
     #[test]
     fn only_basic_credentials_can_be_reused() {
-        assert_eq!(parse_basic_auth("basic YW5uOnM6Yw=="), Some(("ann".to_owned(), "s:c".to_owned())));
+        assert_eq!(
+            parse_basic_auth("basic YW5uOnM6Yw=="),
+            Some(("ann".to_owned(), "s:c".to_owned()))
+        );
         assert_eq!(parse_basic_auth("Digest username=\"ann\""), None);
     }
 }

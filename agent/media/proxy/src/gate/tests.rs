@@ -21,18 +21,29 @@ async fn mock_node(mut client: TcpStream) {
     while client.read_buf(&mut read).await.is_ok_and(|read| read > 0) {
         while let Some(end) = read.windows(4).position(|part| part == b"\r\n\r\n") {
             let request = String::from_utf8(read.drain(..end + 4).collect()).expect("text");
-            let answer = match (request.starts_with("DESCRIBE"), request.contains("Authorization: Basic YW5uOnM=")) {
+            let answer = match (
+                request.starts_with("DESCRIBE"),
+                request.contains("Authorization: Basic YW5uOnM="),
+            ) {
                 (true, false) => REFUSAL,
                 (true, true) => DESCRIPTION,
                 _ => OTHER,
             };
-            let cseq = request.lines().find_map(|line| line.strip_prefix("CSeq: ")).expect("a CSeq");
-            client.write_all(with_cseq(answer, cseq).as_bytes()).await.expect("it reads");
+            let cseq = request
+                .lines()
+                .find_map(|line| line.strip_prefix("CSeq: "))
+                .expect("a CSeq");
+
+            client
+                .write_all(with_cseq(answer, cseq).as_bytes())
+                .await
+                .expect("it reads");
         }
     }
 }
 
-/// Returns a viewer port handler that forwards every viewer straight to a mock node, and a client connected to it.
+/// Returns a viewer port handler that forwards every viewer straight to a mock node, and a client
+/// connected to it.
 async fn connected() -> (Arc<Gate>, DuplexStream) {
     let node = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let at = node.local_addr().expect("bound");
@@ -41,10 +52,16 @@ async fn connected() -> (Arc<Gate>, DuplexStream) {
             tokio::spawn(mock_node(client));
         }
     });
+
     let nodes = Nodes::with_node(at);
-    let (upstream, successor) = (Box::new(|_: &StreamName| None), Successor::default());
-    let shared =
-        Shared::new(SharedConfig { upstream, linger: Duration::ZERO, max_streams: 1, successor: successor.clone() });
+    let upstream = Box::new(|_: &StreamName| None);
+    let successor = Successor::default();
+    let shared = Shared::new(SharedConfig {
+        upstream,
+        linger: Duration::ZERO,
+        max_streams: 1,
+        successor: successor.clone(),
+    });
     let gate = Gate {
         viewers: Viewers::new(Arc::clone(&nodes)),
         nodes,
@@ -56,19 +73,37 @@ async fn connected() -> (Arc<Gate>, DuplexStream) {
         unprotected: Unprotected::default(),
         sessions: Sessions::default(),
     };
-    let (gate, (client, socket)) = (Arc::new(gate), tokio::io::duplex(4096));
-    let (serving, socket) = (Arc::clone(&gate), Socket::Right(Box::new(socket)));
+
+    let gate = Arc::new(gate);
+    let (client, socket) = tokio::io::duplex(4096);
+    let serving = Arc::clone(&gate);
+    let socket = Socket::Right(Box::new(socket));
     tokio::spawn(async move {
-        serving.serve(Client { socket, read: BytesMut::new(), ends: (at, at), slot: Slot::default() }).await
+        serving
+            .serve(Client {
+                socket,
+                read: BytesMut::new(),
+                ends: (at, at),
+                slot: Slot::default(),
+            })
+            .await
     });
+
     (gate, client)
 }
 
 async fn ask(client: &mut DuplexStream, request: &str, answer: &str) {
     let answer = with_cseq(answer, "1");
-    client.write_all(format!("{request}\r\nCSeq: 1\r\n\r\n").as_bytes()).await.expect("it reads");
+    client
+        .write_all(format!("{request}\r\nCSeq: 1\r\n\r\n").as_bytes())
+        .await
+        .expect("it reads");
+
     let mut read = vec![0; answer.len()];
-    timeout(REQUEST_TIMEOUT, client.read_exact(&mut read)).await.expect("an answer").expect("it is open");
+    timeout(REQUEST_TIMEOUT, client.read_exact(&mut read))
+        .await
+        .expect("an answer")
+        .expect("it is open");
     assert_eq!(String::from_utf8_lossy(&read), answer);
 }
 
@@ -76,13 +111,44 @@ async fn ask(client: &mut DuplexStream, request: &str, answer: &str) {
 async fn viewer_that_cannot_share_is_served_by_a_node_and_reported() {
     let (gate, mut client) = connected().await;
     ask(&mut client, "DESCRIBE rtsp://lb/cam1 RTSP/1.0", REFUSAL).await;
-    assert_eq!(gate.totals.passed.load(Relaxed), 0, "the viewer may still retry");
-    ask(&mut client, "DESCRIBE rtsp://lb/cam1 RTSP/1.0\r\nAuthorization: Basic YW5uOnM=", DESCRIPTION).await;
-    ask(&mut client, "SETUP rtsp://lb/cam1/trackID=0 RTSP/1.0", OTHER).await;
-    assert_eq!((gate.totals.passed.load(Relaxed), gate.totals.shared.load(Relaxed)), (1, 0));
-    let [viewers] = &gate.unprotected.list()[..] else { panic!("the viewer must be reported") };
-    assert_eq!((&*viewers.stream, viewers.publishes, viewers.count), ("cam1", false, 1));
-    assert!(viewers.reason.contains("could not open the stream"), "{viewers:?}");
+    assert_eq!(
+        gate.totals.passed.load(Relaxed),
+        0,
+        "the viewer may still retry"
+    );
+
+    ask(
+        &mut client,
+        "DESCRIBE rtsp://lb/cam1 RTSP/1.0\r\nAuthorization: Basic YW5uOnM=",
+        DESCRIPTION,
+    )
+    .await;
+    ask(
+        &mut client,
+        "SETUP rtsp://lb/cam1/trackID=0 RTSP/1.0",
+        OTHER,
+    )
+    .await;
+
+    assert_eq!(
+        (
+            gate.totals.passed.load(Relaxed),
+            gate.totals.shared.load(Relaxed)
+        ),
+        (1, 0)
+    );
+
+    let [viewers] = &gate.unprotected.list()[..] else {
+        panic!("the viewer must be reported")
+    };
+    assert_eq!(
+        (&*viewers.stream, viewers.publishes, viewers.count),
+        ("cam1", false, 1)
+    );
+    assert!(
+        viewers.reason.contains("could not open the stream"),
+        "{viewers:?}"
+    );
 }
 
 #[tokio::test]
@@ -92,10 +158,31 @@ async fn repeated_auth_failures_are_reported_until_the_worker_is_accepted() {
     for _ in 0..4 {
         ask(&mut client, describe, REFUSAL).await;
     }
-    assert_eq!(gate.logins.repeated_failures()[0].why, "127.0.0.1 wants to watch it without credentials");
-    ask(&mut client, &format!("{describe}\r\nAuthorization: Basic YW5uOnM="), DESCRIPTION).await;
-    assert_eq!((gate.totals.passed.load(Relaxed), gate.logins.repeated_failures()), (1, Vec::new()));
-    assert_eq!(gate.unprotected.list(), [], "a worker moves between nodes by itself");
+
+    assert_eq!(
+        gate.logins.repeated_failures()[0].why,
+        "127.0.0.1 wants to watch it without credentials"
+    );
+
+    ask(
+        &mut client,
+        &format!("{describe}\r\nAuthorization: Basic YW5uOnM="),
+        DESCRIPTION,
+    )
+    .await;
+    assert_eq!(
+        (
+            gate.totals.passed.load(Relaxed),
+            gate.logins.repeated_failures()
+        ),
+        (1, Vec::new())
+    );
+
+    assert_eq!(
+        gate.unprotected.list(),
+        [],
+        "a worker moves between nodes by itself"
+    );
 }
 
 #[tokio::test]
@@ -104,19 +191,30 @@ async fn viewer_that_starts_with_setup_is_authenticated_through_describe() {
     let setup = "SETUP rtsp://lb/cam1?a=b/trackID=0 RTSP/1.0\r\nTransport: RTP/AVP/TCP";
     ask(&mut client, setup, REFUSAL).await;
     assert_eq!(gate.totals.passed.load(Relaxed), 0);
-    // The stream cannot be shared in this test, so the node gets the SETUP. The client must not receive the response to
-    // the DESCRIBE that the balancer sent on its behalf.
-    ask(&mut client, &format!("{setup}\r\nAuthorization: Basic YW5uOnM="), OTHER).await;
+
+    // The stream cannot be shared in this test, so the node gets the SETUP. The client must not
+    // receive the response to the DESCRIBE that the balancer sent on its behalf.
+    ask(
+        &mut client,
+        &format!("{setup}\r\nAuthorization: Basic YW5uOnM="),
+        OTHER,
+    )
+    .await;
     assert_eq!(gate.unprotected.list()[0].stream, "cam1");
 }
 
 #[tokio::test]
 async fn client_that_guesses_passwords_is_refused_without_asking_a_node() {
     let (_gate, mut client) = connected().await;
-    let guess = b"DESCRIBE rtsp://lb/cam1 RTSP/1.0\r\nAuthorization: Basic YW5uOng=\r\nCSeq: 1\r\n\r\n";
+    let guess =
+        b"DESCRIBE rtsp://lb/cam1 RTSP/1.0\r\nAuthorization: Basic YW5uOng=\r\nCSeq: 1\r\n\r\n";
     client.write_all(&guess.repeat(50)).await.expect("it reads");
+
     let mut answers = String::new();
-    timeout(REQUEST_TIMEOUT, client.read_to_string(&mut answers)).await.expect("it closes").expect("text");
+    timeout(REQUEST_TIMEOUT, client.read_to_string(&mut answers))
+        .await
+        .expect("it closes")
+        .expect("text");
     assert!(
         answers.starts_with(&with_cseq(REFUSAL, "1").repeat(20))
             && answers.ends_with("503 Service Unavailable\r\nCSeq: 1\r\n\r\n"),
@@ -127,7 +225,12 @@ async fn client_that_guesses_passwords_is_refused_without_asking_a_node() {
 #[tokio::test]
 async fn websocket_is_passed_to_a_node() {
     let (gate, mut client) = connected().await;
-    ask(&mut client, "GET /cam1 HTTP/1.1\r\nUpgrade: websocket", OTHER).await;
+    ask(
+        &mut client,
+        "GET /cam1 HTTP/1.1\r\nUpgrade: websocket",
+        OTHER,
+    )
+    .await;
     assert_eq!(gate.totals.passed.load(Relaxed), 1);
 }
 
@@ -135,14 +238,25 @@ async fn websocket_is_passed_to_a_node() {
 async fn response_to_a_request_hidden_in_a_body_admits_nobody() {
     let (gate, mut client) = connected().await;
     // The mock node ignores `Content-Length`, so it answers the body as a request of its own.
-    let hidden = "DESCRIBE rtsp://lb/cam1 RTSP/1.0\r\nCSeq: 2\r\nAuthorization: Basic YW5uOnM=\r\n\r\n";
+    let hidden =
+        "DESCRIBE rtsp://lb/cam1 RTSP/1.0\r\nCSeq: 2\r\nAuthorization: Basic YW5uOnM=\r\n\r\n";
     let requests = format!(
         "OPTIONS * RTSP/1.0\r\nCSeq: 1\r\nContent-Length: {}\r\n\r\n{hidden}\
          DESCRIBE rtsp://lb/cam2 RTSP/1.0\r\nCSeq: 2\r\n\r\n",
         hidden.len()
     );
-    client.write_all(requests.as_bytes()).await.expect("it reads");
+    client
+        .write_all(requests.as_bytes())
+        .await
+        .expect("it reads");
+
     let mut answers = String::new();
-    timeout(REQUEST_TIMEOUT, client.read_to_string(&mut answers)).await.expect("it closes").expect("text");
-    assert_eq!((answers, gate.totals.passed.load(Relaxed)), (with_cseq(OTHER, "1"), 0));
+    timeout(REQUEST_TIMEOUT, client.read_to_string(&mut answers))
+        .await
+        .expect("it closes")
+        .expect("text");
+    assert_eq!(
+        (answers, gate.totals.passed.load(Relaxed)),
+        (with_cseq(OTHER, "1"), 0)
+    );
 }

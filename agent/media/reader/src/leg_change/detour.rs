@@ -1,11 +1,14 @@
-//! Implements detours. A detour reads a stream directly from its owner while the distribution node delivers no video.
+//! Implements detours. A detour reads a stream directly from its owner while the distribution node
+//! delivers no video.
 //!
-//! When MediaMTX starts pulling a stream, it discards video until it sees an IDR frame or a parameter set, and then
-//! cuts off the start of that frame. With a long keyframe interval, the distribution node therefore sends no video for
-//! many seconds, and with intra refresh possibly forever. The owner forwards every packet immediately. A detour also
-//! bypasses a distribution node that has frozen.
+//! When MediaMTX starts pulling a stream, it discards video until it sees an IDR frame or a
+//! parameter set, and then cuts off the start of that frame. With a long keyframe interval, the
+//! distribution node therefore sends no video for many seconds, and with intra refresh possibly
+//! forever. The owner forwards every packet immediately. A detour also bypasses a distribution node
+//! that has frozen.
 //!
-//! During a detour, a second leg waits at a distribution node and takes over as soon as it delivers video.
+//! During a detour, a second leg waits at a distribution node and takes over as soon as it delivers
+//! video.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -14,19 +17,21 @@ use mtxfleet_wire::{Backoff, LegId, MoveReason, NodeId};
 
 use super::{Action, Attempt, LegChange, RETURN_RETRY_INTERVAL, Stage, Target};
 
-/// How long the stream is read directly from its owner before the first attempt to return to a distribution node.
+/// How long the stream is read directly from its owner before the first attempt to return to a
+/// distribution node.
 const RETURN_DELAY: Duration = Duration::from_secs(1);
 
-/// How long the leg that returns to a distribution node waits for video. That leg must keep the node's MediaMTX path
-/// open for two keyframe intervals.
+/// How long the leg that returns to a distribution node waits for video. That leg must keep the
+/// node's MediaMTX path open for two keyframe intervals.
 pub(super) const RETURN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The timeout for opening a temporary leg directly to the stream's owner. It is short because the owner already
-/// receives the stream.
+/// The timeout for opening a temporary leg directly to the stream's owner. It is short because the
+/// owner already receives the stream.
 const OWNER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long to wait after a direct leg to the stream's owner has failed before the same owner is tried again. The
-/// first delay is short, because the node may have been asked a moment before the camera arrived there.
+/// How long to wait after a direct leg to the stream's owner has failed before the same owner is
+/// tried again. The first delay is short, because the node may have been asked a moment before the
+/// camera arrived there.
 const OWNER_BACKOFF: Backoff = Backoff::new(Duration::from_millis(400), Duration::from_secs(30));
 
 /// Why a leg is being opened.
@@ -40,23 +45,27 @@ pub(super) enum Purpose {
 
 #[derive(Debug, Default)]
 pub(super) struct Detour {
-    /// When to open a leg back to a distribution node. This is `Some` only while the stream is temporarily read
-    /// directly from its owner (a detour).
+    /// When to open a leg back to a distribution node. This is `Some` only while the stream is
+    /// temporarily read directly from its owner (a detour).
     return_at: Option<Duration>,
-    /// The owner to which the last direct leg (detour) failed, and the time at which that owner may be tried again.
+    /// The owner to which the last direct leg (detour) failed, and the time at which that owner may
+    /// be tried again.
     failed: Option<(NodeId, Duration)>,
     /// The number of detours that have failed since a new leg last took over.
     failures: u32,
 }
 
 impl LegChange {
-    /// Whether a detour (a temporary leg directly to the stream's owner) could replace this leg if the leg delivered no
-    /// video.
+    /// Whether a detour (a temporary leg directly to the stream's owner) could replace this leg if
+    /// the leg delivered no video.
     pub(crate) fn may_detour(&self, leg: &LegId) -> bool {
         match &self.attempt {
-            // While a camera moves to another owner, the drain chooses the targets of legs. The worker must not open
-            // its own direct leg to the owner.
-            Some(Attempt { command: Some(command), .. }) if command.reason != MoveReason::NodeLeaves => false,
+            // While a camera moves to another owner, the drain chooses the targets of legs. The
+            // worker must not open its own direct leg to the owner.
+            Some(Attempt {
+                command: Some(command),
+                ..
+            }) if command.reason != MoveReason::NodeLeaves => false,
             Some(attempt) if attempt.leg == *leg => attempt.purpose == Purpose::Regular,
             _ => self.current.as_ref() == Some(leg),
         }
@@ -64,23 +73,40 @@ impl LegChange {
 
     /// Opens a leg at `owner` because `leg` delivers no video. Returns whether it did.
     pub(crate) fn detour(&mut self, now: Duration, leg: &LegId, owner: Target) -> bool {
-        let Some(node) = owner.node() else { return false };
+        let Some(node) = owner.node() else {
+            return false;
+        };
         let current = self.reads_at.as_ref().filter(|_| self.current.is_some());
-        let mut in_use = current.into_iter().chain(self.attempt.as_ref().map(|attempt| &attempt.target));
+        let mut in_use = current
+            .into_iter()
+            .chain(self.attempt.as_ref().map(|attempt| &attempt.target));
         if !self.may_detour(leg)
             || in_use.any(|target| target.node() == Some(node))
             || self.memory.draining_nodes(now).contains(node)
-            || self.detour.failed.as_ref().is_some_and(|(failed, until)| failed == node && now < *until)
+            || self
+                .detour
+                .failed
+                .as_ref()
+                .is_some_and(|(failed, until)| failed == node && now < *until)
         {
             return false;
         }
+
         if self.current.is_none() {
-            // Make the leg that delivers no video the current leg. It then stays open, so nothing is lost if the owner
-            // turns out to be unreachable.
+            // Make the leg that delivers no video the current leg. It then stays open, so nothing
+            // is lost if the owner turns out to be unreachable.
             self.promote(now);
         }
+
         let (command, left) = match self.attempt.take() {
-            Some(Attempt { leg, target, command, mut left, purpose, .. }) => {
+            Some(Attempt {
+                leg,
+                target,
+                command,
+                mut left,
+                purpose,
+                ..
+            }) => {
                 self.actions.push(Action::Close { leg });
                 if purpose == Purpose::Regular {
                     left.push_front(target);
@@ -89,15 +115,23 @@ impl LegChange {
             }
             None => (None, VecDeque::new()),
         };
+
         self.open(now, owner, command, left, VecDeque::new());
-        self.set_purpose(Purpose::Detour, now + OWNER_TIMEOUT.min(self.limits.leg_timeout));
+        self.set_purpose(
+            Purpose::Detour,
+            now + OWNER_TIMEOUT.min(self.limits.leg_timeout),
+        );
         true
     }
 
-    /// Replaces the current leg with a new leg to the same target, so that the stream uses new credentials.
+    /// Replaces the current leg with a new leg to the same target, so that the stream uses new
+    /// credentials.
     pub(crate) fn reopen(&mut self, now: Duration) {
         self.cancel_return(now);
-        let (Some(_), None, Some(target)) = (&self.current, &self.attempt, self.reads_at.clone()) else { return };
+        let (Some(_), None, Some(target)) = (&self.current, &self.attempt, self.reads_at.clone())
+        else {
+            return;
+        };
         self.open(now, target, None, VecDeque::new(), VecDeque::new());
         if self.detour.return_at.is_some() || self.bridge.is_some() {
             self.set_purpose(Purpose::Detour, now + self.limits.leg_timeout);
@@ -115,12 +149,16 @@ impl LegChange {
         }
     }
 
-    /// Closes the leg that is being opened to return from the stream's owner to a distribution node.
+    /// Closes the leg that is being opened to return from the stream's owner to a distribution
+    /// node.
     ///
-    /// That leg may wait a minute for video, which must not delay a drain. The next attempt to return is postponed,
-    /// because the drain would wait for its leg too.
+    /// That leg may wait a minute for video, which must not delay a drain. The next attempt to
+    /// return is postponed, because the drain would wait for its leg too.
     pub(super) fn cancel_return(&mut self, now: Duration) {
-        if let Some(Attempt { leg, .. }) = self.attempt.take_if(|attempt| attempt.purpose == Purpose::Return) {
+        if let Some(Attempt { leg, .. }) = self
+            .attempt
+            .take_if(|attempt| attempt.purpose == Purpose::Return)
+        {
             self.commands.retain(|(_, named)| named.leg != leg);
             self.actions.push(Action::Close { leg });
             self.detour.return_at = Some(now + RETURN_RETRY_INTERVAL);
@@ -128,7 +166,10 @@ impl LegChange {
     }
 
     pub(super) fn attempt_succeeded(&mut self, now: Duration, attempt: &Attempt) {
-        let changes_owner = attempt.command.as_ref().is_some_and(|command| command.reason != MoveReason::NodeLeaves);
+        let changes_owner = attempt
+            .command
+            .as_ref()
+            .is_some_and(|command| command.reason != MoveReason::NodeLeaves);
         self.detour.failures = 0;
         match attempt.purpose {
             Purpose::Detour => self.detour.return_at = Some(now + RETURN_DELAY),
@@ -140,7 +181,10 @@ impl LegChange {
     pub(super) fn attempt_failed(&mut self, now: Duration, attempt: &Attempt) {
         match (attempt.purpose, attempt.target.node()) {
             (Purpose::Detour, Some(owner)) => {
-                self.detour.failed = Some((owner.clone(), now + OWNER_BACKOFF.after(self.detour.failures)));
+                self.detour.failed = Some((
+                    owner.clone(),
+                    now + OWNER_BACKOFF.after(self.detour.failures),
+                ));
                 self.detour.failures = self.detour.failures.saturating_add(1);
             }
             (Purpose::Return, _) => self.detour.return_at = Some(now + RETURN_RETRY_INTERVAL),
@@ -148,25 +192,36 @@ impl LegChange {
         }
     }
 
-    /// Stops reading directly from the owner after the current leg was lost. If a leg is already waiting at a
-    /// distribution node, it becomes the ordinary replacement for the lost leg.
+    /// Stops reading directly from the owner after the current leg was lost. If a leg is already
+    /// waiting at a distribution node, it becomes the ordinary replacement for the lost leg.
     pub(super) fn current_leg_ended(&mut self, now: Duration) {
         self.detour.return_at = None;
-        if self.attempt.as_ref().is_some_and(|attempt| attempt.purpose == Purpose::Return) {
+        if self
+            .attempt
+            .as_ref()
+            .is_some_and(|attempt| attempt.purpose == Purpose::Return)
+        {
             self.set_purpose(Purpose::Regular, now + self.limits.leg_timeout);
         }
     }
 
     fn set_purpose(&mut self, purpose: Purpose, deadline: Duration) {
-        if let Some(attempt) = self.attempt.as_mut().filter(|attempt| attempt.stage != Stage::Waiting) {
-            (attempt.purpose, attempt.deadline) = (purpose, deadline);
+        if let Some(attempt) = self
+            .attempt
+            .as_mut()
+            .filter(|attempt| attempt.stage != Stage::Waiting)
+        {
+            attempt.purpose = purpose;
+            attempt.deadline = deadline;
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use mtxfleet_wire::{Candidate, EventKind, FleetEvent, LegNotice, MoveCommand, SCHEMA, UnixMillis};
+    use mtxfleet_wire::{
+        Candidate, EventKind, FleetEvent, LegNotice, MoveCommand, SCHEMA, UnixMillis,
+    };
 
     use super::super::{Input, Limits};
     use super::*;
@@ -179,22 +234,32 @@ mod tests {
     }
 
     fn node(name: &str) -> Target {
-        Target::Node { node: id(name), rtsp: format!("{name}:8554") }
+        Target::Node {
+            node: id(name),
+            rtsp: format!("{name}:8554"),
+        }
     }
 
     fn open(leg: &str, target: Target) -> Action {
-        Action::Open { leg: id(leg), target }
+        Action::Open {
+            leg: id(leg),
+            target,
+        }
     }
 
     fn close(leg: &str) -> Action {
         Action::Close { leg: id(leg) }
     }
 
-    /// Returns a state machine whose leg 1 is playing at a distribution node but has delivered nothing. Later legs are
-    /// numbered from 2.
+    /// Returns a state machine whose leg 1 is playing at a distribution node but has delivered
+    /// nothing. Later legs are numbered from 2.
     fn silent() -> LegChange {
         let mut numbers = 1..;
-        let limits = Limits { via: Via::Direct, leg_timeout: 10 * SECOND, cover_timeout: 20 * SECOND };
+        let limits = Limits {
+            via: Via::Direct,
+            leg_timeout: 10 * SECOND,
+            cover_timeout: 20 * SECOND,
+        };
         let new_id = move || id(&numbers.next().unwrap_or(0).to_string());
         let mut change = LegChange::new(Duration::ZERO, limits, Box::new(new_id));
         change.apply(Duration::ZERO, Input::Opened(&id("1")));
@@ -204,18 +269,25 @@ mod tests {
 
     fn take_over(change: &mut LegChange, now: Duration, leg: &str) -> Vec<Action> {
         let leg = id(leg);
-        [Input::Opened(&leg), Input::Packets(&leg), Input::Covered(&leg)]
-            .into_iter()
-            .for_each(|input| change.apply(now, input));
+        [
+            Input::Opened(&leg),
+            Input::Packets(&leg),
+            Input::Covered(&leg),
+        ]
+        .into_iter()
+        .for_each(|input| change.apply(now, input));
         change.actions()
     }
 
-    /// Returns a state machine whose leg 2 delivers directly from the stream's owner, while leg 3 waits for video at a
-    /// distribution node.
+    /// Returns a state machine whose leg 2 delivers directly from the stream's owner, while leg 3
+    /// waits for video at a distribution node.
     fn returning() -> LegChange {
         let mut change = silent();
         assert!(change.detour(SECOND, &id("1"), node("owner")));
-        assert_eq!(take_over(&mut change, SECOND, "2"), [open("2", node("owner")), close("1")]);
+        assert_eq!(
+            take_over(&mut change, SECOND, "2"),
+            [open("2", node("owner")), close("1")]
+        );
         change.apply(2 * SECOND, Input::Tick);
         assert_eq!(change.actions(), [open("3", Target::StableUrl)]);
         change.apply(2 * SECOND, Input::Opened(&id("3")));
@@ -227,10 +299,32 @@ mod tests {
     }
 
     fn command(change: &mut LegChange, leg: &str, to: &str, reason: MoveReason) -> Vec<Action> {
-        let candidates = vec![Candidate { node: id(to), rtsp: format!("{to}:8554"), warm: true }];
-        let legs = vec![LegNotice { leg: id(leg), worker: id("w"), stream: id("cam1"), candidates, reason }];
-        let what = EventKind::DrainMove(MoveCommand { drain: id("drain"), node: id("leaving"), legs });
-        let event = FleetEvent { schema: SCHEMA, id: id("event"), at: UnixMillis(0), node: id("leaving"), what };
+        let candidates = vec![Candidate {
+            node: id(to),
+            rtsp: format!("{to}:8554"),
+            warm: true,
+        }];
+        let legs = vec![LegNotice {
+            leg: id(leg),
+            worker: id("w"),
+            stream: id("cam1"),
+            candidates,
+            reason,
+        }];
+
+        let what = EventKind::DrainMove(MoveCommand {
+            drain: id("drain"),
+            node: id("leaving"),
+            legs,
+        });
+        let event = FleetEvent {
+            schema: SCHEMA,
+            id: id("event"),
+            at: UnixMillis(0),
+            node: id("leaving"),
+            what,
+        };
+
         change.apply(3 * SECOND, Input::Event(&event));
         change.actions()
     }
@@ -238,7 +332,9 @@ mod tests {
     #[test]
     fn detour_ends_when_the_distribution_node_delivers_after_two_long_keyframe_intervals() {
         let mut change = returning();
-        assert!(!change.may_detour(&id("3")) && !change.detour(3 * SECOND, &id("2"), node("owner")));
+        assert!(
+            !change.may_detour(&id("3")) && !change.detour(3 * SECOND, &id("2"), node("owner"))
+        );
         change.apply(42 * SECOND, Input::Tick);
         assert_eq!(take_over(&mut change, 42 * SECOND, "3"), [close("2")]);
         change.apply(500 * SECOND, Input::Tick);
@@ -258,7 +354,8 @@ mod tests {
     #[test]
     fn owner_that_refuses_is_retried_soon_and_then_less_often() {
         let mut change = silent();
-        let (mut attempts, mut legs) = (Vec::new(), 2..);
+        let mut attempts = Vec::new();
+        let mut legs = 2..;
         for now in (10..80).map(|tenths| tenths * SECOND / 10) {
             if change.detour(now, &id("1"), node("owner")) {
                 let leg = id(&legs.next().unwrap_or(0).to_string());
@@ -271,26 +368,52 @@ mod tests {
 
     #[test]
     fn returning_leg_does_not_delay_a_drain_of_either_node() {
-        assert_eq!(command_to_move(&mut returning(), "3", "other"), [close("3")]);
-        assert_eq!(command_to_move(&mut returning(), "2", "other"), [close("3"), open("4", node("other"))]);
+        assert_eq!(
+            command_to_move(&mut returning(), "3", "other"),
+            [close("3")]
+        );
+        assert_eq!(
+            command_to_move(&mut returning(), "2", "other"),
+            [close("3"), open("4", node("other"))]
+        );
     }
 
     #[test]
     fn command_to_leave_the_owner_fails_immediately_during_a_detour() {
         let mut change = returning();
         let actions = command(&mut change, "2", "silent", MoveReason::OwnerChanged);
-        assert!(matches!(&actions[..], [Action::Close { .. }, Action::Failed { .. }]), "{actions:?}");
+        assert!(
+            matches!(&actions[..], [Action::Close { .. }, Action::Failed { .. }]),
+            "{actions:?}"
+        );
+
         change.apply(3 * SECOND + RETURN_RETRY_INTERVAL, Input::Tick);
-        assert_eq!(change.actions(), [open("4", Target::StableUrl)], "the detour still tries to end");
+        assert_eq!(
+            change.actions(),
+            [open("4", Target::StableUrl)],
+            "the detour still tries to end"
+        );
     }
 
     #[test]
     fn drain_completes_through_the_owner_if_the_candidate_is_silent() {
         let mut change = silent();
         take_over(&mut change, SECOND, "1");
-        assert_eq!(command_to_move(&mut change, "1", "cold"), [open("2", node("cold"))]);
+        assert_eq!(
+            command_to_move(&mut change, "1", "cold"),
+            [open("2", node("cold"))]
+        );
         assert!(change.detour(4 * SECOND, &id("2"), node("owner")));
-        let moved = Action::Moved { drain: id("drain"), leg: id("1"), new_leg: id("3"), to: Some(id("owner")) };
-        assert_eq!(take_over(&mut change, 4 * SECOND, "3"), [close("2"), open("3", node("owner")), close("1"), moved]);
+
+        let moved = Action::Moved {
+            drain: id("drain"),
+            leg: id("1"),
+            new_leg: id("3"),
+            to: Some(id("owner")),
+        };
+        assert_eq!(
+            take_over(&mut change, 4 * SECOND, "3"),
+            [close("2"), open("3", node("owner")), close("1"), moved]
+        );
     }
 }

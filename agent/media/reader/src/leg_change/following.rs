@@ -17,15 +17,17 @@ pub(crate) struct Goal {
 }
 
 impl LegChange {
-    /// Sets the owner to read from. A working leg stays open until the stitch has aligned the new leg with it. An
-    /// attempt to open a leg at another target is cancelled, and so is any back-off.
+    /// Sets the owner to read from. A working leg stays open until the stitch has aligned the new
+    /// leg with it. An attempt to open a leg at another target is cancelled, and so is any
+    /// back-off.
     pub(crate) fn follow(&mut self, now: Duration, target: Target) {
         if self.goal.as_ref().is_some_and(|goal| goal.target == target) {
             return;
         }
         self.homes = VecDeque::from([target.clone()]);
-        if let Some(attempt) =
-            self.attempt.take_if(|attempt| attempt.target != target || attempt.stage == Stage::Waiting)
+        if let Some(attempt) = self
+            .attempt
+            .take_if(|attempt| attempt.target != target || attempt.stage == Stage::Waiting)
         {
             if attempt.stage != Stage::Waiting {
                 self.actions.push(Action::Close { leg: attempt.leg });
@@ -34,7 +36,11 @@ impl LegChange {
                 self.open_home(now, attempt.errors);
             }
         }
-        self.goal = Some(Goal { target, not_before: now });
+
+        self.goal = Some(Goal {
+            target,
+            not_before: now,
+        });
         self.move_to_owner(now);
     }
 
@@ -61,7 +67,10 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     fn target(name: &str) -> Target {
-        Target::Node { node: NodeId::new(name).expect("valid"), rtsp: format!("{name}:8554") }
+        Target::Node {
+            node: NodeId::new(name).expect("valid"),
+            rtsp: format!("{name}:8554"),
+        }
     }
 
     fn following(name: &str) -> LegChange {
@@ -70,18 +79,31 @@ mod tests {
             count += 1;
             LegId::new(format!("leg-{count}")).expect("valid")
         };
-        let limits = Limits { via: Via::Direct, leg_timeout: 3 * SECOND, cover_timeout: 3 * SECOND };
-        let mut change = LegChange::at(Duration::ZERO, limits, Box::new(fresh), VecDeque::from([target(name)]));
+        let limits = Limits {
+            via: Via::Direct,
+            leg_timeout: 3 * SECOND,
+            cover_timeout: 3 * SECOND,
+        };
+        let mut change = LegChange::at(
+            Duration::ZERO,
+            limits,
+            Box::new(fresh),
+            VecDeque::from([target(name)]),
+        );
+
         change.follow(Duration::ZERO, target(name));
         change
     }
 
     /// Returns the ID and target of the only `Open` action that is pending.
     fn opened(change: &mut LegChange) -> (LegId, Target) {
-        let mut opened = change.actions().into_iter().filter_map(|action| match action {
-            Action::Open { leg, target } => Some((leg, target)),
-            _ => None,
-        });
+        let mut opened = change
+            .actions()
+            .into_iter()
+            .filter_map(|action| match action {
+                Action::Open { leg, target } => Some((leg, target)),
+                _ => None,
+            });
         let one = opened.next().expect("a leg is opened");
         assert_eq!(opened.next(), None);
         one
@@ -97,12 +119,15 @@ mod tests {
         let mut change = following("i1");
         let (first, at) = opened(&mut change);
         assert_eq!(at, target("i1"));
+
         plays(&mut change, SECOND, &first);
         change.follow(2 * SECOND, target("i1"));
         assert_eq!(change.actions(), [], "nothing new");
+
         change.follow(2 * SECOND, target("i2"));
         let (second, at) = opened(&mut change);
         assert_eq!(at, target("i2"));
+
         plays(&mut change, 2 * SECOND, &second);
         assert_eq!(change.actions(), [], "the old leg stays open");
         change.apply(2 * SECOND, Input::Covered(&second));
@@ -117,10 +142,16 @@ mod tests {
         let (first, _) = opened(&mut change);
         plays(&mut change, SECOND, &first);
         change.follow(2 * SECOND, target("i2"));
+
         let (second, _) = opened(&mut change);
         change.apply(2 * SECOND, Input::Refused(&second, "404".into()));
         change.apply(2 * SECOND, Input::Tick);
-        assert_eq!(change.actions(), [Action::Close { leg: second }], "the retry is delayed");
+        assert_eq!(
+            change.actions(),
+            [Action::Close { leg: second }],
+            "the retry is delayed"
+        );
+
         change.apply(3 * SECOND, Input::Tick);
         assert_eq!(opened(&mut change).1, target("i2"));
         assert_eq!(change.current(), Some(&first));
@@ -144,6 +175,7 @@ mod tests {
         let (first, _) = opened(&mut change);
         plays(&mut change, SECOND, &first);
         change.apply(SECOND, Input::Ended(&first, "killed".into()));
+
         let mut now = SECOND;
         // Build up a back-off with failed attempts at the dead owner.
         for _ in 0..4 {
@@ -156,6 +188,7 @@ mod tests {
                 }
             }
         }
+
         change.follow(now, target("i2"));
         assert_eq!(opened(&mut change).1, target("i2"));
     }

@@ -1,5 +1,5 @@
-//! Remembers recent events and drains in order to ignore duplicates. The same event can arrive through pub/sub, the
-//! event log and SSE, possibly with different IDs.
+//! Remembers recent events and drains in order to ignore duplicates. The same event can arrive
+//! through pub/sub, the event log and SSE, possibly with different IDs.
 
 use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::hash::Hash;
@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use mtxfleet_wire::{DrainId, EventId, LegId, NodeId};
 
-/// The number of event IDs that are remembered to detect duplicates. After a reconnect, a few hundred events are read
-/// from the event log at a time.
+/// The number of event IDs that are remembered to detect duplicates. After a reconnect, a few
+/// hundred events are read from the event log at a time.
 const EVENTS: usize = 4096;
 const LEGS: usize = 512;
 const DRAINS: usize = 64;
@@ -32,7 +32,11 @@ struct Recent<T> {
 
 impl<T: Clone + Eq + Hash> Recent<T> {
     fn new(capacity: usize) -> Self {
-        Self { order: VecDeque::new(), known: HashSet::new(), capacity }
+        Self {
+            order: VecDeque::new(),
+            known: HashSet::new(),
+            capacity,
+        }
     }
 
     /// Inserts an item. Returns false if it was already present.
@@ -99,7 +103,11 @@ impl Memory {
         if self.draining.iter().any(|known| known.drain == *drain) {
             return;
         }
-        self.draining.push_back(Draining { drain: drain.clone(), node: node.clone(), since: now });
+        self.draining.push_back(Draining {
+            drain: drain.clone(),
+            node: node.clone(),
+            since: now,
+        });
         if self.draining.len() > DRAINS {
             self.draining.pop_front();
         }
@@ -108,7 +116,11 @@ impl Memory {
     /// Returns the nodes that are draining and so must not be move targets.
     pub(super) fn draining_nodes(&self, now: Duration) -> BTreeSet<NodeId> {
         let fresh = |known: &&Draining| now.saturating_sub(known.since) < DRAINING_FOR;
-        self.draining.iter().filter(fresh).map(|known| known.node.clone()).collect()
+        self.draining
+            .iter()
+            .filter(fresh)
+            .map(|known| known.node.clone())
+            .collect()
     }
 
     /// Records that a drain has ended or was cancelled, so that its late events are ignored.

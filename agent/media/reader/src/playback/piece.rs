@@ -1,5 +1,5 @@
-//! Describes the pieces that a recording consists of. A piece is a segment file if the agent can read the files, and
-//! otherwise a time span. This module does no I/O.
+//! Describes the pieces that a recording consists of. A piece is a segment file if the agent can
+//! read the files, and otherwise a time span. This module does no I/O.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,7 +9,8 @@ use mtxfleet_wire::{NodeId, RecordingsView, UnixMillis};
 use crate::resume::alignment::FrameSignature;
 use crate::resume::shifted;
 
-/// A file that started this long ago is assumed to be complete. By default, MediaMTX segments last one hour at most.
+/// A file that started this long ago is assumed to be complete. By default, MediaMTX segments last
+/// one hour at most.
 const MAX_SEGMENT_DURATION: Duration = Duration::from_secs(2 * 3_600);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -19,8 +20,8 @@ pub(crate) struct Piece {
     pub start: Duration,
     /// The latest possible end time, or `None` if the piece may still be growing.
     pub end: Option<Duration>,
-    /// For a segment file, the ID of its run (uninterrupted recording) and its number in that run. `None` if the piece
-    /// is a time span.
+    /// For a segment file, the ID of its run (uninterrupted recording) and its number in that run.
+    /// `None` if the piece is a time span.
     pub segment: Option<(String, u64)>,
     /// How many milliseconds the node's clock is ahead of this machine's, if known.
     pub ahead: Option<i64>,
@@ -42,32 +43,44 @@ pub(crate) struct PieceFrame {
 pub(crate) struct Cursor {
     pub agent: usize,
     pub piece: Piece,
-    /// For a segment file, `from` is the file offset to start at. `lead` is the number of frames after that offset that
-    /// were already delivered.
+    /// For a segment file, `from` is the file offset to start at. `lead` is the number of frames
+    /// after that offset that were already delivered.
     pub from: u64,
     pub lead: usize,
-    /// For a time span from MediaMTX's playback server, the capture time up to which frames were already delivered, by
-    /// the node's clock.
+    /// For a time span from MediaMTX's playback server, the capture time up to which frames were
+    /// already delivered, by the node's clock.
     pub after: Duration,
 }
 
 impl Piece {
-    /// Returns the segment files and time spans that `view` lists. `asked` and `came` are the local times of the
-    /// request and the response.
+    /// Returns the segment files and time spans that `view` lists. `asked` and `came` are the local
+    /// times of the request and the response.
     pub(crate) fn all(view: &RecordingsView, asked: Duration, came: Duration) -> Vec<Self> {
         let time = |time: UnixMillis| Duration::from_millis(time.0);
-        let clocks: BTreeMap<&NodeId, Duration> =
-            view.clocks.iter().map(|clock| (&clock.node, time(clock.now))).collect();
+        let clocks: BTreeMap<&NodeId, Duration> = view
+            .clocks
+            .iter()
+            .map(|clock| (&clock.node, time(clock.now)))
+            .collect();
         let ahead = |node: &NodeId| clocks.get(node).map(|now| surely_ahead(*now, asked, came));
         let mut starts: BTreeMap<&NodeId, Vec<UnixMillis>> = BTreeMap::new();
         for segment in &view.segments {
             starts.entry(&segment.node).or_default().push(segment.start);
         }
-        starts.values_mut().for_each(|of_node| of_node.sort_unstable());
+
+        starts
+            .values_mut()
+            .for_each(|of_node| of_node.sort_unstable());
         let segments = view.segments.iter().map(|segment| {
-            let (start, of_node) = (time(segment.start), &starts[&segment.node]);
-            let next = of_node.get(of_node.partition_point(|other| *other <= segment.start)).copied().map(time);
-            let is_over = clocks.get(&segment.node).is_some_and(|now| start + MAX_SEGMENT_DURATION < *now);
+            let start = time(segment.start);
+            let of_node = &starts[&segment.node];
+            let next = of_node
+                .get(of_node.partition_point(|other| *other <= segment.start))
+                .copied()
+                .map(time);
+            let is_over = clocks
+                .get(&segment.node)
+                .is_some_and(|now| start + MAX_SEGMENT_DURATION < *now);
             Self {
                 node: segment.node.clone(),
                 start,
@@ -76,17 +89,26 @@ impl Piece {
                 ahead: ahead(&segment.node),
             }
         });
+
         let mut newest: BTreeMap<&NodeId, UnixMillis> = BTreeMap::new();
         for span in &view.spans {
-            newest.entry(&span.node).and_modify(|start| *start = span.start.max(*start)).or_insert(span.start);
+            newest
+                .entry(&span.node)
+                .and_modify(|start| *start = span.start.max(*start))
+                .or_insert(span.start);
         }
-        let spans = view.spans.iter().filter(|span| !starts.contains_key(&span.node)).map(|span| Self {
-            node: span.node.clone(),
-            start: time(span.start),
-            end: (newest.get(&span.node) > Some(&span.start)).then(|| time(span.end())),
-            segment: None,
-            ahead: ahead(&span.node),
-        });
+
+        let spans = view
+            .spans
+            .iter()
+            .filter(|span| !starts.contains_key(&span.node))
+            .map(|span| Self {
+                node: span.node.clone(),
+                start: time(span.start),
+                end: (newest.get(&span.node) > Some(&span.start)).then(|| time(span.end())),
+                segment: None,
+                ahead: ahead(&span.node),
+            });
         segments.chain(spans).collect()
     }
 
@@ -100,16 +122,22 @@ impl Piece {
         shifted(time, self.ahead.unwrap_or(0))
     }
 
-    /// Returns a key that identifies this piece of a recording. The key does not change as the piece grows.
+    /// Returns a key that identifies this piece of a recording. The key does not change as the
+    /// piece grows.
     pub(crate) fn id(&self) -> (&NodeId, Option<&(String, u64)>, Option<Duration>) {
-        (&self.node, self.segment.as_ref(), self.segment.is_none().then_some(self.start))
+        (
+            &self.node,
+            self.segment.as_ref(),
+            self.segment.is_none().then_some(self.start),
+        )
     }
 
     pub(crate) fn is_same(&self, other: &Self) -> bool {
         self.id() == other.id()
     }
 
-    /// Returns whether both pieces belong to the same run, which is an uninterrupted recording on one node.
+    /// Returns whether both pieces belong to the same run, which is an uninterrupted recording on
+    /// one node.
     pub(crate) fn is_same_run(&self, other: &Self) -> bool {
         self.node == other.node
             && match (&self.segment, &other.segment) {
@@ -119,8 +147,8 @@ impl Piece {
             }
     }
 
-    /// Returns how far `time` (by this machine's clock) lies outside this piece of a recording, or zero if the piece
-    /// contains that time.
+    /// Returns how far `time` (by this machine's clock) lies outside this piece of a recording, or
+    /// zero if the piece contains that time.
     pub(crate) fn distance(&self, time: Duration) -> Duration {
         let time = self.to_node_time(time);
         match self.end {
@@ -131,23 +159,35 @@ impl Piece {
     }
 }
 
-/// Returns how many milliseconds a node's clock is certainly ahead of this machine's. The node reported its time as
-/// `now` at some point between the local times `asked` and `came`. The result is the smallest offset that is consistent
-/// with that.
+/// Returns how many milliseconds a node's clock is certainly ahead of this machine's. The node
+/// reported its time as `now` at some point between the local times `asked` and `came`. The result
+/// is the smallest offset that is consistent with that.
 fn surely_ahead(now: Duration, asked: Duration, came: Duration) -> i64 {
     let since = |time: Duration| now.as_millis() as i64 - time.as_millis() as i64;
     since(came).max(0) + since(asked).min(0)
 }
 
 impl Cursor {
-    /// Creates a cursor at the fragment that contains frame `begin`. Frame `next` is the first frame that has not been
-    /// delivered yet.
-    pub(crate) fn new(agent: usize, piece: &Piece, seen: &[PieceFrame], begin: usize, next: usize) -> Self {
+    /// Creates a cursor at the fragment that contains frame `begin`. Frame `next` is the first
+    /// frame that has not been delivered yet.
+    pub(crate) fn new(
+        agent: usize,
+        piece: &Piece,
+        seen: &[PieceFrame],
+        begin: usize,
+        next: usize,
+    ) -> Self {
         let from = seen.get(begin).map_or(0, |seen| seen.at);
         let first = seen.iter().position(|seen| seen.at == from).unwrap_or(0);
         let before = next.checked_sub(1).and_then(|before| seen.get(before));
         let after = before.map_or(Duration::ZERO, |before| before.wall);
-        Self { agent, piece: piece.clone(), from, lead: next.saturating_sub(first), after }
+        Self {
+            agent,
+            piece: piece.clone(),
+            from,
+            lead: next.saturating_sub(first),
+            after,
+        }
     }
 }
 
@@ -162,10 +202,17 @@ mod tests {
     #[test]
     fn clock_offset_is_the_smallest_consistent_value() {
         let ms = Duration::from_millis;
-        for (now, asked, came, expected) in
-            [(1_000, 990, 1_010, 0), (9_000, 990, 1_010, 7_990), (100, 990, 1_010, -890), (990, 990, 990, 0)]
-        {
-            assert_eq!(surely_ahead(ms(now), ms(asked), ms(came)), expected, "{now}");
+        for (now, asked, came, expected) in [
+            (1_000, 990, 1_010, 0),
+            (9_000, 990, 1_010, 7_990),
+            (100, 990, 1_010, -890),
+            (990, 990, 990, 0),
+        ] {
+            assert_eq!(
+                surely_ahead(ms(now), ms(asked), ms(came)),
+                expected,
+                "{now}"
+            );
         }
     }
 
@@ -176,15 +223,27 @@ mod tests {
             start: UnixMillis(start),
             seconds: 9.0,
         };
-        let (stream, spans) = (StreamName::new("cam1").expect("valid"), [20_000, 40_000, 0].map(span).to_vec());
-        let view = RecordingsView { stream, spans, segments: Vec::new(), clocks: Vec::new(), unanswered: Vec::new() };
+        let stream = StreamName::new("cam1").expect("valid");
+        let spans = [20_000, 40_000, 0].map(span).to_vec();
+        let view = RecordingsView {
+            stream,
+            spans,
+            segments: Vec::new(),
+            clocks: Vec::new(),
+            unanswered: Vec::new(),
+        };
+
         let pieces = Piece::all(&view, Duration::ZERO, Duration::ZERO);
-        let ends: Vec<_> = pieces.iter().map(|piece| piece.end.map(|end| end.as_secs())).collect();
+        let ends: Vec<_> = pieces
+            .iter()
+            .map(|piece| piece.end.map(|end| end.as_secs()))
+            .collect();
         assert_eq!(ends, [Some(29), None, Some(9)]);
         assert_eq!(Cursor::new(0, &pieces[0], &[], 0, 0).after, Duration::ZERO);
     }
 
-    /// The test guards against a quadratic algorithm, which would take minutes for this many segments.
+    /// The test guards against a quadratic algorithm, which would take minutes for this many
+    /// segments.
     #[test]
     fn listing_100_000_segments_is_fast() {
         let node = |number: u64| NodeId::new(format!("i{number}")).expect("valid");
@@ -197,15 +256,28 @@ mod tests {
         };
         let view = RecordingsView {
             stream: StreamName::new("cam1").expect("valid"),
-            spans: vec![RecordedSpan { node: node(1), start: UnixMillis(0), seconds: 9.0 }],
+            spans: vec![RecordedSpan {
+                node: node(1),
+                start: UnixMillis(0),
+                seconds: 9.0,
+            }],
             segments: (0..100_000).rev().map(segment).collect(),
-            clocks: vec![NodeClock { node: node(0), now: UnixMillis(now) }],
+            clocks: vec![NodeClock {
+                node: node(0),
+                now: UnixMillis(now),
+            }],
             unanswered: Vec::new(),
         };
+
         let began = Instant::now();
         let pieces = Piece::all(&view, Duration::ZERO, Duration::from_millis(now));
-        assert!(began.elapsed() < Duration::from_secs(20), "it took {:?}", began.elapsed());
+        assert!(
+            began.elapsed() < Duration::from_secs(20),
+            "it took {:?}",
+            began.elapsed()
+        );
         assert_eq!(pieces.len(), 100_000, "the span's node has segments");
+
         let lasts = |piece: &Piece| piece.end.map(|end| (end - piece.start).as_secs());
         assert_eq!(
             pieces[..2].iter().map(lasts).collect::<Vec<_>>(),

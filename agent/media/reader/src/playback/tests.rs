@@ -10,7 +10,8 @@ use crate::config::StreamConfig;
 use crate::resume::DeliveredFrame;
 
 /// A list with no recordings and one dead node that may have some.
-const LISTED: &str = r#"{"stream":"cam1","spans":[],"unanswered":[{"node":"i1","why":"it is dead"}]}"#;
+const LISTED: &str =
+    r#"{"stream":"cam1","spans":[],"unanswered":[{"node":"i1","why":"it is dead"}]}"#;
 
 #[tokio::test]
 async fn list_is_requested_around_the_gap_and_dead_nodes_are_awaited_once() {
@@ -22,27 +23,68 @@ async fn list_is_requested_around_the_gap_and_dead_nodes_are_awaited_once() {
         *noted.lock().expect("not poisoned") = query.unwrap_or_default();
         std::future::ready(LISTED)
     });
-    let listener = tokio::net::TcpListener::bind(("127.0.0.1", 0)).await.expect("a port");
+    let listener = tokio::net::TcpListener::bind(("127.0.0.1", 0))
+        .await
+        .expect("a port");
     let agent = format!("http://{}", listener.local_addr().expect("bound"));
-    tokio::spawn(async move { axum::serve(listener, axum::Router::new().route("/v1/recordings/cam1", list)).await });
-    let config = StreamConfig { agents: vec![agent], ..StreamConfig::new("cam1", "w", "rtsp://127.0.0.1:1", "lab") };
+
+    tokio::spawn(async move {
+        axum::serve(
+            listener,
+            axum::Router::new().route("/v1/recordings/cam1", list),
+        )
+        .await
+    });
+
+    let config = StreamConfig {
+        agents: vec![agent],
+        ..StreamConfig::new("cam1", "w", "rtsp://127.0.0.1:1", "lab")
+    };
     let settings = CheckedConfig::try_from(config).expect("valid");
-    let last = DeliveredFrame { hash: 1, time: 0, wall: wall_now().saturating_sub(Duration::from_secs(90)) };
+    let last = DeliveredFrame {
+        hash: 1,
+        time: 0,
+        wall: wall_now().saturating_sub(Duration::from_secs(90)),
+    };
     for found_none_before in [false, true] {
-        let need = Need { filling: 1, tail: vec![last], repeating: Vec::new(), fresh_decoder: false, waits: true };
-        let wanted = Wanted { codec: Codec::H264, clock_rate: 90_000, cut: false, found_none_before };
+        let need = Need {
+            filling: 1,
+            tail: vec![last],
+            repeating: Vec::new(),
+            fresh_decoder: false,
+            waits: true,
+        };
+        let wanted = Wanted {
+            codec: Codec::H264,
+            clock_rate: 90_000,
+            cut: false,
+            found_none_before,
+        };
         let mut reading = Reading::start(&settings, reqwest::Client::new(), wanted, need);
-        let event = tokio::time::timeout(Duration::from_secs(20), reading.next()).await.expect("it answers");
+        let event = tokio::time::timeout(Duration::from_secs(20), reading.next())
+            .await
+            .expect("it answers");
         let is_given_up = matches!(event, Some(Event::Nothing(_)));
+
         assert!(
-            is_given_up == found_none_before && (found_none_before || matches!(event, Some(Event::Unknown(_)))),
+            is_given_up == found_none_before
+                && (found_none_before || matches!(event, Some(Event::Unknown(_)))),
             "{event:?}"
         );
     }
+
     let asked = asked.lock().expect("not poisoned").clone();
-    let value = |name: &str| asked.split('&').find_map(|pair| pair.strip_prefix(name)).map(str::to_owned);
+    let value = |name: &str| {
+        asked
+            .split('&')
+            .find_map(|pair| pair.strip_prefix(name))
+            .map(str::to_owned)
+    };
     let ago: Option<u64> = value("ago=").and_then(|seconds| seconds.parse().ok());
-    assert!(ago.is_some_and(|ago| (90..120).contains(&ago)) && value("start=").is_some(), "{asked}");
+    assert!(
+        ago.is_some_and(|ago| (90..120).contains(&ago)) && value("start=").is_some(),
+        "{asked}"
+    );
 }
 
 #[tokio::test]
@@ -51,26 +93,72 @@ async fn dead_and_frozen_agents_do_not_exhaust_the_recording_timeout() {
     let _ = rustls::crypto::ring::default_provider().install_default();
     let gone = tokio::net::TcpSocket::new_v4().expect("a socket");
     gone.bind(([127, 0, 0, 1], 0).into()).expect("a port");
-    let (address, _gone, mut waiting) = (gone.local_addr().expect("bound"), gone.listen(0), Vec::new());
+
+    let address = gone.local_addr().expect("bound");
+    let _gone = gone.listen(0);
+    let mut waiting = Vec::new();
+
     // Fill the listen backlog, so that further connection attempts get no response.
-    let connect = || tokio::time::timeout(Duration::from_millis(300), tokio::net::TcpStream::connect(address));
+    let connect = || {
+        tokio::time::timeout(
+            Duration::from_millis(300),
+            tokio::net::TcpStream::connect(address),
+        )
+    };
     while let Ok(connected) = connect().await {
         waiting.push(connected);
     }
-    let lives = tokio::net::TcpListener::bind(("127.0.0.1", 0)).await.expect("a port");
+
+    let lives = tokio::net::TcpListener::bind(("127.0.0.1", 0))
+        .await
+        .expect("a port");
     let config = StreamConfig::new("cam1", "w", "rtsp://127.0.0.1:1", "lab");
     let mut settings = CheckedConfig::try_from(config).expect("valid");
     let frozen = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
-    let agents = [frozen.local_addr().expect("bound"), address, address, address, lives.local_addr().expect("bound")];
-    settings.agents = agents.map(|agent| format!("http://{agent}").parse().expect("valid")).into();
+    let agents = [
+        frozen.local_addr().expect("bound"),
+        address,
+        address,
+        address,
+        lives.local_addr().expect("bound"),
+    ];
+
+    settings.agents = agents
+        .map(|agent| format!("http://{agent}").parse().expect("valid"))
+        .into();
     let (sender, mut asked) = mpsc::unbounded_channel();
     let list = get(async move || sender.send(()).map_or("", |()| LISTED));
-    tokio::spawn(async move { axum::serve(lives, axum::Router::new().route("/v1/recordings/cam1", list)).await });
-    let tail = vec![DeliveredFrame { hash: 1, time: 0, wall: wall_now() }];
-    let need = Need { filling: 1, tail, repeating: Vec::new(), fresh_decoder: false, waits: true };
-    let wanted = Wanted { codec: Codec::H264, clock_rate: 90_000, cut: false, found_none_before: false };
+    tokio::spawn(async move {
+        axum::serve(
+            lives,
+            axum::Router::new().route("/v1/recordings/cam1", list),
+        )
+        .await
+    });
+
+    let tail = vec![DeliveredFrame {
+        hash: 1,
+        time: 0,
+        wall: wall_now(),
+    }];
+    let need = Need {
+        filling: 1,
+        tail,
+        repeating: Vec::new(),
+        fresh_decoder: false,
+        waits: true,
+    };
+
+    let wanted = Wanted {
+        codec: Codec::H264,
+        clock_rate: 90_000,
+        cut: false,
+        found_none_before: false,
+    };
     let _reading = Reading::start(&settings, reqwest::Client::new(), wanted, need);
-    tokio::time::timeout(settings.given.recording_timeout, asked.recv()).await.expect("it is asked in time");
+    tokio::time::timeout(settings.given.recording_timeout, asked.recv())
+        .await
+        .expect("it is asked in time");
 }
 
 /// A segment can hold an hour of frames, so the index request must be limited.
@@ -90,17 +178,47 @@ async fn index_is_requested_around_the_gap() {
         std::future::ready(r#"{"frames":[]}"#)
     });
     let list = get(move || std::future::ready(listed.clone()));
-    let agent = axum::Router::new().route("/v1/recordings/cam1", list).route("/v1/playback/cam1", frames);
-    let listener = tokio::net::TcpListener::bind(("127.0.0.1", 0)).await.expect("a port");
+    let agent = axum::Router::new()
+        .route("/v1/recordings/cam1", list)
+        .route("/v1/playback/cam1", frames);
+    let listener = tokio::net::TcpListener::bind(("127.0.0.1", 0))
+        .await
+        .expect("a port");
     let agents = vec![format!("http://{}", listener.local_addr().expect("bound"))];
+
     tokio::spawn(async move { axum::serve(listener, agent).await });
-    let config = StreamConfig { agents, ..StreamConfig::new("cam1", "w", "rtsp://127.0.0.1:1", "lab") };
+    let config = StreamConfig {
+        agents,
+        ..StreamConfig::new("cam1", "w", "rtsp://127.0.0.1:1", "lab")
+    };
     let settings = CheckedConfig::try_from(config).expect("valid");
-    let tail = vec![DeliveredFrame { hash: 1, time: 0, wall }];
-    let need = Need { filling: 1, tail, repeating: Vec::new(), fresh_decoder: false, waits: true };
-    let wanted = Wanted { codec: Codec::H264, clock_rate: 90_000, cut: false, found_none_before: false };
+    let tail = vec![DeliveredFrame {
+        hash: 1,
+        time: 0,
+        wall,
+    }];
+    let need = Need {
+        filling: 1,
+        tail,
+        repeating: Vec::new(),
+        fresh_decoder: false,
+        waits: true,
+    };
+
+    let wanted = Wanted {
+        codec: Codec::H264,
+        clock_rate: 90_000,
+        cut: false,
+        found_none_before: false,
+    };
     let mut reading = Reading::start(&settings, reqwest::Client::new(), wanted, need);
-    tokio::time::timeout(Duration::from_secs(20), reading.next()).await.expect("it answers");
+    tokio::time::timeout(Duration::from_secs(20), reading.next())
+        .await
+        .expect("it answers");
+
     let asked = asked.lock().expect("not poisoned").replace("%3A", ":");
-    assert!(asked.starts_with("start=2023-11-14T22:13:20.000Z&") && asked.contains("index=true"), "{asked}");
+    assert!(
+        asked.starts_with("start=2023-11-14T22:13:20.000Z&") && asked.contains("index=true"),
+        "{asked}"
+    );
 }

@@ -1,5 +1,5 @@
-//! Adds recorded frames to a `Splice`, which fills gaps in live video. It places the frames on the output timeline,
-//! drops those already delivered, and detects gaps between them.
+//! Adds recorded frames to a `Splice`, which fills gaps in live video. It places the frames on the
+//! output timeline, drops those already delivered, and detects gaps between them.
 
 use std::time::Duration;
 
@@ -15,40 +15,79 @@ pub(super) struct RecordingCursor {
 }
 
 impl<T> Splice<T> {
-    /// Starts reading a recording at `entry`. The call is ignored if the gap that `entry` was meant to fill has already
-    /// been closed.
+    /// Starts reading a recording at `entry`. The call is ignored if the gap that `entry` was meant
+    /// to fill has already been closed.
     pub(crate) fn begin(&mut self, entry: Entry) {
         if let Some(filling) = &mut self.filling {
             let wanted = filling.number == entry.filling;
             filling.by_clock |= wanted && entry.by_clock;
             filling.promised |= wanted;
-            (filling.at_end, filling.is_current) = (None, false);
-            filling.cursor = wanted.then(|| RecordingCursor { entry, steps: Steps::default(), decodable: false });
+            filling.at_end = None;
+            filling.is_current = false;
+            filling.cursor = wanted.then(|| RecordingCursor {
+                entry,
+                steps: Steps::default(),
+                decodable: false,
+            });
         }
     }
 
     /// Adds the next frame from the recording.
     pub(crate) fn recorded(&mut self, unit: Recorded<T>) {
-        let Some(filling) = self.filling.as_mut().filter(|filling| !filling.abandoned && !filling.met) else { return };
-        let Some(cursor) = &mut filling.cursor else { return };
+        let Some(filling) = self
+            .filling
+            .as_mut()
+            .filter(|filling| !filling.abandoned && !filling.met)
+        else {
+            return;
+        };
+        let Some(cursor) = &mut filling.cursor else {
+            return;
+        };
+
         if unit.lasts > 0 {
             cursor.steps.push(unit.decoded, unit.lasts);
         }
-        let (wall, time) = (shifted(unit.wall, -cursor.entry.clock_ahead), unit.ticks + cursor.entry.offset);
-        let known = DeliveredFrame { hash: unit.hash, time, wall };
+        let wall = shifted(unit.wall, -cursor.entry.clock_ahead);
+        let time = unit.ticks + cursor.entry.offset;
+        let known = DeliveredFrame {
+            hash: unit.hash,
+            time,
+            wall,
+        };
         let same = |other: &DeliveredFrame| {
             other.hash == known.hash && other.time.abs_diff(known.time) <= self.rounding as u64
         };
-        if unit.lead || self.tail.iter().chain(filling.ahead.iter().map(|ahead| &ahead.known)).any(same) {
+
+        if unit.lead
+            || self
+                .tail
+                .iter()
+                .chain(filling.ahead.iter().map(|ahead| &ahead.known))
+                .any(same)
+        {
             cursor.decodable |= unit.keyframe;
             if filling.fresh_decoder && cursor.decodable {
-                self.out.push_back(Out::Recorded { known, wall: unit.wall, decode_only: true, frame: unit.frame });
+                self.out.push_back(Out::Recorded {
+                    known,
+                    wall: unit.wall,
+                    decode_only: true,
+                    frame: unit.frame,
+                });
             }
             return;
         }
-        let missing = std::mem::take(&mut cursor.entry.after_hole) || cursor.steps.show_hole(&self.tail);
-        (filling.fresh_decoder, filling.is_current) = (false, false);
-        filling.ahead.push_back(Located { known, missing, wall: unit.wall, frame: unit.frame });
+
+        let missing =
+            std::mem::take(&mut cursor.entry.after_hole) || cursor.steps.show_hole(&self.tail);
+        filling.fresh_decoder = false;
+        filling.is_current = false;
+        filling.ahead.push_back(Located {
+            known,
+            missing,
+            wall: unit.wall,
+            frame: unit.frame,
+        });
         self.advance();
     }
 }

@@ -1,5 +1,5 @@
-//! The inputs and outputs of a [`super::Splice`], which fills gaps in live video from a recording. They are generic
-//! over the frame data, which `Splice` never reads.
+//! The inputs and outputs of a [`super::Splice`], which fills gaps in live video from a recording.
+//! They are generic over the frame data, which `Splice` never reads.
 
 use std::time::Duration;
 
@@ -11,14 +11,17 @@ use crate::discontinuity::Discontinuity;
 pub(crate) struct DeliveredFrame {
     pub hash: u64,
     pub time: i64,
-    /// The capture time since the Unix epoch. If no plausible time was reported, this is the time at which the frame
-    /// was read.
+    /// The capture time since the Unix epoch. If no plausible time was reported, this is the time
+    /// at which the frame was read.
     pub wall: Duration,
 }
 
 impl DeliveredFrame {
     pub(crate) const fn mark(&self) -> FrameSignature {
-        FrameSignature { hash: self.hash, time: self.time }
+        FrameSignature {
+            hash: self.hash,
+            time: self.time,
+        }
     }
 }
 
@@ -27,8 +30,8 @@ pub(crate) struct Live<T> {
     pub hash: u64,
     pub time: i64,
     pub wall: Duration,
-    /// The time at which the frame was read, since the Unix epoch. With a slow camera clock, `wall` can be seconds too
-    /// early.
+    /// The time at which the frame was read, since the Unix epoch. With a slow camera clock, `wall`
+    /// can be seconds too early.
     pub read: Duration,
     /// The arrival time on a monotonic clock.
     pub received: Duration,
@@ -43,11 +46,12 @@ pub(crate) struct Recorded<T> {
     pub ticks: i64,
     /// The decode time on the same timeline.
     pub decoded: i64,
-    /// The number of ticks until the next frame is decoded, or zero if the timestamps are meaningless.
+    /// The number of ticks until the next frame is decoded, or zero if the timestamps are
+    /// meaningless.
     pub lasts: i64,
     pub keyframe: bool,
-    /// True if the frame was already delivered before the gap, and is only read again because the download starts
-    /// slightly earlier.
+    /// True if the frame was already delivered before the gap, and is only read again because the
+    /// download starts slightly earlier.
     pub lead: bool,
     /// The capture time, by the recording node's clock.
     pub wall: Duration,
@@ -57,8 +61,26 @@ pub(crate) struct Recorded<T> {
 impl<T> Recorded<T> {
     /// Replaces the frame data and keeps the metadata.
     pub(crate) fn with<U>(self, frame: U) -> Recorded<U> {
-        let Self { hash, ticks, decoded, lasts, keyframe, lead, wall, frame: _ } = self;
-        Recorded { hash, ticks, decoded, lasts, keyframe, lead, wall, frame }
+        let Self {
+            hash,
+            ticks,
+            decoded,
+            lasts,
+            keyframe,
+            lead,
+            wall,
+            frame: _,
+        } = self;
+        Recorded {
+            hash,
+            ticks,
+            decoded,
+            lasts,
+            keyframe,
+            lead,
+            wall,
+            frame,
+        }
     }
 }
 
@@ -86,7 +108,8 @@ pub(crate) struct Need {
     pub filling: u64,
     /// The most recently delivered frames, oldest first. Never empty.
     pub tail: Vec<DeliveredFrame>,
-    /// The content hashes that occurred in more than one frame, and so cannot identify a position in a recording.
+    /// The content hashes that occurred in more than one frame, and so cannot identify a position
+    /// in a recording.
     pub repeating: Vec<u64>,
     /// True if reading must start at a keyframe to initialize the decoder.
     pub fresh_decoder: bool,
@@ -103,8 +126,10 @@ pub(crate) struct Entry {
     pub offset: i64,
     /// True if the offset was estimated from clocks because no frames matched.
     pub by_clock: bool,
-    /// True if no recording covers the time between the last delivered frame and this recording's first frame.
+    /// True if no recording covers the time between the last delivered frame and this recording's
+    /// first frame.
     pub after_hole: bool,
-    /// How many milliseconds the recording node's clock is ahead of this machine's. Used to convert capture times.
+    /// How many milliseconds the recording node's clock is ahead of this machine's. Used to convert
+    /// capture times.
     pub clock_ahead: i64,
 }

@@ -1,5 +1,5 @@
-//! Finds the point at which live frames continue from recorded frames. A gap is reported unless it is certain that no
-//! frame is missing there.
+//! Finds the point at which live frames continue from recorded frames. A gap is reported unless it
+//! is certain that no frame is missing there.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -9,34 +9,34 @@ use mtxfleet_stitch::arrival_jitter;
 use super::alignment::{Clocks, FrameSignature, Offset, offset, only_offset};
 use super::cursor::ticks;
 use super::{
-    COMPARED, DeliveredFrame, Filling, HASH_HISTORY, Live, Located, Out, Splice, TAIL, Undecided, Waiting, steps,
-    timestamp_offset,
+    COMPARED, DeliveredFrame, Filling, HASH_HISTORY, Live, Located, Out, Splice, TAIL, Undecided,
+    Waiting, steps, timestamp_offset,
 };
 use crate::discontinuity::{Discontinuity, DiscontinuityKind};
 
-/// The number of frames with unique content that must match in order to align live frames whose timestamps have a
-/// different origin. The capture times must also agree.
+/// The number of frames with unique content that must match in order to align live frames whose
+/// timestamps have a different origin. The capture times must also agree.
 const MIN_UNIQUE_MATCHES: usize = 3;
 
-/// The number of frames with unique content that must match in order to align live frames when the capture times
-/// disagree.
+/// The number of frames with unique content that must match in order to align live frames when the
+/// capture times disagree.
 const MIN_MATCHES_WITHOUT_CLOCKS: usize = 8;
 
-/// A recorded frame that may match a live frame is held back until this many more recorded frames have arrived. Without
-/// a limit, a static scene would hold the frame back forever.
+/// A recorded frame that may match a live frame is held back until this many more recorded frames
+/// have arrived. Without a limit, a static scene would hold the frame back forever.
 const LOOK_AHEAD: usize = 16;
 
-/// When live frames are ordered by timestamp, up to one in this many may have an implausible timestamp. With more, the
-/// timestamps are not trusted.
+/// When live frames are ordered by timestamp, up to one in this many may have an implausible
+/// timestamp. With more, the timestamps are not trusted.
 const OUTLIER_RATIO: usize = 4;
 
-/// The tolerated clock difference when the capture times of live and recorded frames are compared. The camera's arrival
-/// jitter is added to it.
+/// The tolerated clock difference when the capture times of live and recorded frames are compared.
+/// The camera's arrival jitter is added to it.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(1);
 
 impl<T> Splice<T> {
-    /// Resumes live delivery if the held-back live frames continue from the last delivered frame. Otherwise delivers
-    /// the recorded frames that precede them.
+    /// Resumes live delivery if the held-back live frames continue from the last delivered frame.
+    /// Otherwise delivers the recorded frames that precede them.
     pub(super) fn join(&mut self) {
         let Some(filling) = &self.filling else { return };
         let waits = matches!(self.held.front(), Some(Waiting::Unit(_)));
@@ -44,6 +44,7 @@ impl<T> Splice<T> {
             // The stitch found no frames missing, so deliver the held-back live frames.
             return self.release();
         }
+
         match self.live_offset() {
             Some(delta) => self.meet(delta),
             None if waits && filling.abandoned => match self.repeats() {
@@ -62,120 +63,206 @@ impl<T> Splice<T> {
         })
     }
 
-    /// Returns the offset from the held frames' timestamps to those of the delivered and recorded frames, if it is
-    /// known.
+    /// Returns the offset from the held frames' timestamps to those of the delivered and recorded
+    /// frames, if it is known.
     fn live_offset(&self) -> Option<i64> {
         self.waiting().next()?;
-        let ahead = self.filling.iter().flat_map(|filling| &filling.ahead).map(|ahead| &ahead.known);
-        let ours: Vec<FrameSignature> = self.tail.iter().chain(ahead).map(|known| known.mark()).collect();
+        let ahead = self
+            .filling
+            .iter()
+            .flat_map(|filling| &filling.ahead)
+            .map(|ahead| &ahead.known);
+        let ours: Vec<FrameSignature> = self
+            .tail
+            .iter()
+            .chain(ahead)
+            .map(|known| known.mark())
+            .collect();
         let mut times: HashMap<u64, Vec<i64>> = HashMap::new();
-        ours.iter().for_each(|mark| times.entry(mark.hash).or_default().push(mark.time));
-        let common = self.waiting().filter(|live| times.contains_key(&live.hash)).take(COMPARED);
-        let theirs: Vec<FrameSignature> =
-            common.map(|live| FrameSignature { hash: live.hash, time: live.time + self.shift }).collect();
-        // If the recorded and the live frames both use the camera's timestamps (modulo 2^32), one frame with equal
-        // content and timestamp proves the offset. Any remaining difference is rounding in the recording.
-        let pairs = theirs.iter().flat_map(|mark| times[&mark.hash].iter().map(move |time| time - mark.time));
+
+        ours.iter()
+            .for_each(|mark| times.entry(mark.hash).or_default().push(mark.time));
+        let common = self
+            .waiting()
+            .filter(|live| times.contains_key(&live.hash))
+            .take(COMPARED);
+        let theirs: Vec<FrameSignature> = common
+            .map(|live| FrameSignature {
+                hash: live.hash,
+                time: live.time + self.shift,
+            })
+            .collect();
+
+        // If the recorded and the live frames both use the camera's timestamps (modulo 2^32), one
+        // frame with equal content and timestamp proves the offset. Any remaining difference is
+        // rounding in the recording.
+        let pairs = theirs
+            .iter()
+            .flat_map(|mark| times[&mark.hash].iter().map(move |time| time - mark.time));
         let same_clock = |delta: &i64| i64::from(*delta as i32).abs() <= self.rounding;
         if let Some(delta) = pairs.filter(same_clock).min_by_key(|delta| delta.abs()) {
             return Some(delta - i64::from(delta as i32));
         }
-        // The timestamps of live frames can have a different origin only after a worker restart, or after a switch
-        // between legs that the stitch could not align.
+
+        // The timestamps of live frames can have a different origin only after a worker restart, or
+        // after a switch between legs that the stitch could not align.
         let filling = self.filling.as_ref()?;
         let other_line = filling.restarted
             || filling.by_clock
-            || filling.gap.is_some_and(|gap| gap.kind == DiscontinuityKind::UnprovenSwitch);
+            || filling
+                .gap
+                .is_some_and(|gap| gap.kind == DiscontinuityKind::UnprovenSwitch);
         if !other_line {
             return None;
         }
-        let handed_over = timestamp_offset(self.tail.iter().map(|known| (known.time, known.wall)), self.clock_rate);
+
+        let handed_over = timestamp_offset(
+            self.tail.iter().map(|known| (known.time, known.wall)),
+            self.clock_rate,
+        );
         let jitter = arrival_jitter(self.arrivals.iter().copied(), self.clock_rate as u32);
         let by = |wall: fn(&Live<T>) -> Duration| {
-            let live = self.waiting().take(TAIL).map(|live| (live.time + self.shift, wall(live)));
+            let live = self
+                .waiting()
+                .take(TAIL)
+                .map(|live| (live.time + self.shift, wall(live)));
             let expected = handed_over - timestamp_offset(live, self.clock_rate);
-            Clocks { expected, within: ticks(CLOCK_TOLERANCE + jitter, self.clock_rate) }
+            Clocks {
+                expected,
+                within: ticks(CLOCK_TOLERANCE + jitter, self.clock_rate),
+            }
         };
+
         let agreed = |clocks| {
             only_offset(&ours, &theirs, clocks, self.rounding)
                 .filter(|found| found.unique >= self.required_matches(MIN_UNIQUE_MATCHES))
         };
         let reported = by(|live| live.wall);
-        let found = agreed(reported).or_else(|| filling.by_clock.then(|| agreed(by(|live| live.read)))?);
-        found.or_else(|| self.against_clocks(&ours, &theirs, reported)).map(|found| found.ticks)
+        let found =
+            agreed(reported).or_else(|| filling.by_clock.then(|| agreed(by(|live| live.read)))?);
+        found
+            .or_else(|| self.against_clocks(&ours, &theirs, reported))
+            .map(|found| found.ticks)
     }
 
-    /// Returns how many frames must match to align the live frames with the recording. This is `many`, unless fewer
-    /// live frames are held back before the next gap.
+    /// Returns how many frames must match to align the live frames with the recording. This is
+    /// `many`, unless fewer live frames are held back before the next gap.
     ///
     /// The exception is needed because two gaps may be only one or two frames apart.
     fn required_matches(&self, many: usize) -> usize {
         let count = self.waiting().count();
-        if count < self.held.len() { many.min(count) } else { many }
+        if count < self.held.len() {
+            many.min(count)
+        } else {
+            many
+        }
     }
 
     /// A fallback for [`Self::live_offset`] that needs less evidence and prevents duplicate frames.
     ///
-    /// It finds an offset if two conditions hold. The content of the last delivered frame is unique. The held-back live
-    /// frames begin by repeating delivered frames, up to that last one.
+    /// It finds an offset if two conditions hold. The content of the last delivered frame is
+    /// unique. The held-back live frames begin by repeating delivered frames, up to that last one.
     fn repeats(&self) -> Option<i64> {
         let last = self.tail.back()?;
         let at = self.waiting().position(|live| live.hash == last.hash)?;
-        let times = |hashes: &mut dyn Iterator<Item = u64>| hashes.filter(|hash| *hash == last.hash).count();
-        let came_once =
-            times(&mut self.hashes.iter().copied()) == 1 && times(&mut self.waiting().map(|live| live.hash)) == 1;
-        let all_came = self.waiting().take(at).all(|live| self.hashes.contains(&live.hash));
+        let times = |hashes: &mut dyn Iterator<Item = u64>| {
+            hashes.filter(|hash| *hash == last.hash).count()
+        };
+        let came_once = times(&mut self.hashes.iter().copied()) == 1
+            && times(&mut self.waiting().map(|live| live.hash)) == 1;
+        let all_came = self
+            .waiting()
+            .take(at)
+            .all(|live| self.hashes.contains(&live.hash));
         let time = self.waiting().nth(at)?.time + self.shift;
+
         (came_once && all_came).then(|| last.time - time)
     }
 
-    /// Finds a timestamp offset between recorded and live frames even though it contradicts their capture times.
+    /// Finds a timestamp offset between recorded and live frames even though it contradicts their
+    /// capture times.
     ///
-    /// Only frames whose content is unique in the history of frame hashes are compared. That history must normally
-    /// cover more time than the clocks differ by, because a looping scene would have repeated within that time. Once
-    /// the recording has been read to its end, a history that has reached its maximum length is enough. If the
-    /// recording is being read as it is written, a short history is enough.
-    fn against_clocks(&self, ours: &[FrameSignature], theirs: &[FrameSignature], clocks: Clocks) -> Option<Offset> {
+    /// Only frames whose content is unique in the history of frame hashes are compared. That
+    /// history must normally cover more time than the clocks differ by, because a looping scene
+    /// would have repeated within that time. Once the recording has been read to its end, a history
+    /// that has reached its maximum length is enough. If the recording is being read as it is
+    /// written, a short history is enough.
+    fn against_clocks(
+        &self,
+        ours: &[FrameSignature],
+        theirs: &[FrameSignature],
+        clocks: Clocks,
+    ) -> Option<Offset> {
         let many = self.required_matches(MIN_MATCHES_WITHOUT_CLOCKS);
         if theirs.len() < many {
             return None;
         }
+
         let mut often: HashMap<u64, usize> = HashMap::new();
-        let ahead = self.filling.iter().flat_map(|filling| &filling.ahead).map(|ahead| ahead.known.hash);
-        self.hashes.iter().copied().chain(ahead).for_each(|hash| *often.entry(hash).or_default() += 1);
-        let once: Vec<FrameSignature> =
-            theirs.iter().filter(|mark| often.get(&mark.hash) == Some(&1)).copied().collect();
-        let found = offset(ours, &once, clocks, self.rounding).filter(|found| found.unique >= many)?;
+        let ahead = self
+            .filling
+            .iter()
+            .flat_map(|filling| &filling.ahead)
+            .map(|ahead| ahead.known.hash);
+        self.hashes
+            .iter()
+            .copied()
+            .chain(ahead)
+            .for_each(|hash| *often.entry(hash).or_default() += 1);
+
+        let once: Vec<FrameSignature> = theirs
+            .iter()
+            .filter(|mark| often.get(&mark.hash) == Some(&1))
+            .copied()
+            .collect();
+        let found =
+            offset(ours, &once, clocks, self.rounding).filter(|found| found.unique >= many)?;
         let apart = found.ticks.abs_diff(clocks.expected) / steps::usual(&self.tail).max(1) as u64;
         let most = match self.filling.as_ref()? {
-            Filling { is_current: true, .. } => (TAIL + LOOK_AHEAD) as u64,
-            Filling { at_end: Some(_), .. } => HASH_HISTORY as u64,
+            Filling {
+                is_current: true, ..
+            } => (TAIL + LOOK_AHEAD) as u64,
+            Filling {
+                at_end: Some(_), ..
+            } => HASH_HISTORY as u64,
             _ => u64::MAX,
         };
+
         let needed = apart.saturating_add((TAIL + LOOK_AHEAD) as u64).min(most);
         (self.hashes.len() as u64 >= needed).then_some(found)
     }
 
-    /// Applies the timestamp offset `delta` to the held-back live frames, and resumes live delivery once they continue
-    /// from the recorded frames.
+    /// Applies the timestamp offset `delta` to the held-back live frames, and resumes live delivery
+    /// once they continue from the recorded frames.
     fn meet(&mut self, delta: i64) {
-        let Some(mut filling) = self.filling.take() else { return };
-        let (shift, rounding) = (self.shift + delta, self.rounding as u64);
+        let Some(mut filling) = self.filling.take() else {
+            return;
+        };
+        let shift = self.shift + delta;
+        let rounding = self.rounding as u64;
         let place = |hash: u64, time: i64| {
-            self.waiting().position(|live| live.hash == hash && time.abs_diff(live.time + shift) <= rounding)
+            self.waiting()
+                .position(|live| live.hash == hash && time.abs_diff(live.time + shift) <= rounding)
         };
         let found = filling.ahead.iter().enumerate();
-        let found = found.filter_map(|(at, ahead)| Some((at, place(ahead.known.hash, ahead.known.time)?)));
+        let found =
+            found.filter_map(|(at, ahead)| Some((at, place(ahead.known.hash, ahead.known.time)?)));
         let meeting = found.min();
         let last_given = self.tail.iter().rev().enumerate();
-        let last_given = last_given.filter_map(|(behind, known)| Some((behind, place(known.hash, known.time)?))).min();
+        let last_given = last_given
+            .filter_map(|(behind, known)| Some((behind, place(known.hash, known.time)?)))
+            .min();
         let untouched = filling.frames == 0 && meeting.is_none_or(|(at, _)| at == 0);
-        let met_first = meeting.and_then(|(at, _)| filling.ahead.get(at)).is_some_and(|ahead| ahead.missing);
+        let met_first = meeting
+            .and_then(|(at, _)| filling.ahead.get(at))
+            .is_some_and(|ahead| ahead.missing);
         let before = meeting.map_or(filling.ahead.len(), |(at, _)| at);
+
         for located in filling.ahead.drain(..before) {
             filling.frames += 1;
             self.give_recorded(located);
         }
+
         filling.ahead.clear();
 
         let given = last_given.map_or(0, |(_, at)| at + 1);
@@ -183,31 +270,49 @@ impl<T> Splice<T> {
         let next = self.waiting().nth(given).map(|live| live.time + shift);
         let last = self.tail.back().map_or(0, |known| known.time);
         let level = before == 0 && last_given.is_some_and(|(behind, _)| behind == 0);
-        if meeting.is_none() && !level && next.is_none_or(|next| next <= last) && units == self.held.len() {
+        if meeting.is_none()
+            && !level
+            && next.is_none_or(|next| next <= last)
+            && units == self.held.len()
+        {
             // The live frames are behind the recording, so wait for them to catch up.
             filling.met = true;
-            (self.filling, self.shift) = (Some(filling), shift);
+            self.filling = Some(filling);
+            self.shift = shift;
             return;
         }
+
         let counted = filling.gap.and_then(|gap| gap.lost_packets).unwrap_or(0);
         let lost = untouched && counted > 0;
         let missing = match meeting {
             // The two frames are adjacent in the recording.
             Some((_, at)) if at == given => met_first || lost,
-            // If the recorded frames were placed by capture time only, the camera's own timestamps must also show that
-            // no frame is missing.
+            // If the recorded frames were placed by capture time only, the camera's own timestamps
+            // must also show that no frame is missing.
             Some(_) => next.is_some_and(|next| {
-                let is_proven = !(met_first && filling.by_clock) || steps::adjoins(&self.tail, next - delta);
+                let is_proven =
+                    !(met_first && filling.by_clock) || steps::adjoins(&self.tail, next - delta);
                 !(is_proven && steps::adjoins(&self.tail, next))
             }),
             None => false,
         };
+
         if let (true, Some(before)) = (missing, next) {
-            let lost_packets = filling.gap.and_then(|gap| gap.lost_packets).filter(|_| untouched);
+            let lost_packets = filling
+                .gap
+                .and_then(|gap| gap.lost_packets)
+                .filter(|_| untouched);
             self.report_gap(before, lost_packets, DiscontinuityKind::Lost);
         }
+
         let lost_packets = (!(missing && lost)).then_some(counted);
-        self.count_repaired(filling.gap.map(|gap| Discontinuity { lost_packets, ..gap }), filling.skipped);
+        self.count_repaired(
+            filling.gap.map(|gap| Discontinuity {
+                lost_packets,
+                ..gap
+            }),
+            filling.skipped,
+        );
         self.held.drain(..given);
         self.given_before += given as u64;
         self.shift = shift;
@@ -217,8 +322,8 @@ impl<T> Splice<T> {
 
     /// Updates the repair counters after a recording has filled `gap`.
     ///
-    /// `all` holds the losses among live frames that were dropped in favour of the recording. They also count as
-    /// repaired.
+    /// `all` holds the losses among live frames that were dropped in favour of the recording. They
+    /// also count as repaired.
     pub(super) fn count_repaired(&mut self, gap: Option<Discontinuity>, mut all: Undecided) {
         gap.into_iter().for_each(|gap| all.add(gap));
         self.repaired_packets += all.packets;
@@ -229,7 +334,8 @@ impl<T> Splice<T> {
     fn deliver_unmatched(&mut self) {
         while let Some(filling) = &self.filling
             && let Some(next) = filling.ahead.front()
-            && (filling.ahead.len() > LOOK_AHEAD || !self.held.iter().any(|held| held.holds(next.known.hash)))
+            && (filling.ahead.len() > LOOK_AHEAD
+                || !self.held.iter().any(|held| held.holds(next.known.hash)))
         {
             if next.missing && self.give_live_before(next.known) {
                 // Live frames after the next gap may match the recorded frames.
@@ -243,70 +349,129 @@ impl<T> Splice<T> {
         }
     }
 
-    /// Delivers the held-back live frames that precede the recorded frame `next`. Returns whether any were delivered.
+    /// Delivers the held-back live frames that precede the recorded frame `next`. Returns whether
+    /// any were delivered.
     ///
-    /// Such frames arrived between two outages while nothing was recorded, so no recorded frame will match them. Only
-    /// their timestamps can show that they precede `next`.
+    /// Such frames arrived between two outages while nothing was recorded, so no recorded frame
+    /// will match them. Only their timestamps can show that they precede `next`.
     fn give_live_before(&mut self, next: DeliveredFrame) -> bool {
-        let Some(filling) = &self.filling else { return false };
-        let (gap, frames) = (filling.gap, filling.frames);
+        let Some(filling) = &self.filling else {
+            return false;
+        };
+        let gap = filling.gap;
+        let frames = filling.frames;
         let mut times: Vec<i64> = self.waiting().map(|live| live.time + self.shift).collect();
-        let Some(before) = times.first().copied() else { return false };
+        let Some(before) = times.first().copied() else {
+            return false;
+        };
+
         times.sort_unstable();
         // After a restart, the camera's timestamps are known only modulo 2^32.
         let (after, wraps) = if filling.by_clock {
-            // Use the time at which each live frame was read, which is an upper bound on its capture time.
-            let live = self.waiting().map(|live| (live.time + self.shift, live.read));
+            // Use the time at which each live frame was read, which is an upper bound on its
+            // capture time.
+            let live = self
+                .waiting()
+                .map(|live| (live.time + self.shift, live.read));
             let recorded = std::iter::once((next.time, next.wall));
-            (i64::MIN, timestamp_offset(recorded, self.clock_rate) - timestamp_offset(live, self.clock_rate))
+            (
+                i64::MIN,
+                timestamp_offset(recorded, self.clock_rate)
+                    - timestamp_offset(live, self.clock_rate),
+            )
         } else if filling.restarted {
             let apart = times[times.len() / 2] - next.time;
-            (self.tail.back().map_or(i64::MAX, |last| last.time), i64::from(apart as i32) - apart)
+            (
+                self.tail.back().map_or(i64::MAX, |last| last.time),
+                i64::from(apart as i32) - apart,
+            )
         } else {
             (i64::MIN, 0)
         };
+
         // Some cameras occasionally timestamp a frame hours off.
-        let odd = times.iter().filter(|time| !(after..next.time).contains(&(*time + wraps))).count();
+        let odd = times
+            .iter()
+            .filter(|time| !(after..next.time).contains(&(*time + wraps)))
+            .count();
         let is_unproven = gap.is_some_and(|gap| gap.kind == DiscontinuityKind::UnprovenSwitch);
-        if is_unproven || odd > times.len() / OUTLIER_RATIO || self.waiting().any(|live| live.hash == next.hash) {
+        if is_unproven
+            || odd > times.len() / OUTLIER_RATIO
+            || self.waiting().any(|live| live.hash == next.hash)
+        {
             return false;
         }
+
         self.shift += wraps;
         let lost_packets = gap.and_then(|gap| gap.lost_packets).filter(|_| frames == 0);
         self.report_gap(before + wraps, lost_packets, DiscontinuityKind::Lost);
         if lost_packets.is_none() {
             self.count_repaired(gap, Undecided::default());
         }
+
         let gap = self.give_held();
-        self.filling.iter_mut().for_each(|filling| filling.gap = gap);
+        self.filling
+            .iter_mut()
+            .for_each(|filling| filling.gap = gap);
         true
     }
 
     fn give_recorded(&mut self, located: Located<T>) {
-        let Located { known, missing, wall, frame } = located;
+        let Located {
+            known,
+            missing,
+            wall,
+            frame,
+        } = located;
         if missing {
             self.report_gap(known.time, None, DiscontinuityKind::Lost);
         }
+
         self.replayed += 1;
         self.remember(known);
-        self.out.push_back(Out::Recorded { known, wall, decode_only: false, frame });
+        self.out.push_back(Out::Recorded {
+            known,
+            wall,
+            decode_only: false,
+            frame,
+        });
     }
 
     fn report_gap(&mut self, before: i64, lost_packets: Option<u64>, kind: DiscontinuityKind) {
         let after = self.tail.back().map(|last| last.time);
-        self.out.push_back(Out::Gap(Discontinuity { track: self.track, after, before, lost_packets, kind }));
+        self.out.push_back(Out::Gap(Discontinuity {
+            track: self.track,
+            after,
+            before,
+            lost_packets,
+            kind,
+        }));
     }
 
     /// Reports the gap and resumes live frames, because no recording can fill it.
     fn skip_gap(&mut self) {
-        let (Some(filling), Some(first)) = (&self.filling, self.waiting().next()) else { return };
-        let (gap, frames, restarted) = (filling.gap, filling.frames, filling.restarted);
+        let (Some(filling), Some(first)) = (&self.filling, self.waiting().next()) else {
+            return;
+        };
+        let gap = filling.gap;
+        let frames = filling.frames;
+        let restarted = filling.restarted;
         if restarted {
             self.shift = self.estimated_shift(first);
         }
-        let before = self.waiting().next().map_or(0, |first| first.time + self.shift);
-        let lost_packets = gap.and_then(|gap| gap.lost_packets).filter(|_| frames == 0 && !restarted);
-        self.report_gap(before, lost_packets, gap.map_or(DiscontinuityKind::Lost, |gap| gap.kind));
+
+        let before = self
+            .waiting()
+            .next()
+            .map_or(0, |first| first.time + self.shift);
+        let lost_packets = gap
+            .and_then(|gap| gap.lost_packets)
+            .filter(|_| frames == 0 && !restarted);
+        self.report_gap(
+            before,
+            lost_packets,
+            gap.map_or(DiscontinuityKind::Lost, |gap| gap.kind),
+        );
         self.release();
     }
 
@@ -327,19 +492,27 @@ impl<T> Splice<T> {
         }
     }
 
-    /// Estimates the timestamp offset of live frames after a worker restart, when only capture times relate them to the
-    /// checkpoint.
+    /// Estimates the timestamp offset of live frames after a worker restart, when only capture
+    /// times relate them to the checkpoint.
     ///
-    /// If the camera's RTP timestamps plausibly continued, they are used unchanged. The check allows the camera's clock
-    /// to be off by half of the elapsed time.
+    /// If the camera's RTP timestamps plausibly continued, they are used unchanged. The check
+    /// allows the camera's clock to be off by half of the elapsed time.
     fn estimated_shift(&self, first: &Live<T>) -> i64 {
-        let Some(last) = self.tail.back() else { return 0 };
+        let Some(last) = self.tail.back() else {
+            return 0;
+        };
         let passed = ticks(first.wall.saturating_sub(last.wall), self.clock_rate);
         let by_clock = last.time + passed.max(1);
+
         // Find the unwrapped RTP timestamp nearest to the clock-based estimate.
-        let wrapped = by_clock + i64::from(((first.time + self.shift) as u32).wrapping_sub(by_clock as u32) as i32);
+        let wrapped = by_clock
+            + i64::from(((first.time + self.shift) as u32).wrapping_sub(by_clock as u32) as i32);
         let tolerance = (5.0 * self.clock_rate) as i64 + passed / 2;
-        let time = if (wrapped - by_clock).abs() <= tolerance { wrapped } else { by_clock };
+        let time = if (wrapped - by_clock).abs() <= tolerance {
+            wrapped
+        } else {
+            by_clock
+        };
         time.max(last.time + 1) - first.time
     }
 }

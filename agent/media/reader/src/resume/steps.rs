@@ -1,5 +1,5 @@
-//! Detects frames that are missing from a continuous recording. Such frames never reached the recording node, so only
-//! the spacing of timestamps reveals them.
+//! Detects frames that are missing from a continuous recording. Such frames never reached the
+//! recording node, so only the spacing of timestamps reveals them.
 
 use std::collections::VecDeque;
 
@@ -10,8 +10,8 @@ use super::DeliveredFrame;
 pub(super) struct Steps {
     last: Option<i64>,
     before: i64,
-    /// `step` is the interval that ends at the newest frame. `before` is the previous interval, and `after` is the
-    /// newest frame's duration.
+    /// `step` is the interval that ends at the newest frame. `before` is the previous interval, and
+    /// `after` is the newest frame's duration.
     step: i64,
     after: i64,
 }
@@ -27,13 +27,15 @@ impl Steps {
 
     /// Returns whether frames are missing before the newest frame.
     ///
-    /// A lost frame doubles the frame interval. The threshold must be above 1.65 intervals, because MediaMTX produces
-    /// that spacing without any loss at the start of a recording with B-frames.
+    /// A lost frame doubles the frame interval. The threshold must be above 1.65 intervals, because
+    /// MediaMTX produces that spacing without any loss at the start of a recording with B-frames.
     pub(super) fn show_hole(&self, tail: &VecDeque<DeliveredFrame>) -> bool {
         let [before, step, after] = [self.before, self.step, self.after].map(|step| step as f64);
         // Use the 80th percentile, to allow for cameras with uneven frame intervals.
         let distances = distances(tail);
-        let usual = distances.get(distances.len() * 4 / 5).map_or(after, |usual| *usual as f64);
+        let usual = distances
+            .get(distances.len() * 4 / 5)
+            .map_or(after, |usual| *usual as f64);
         // A change of frame rate produces several similar intervals in a row, unlike a loss.
         let alike = |other: f64| (other / step - 1.0).abs() < 0.25;
         step > 1.75 * usual && !alike(before) && !alike(after)

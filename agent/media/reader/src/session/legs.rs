@@ -15,18 +15,18 @@ use crate::running::Running;
 use crate::target::Target;
 use crate::{Error, StreamConfig};
 
-/// A leg counts as dead only after it has sent nothing for this many frame intervals. This matters for slow cameras,
-/// such as those that send three frames per minute.
+/// A leg counts as dead only after it has sent nothing for this many frame intervals. This matters
+/// for slow cameras, such as those that send three frames per minute.
 const SILENT_INTERVALS: u32 = 3;
-/// Opening the stream fails after this many consecutive authentication failures. A single failure is retried, because a
-/// server may not have received new credentials yet.
+/// Opening the stream fails after this many consecutive authentication failures. A single failure
+/// is retried, because a server may not have received new credentials yet.
 const REFUSALS: u32 = 2;
-/// The maximum time for which a leg may send no data before it counts as dead. The timeout is derived from frame
-/// timestamps, which can have any value, so it needs a limit.
+/// The maximum time for which a leg may send no data before it counts as dead. The timeout is
+/// derived from frame timestamps, which can have any value, so it needs a limit.
 const MAX_SILENCE: Duration = Duration::from_secs(120);
 
-/// If a tick is this late, this process got no CPU time. A lack of packets during that time does not mean that the legs
-/// have failed.
+/// If a tick is this late, this process got no CPU time. A lack of packets during that time does
+/// not mean that the legs have failed.
 const MAX_TICK_DELAY: Duration = Duration::from_millis(500);
 
 /// The maximum number of packets of one frame that are read before other events are handled.
@@ -39,11 +39,17 @@ impl Session {
         if let (Some(assembly), Some(_)) = (&mut self.assembly, self.leg_changes.current()) {
             assembly.begin_measuring_pause(now);
         }
+
         let wanted = self.described.clone().filter(|_| self.ready.is_none());
-        let (settings, id, to) = (self.settings.clone(), leg.clone(), target.clone());
+        let settings = self.settings.clone();
+        let id = leg.clone();
+        let to = target.clone();
         let opener = self.opening.spawn(async move {
             let result = Leg::open(&settings, &to, &id, wanted.as_ref()).await;
-            (id, result.map(|(leg, described)| (Box::new(leg), described)))
+            (
+                id,
+                result.map(|(leg, described)| (Box::new(leg), described)),
+            )
         });
         self.openers.insert(leg, (target, opener));
     }
@@ -51,7 +57,8 @@ impl Session {
     pub(super) fn close(&mut self, id: &LegId) {
         let now = self.now();
         if let Some(assembly) = &mut self.assembly {
-            // If opening the leg timed out, the server may have been waiting for the camera, so the camera may be off.
+            // If opening the leg timed out, the server may have been waiting for the camera, so the
+            // camera may be off.
             assembly.record_failed_attempt(now, true);
         }
         if let Some((_, opener)) = self.openers.remove(id) {
@@ -61,6 +68,7 @@ impl Session {
             let leg = self.remove(index);
             self.closing.spawn(leg.close());
         }
+
         while self.closing.try_join_next().is_some() {}
     }
 
@@ -74,7 +82,9 @@ impl Session {
     }
 
     pub(super) fn opened(&mut self, id: LegId, result: Result<(Box<Leg>, Described), LegError>) {
-        let Some((target, _)) = self.openers.remove(&id) else { return };
+        let Some((target, _)) = self.openers.remove(&id) else {
+            return;
+        };
         let (leg, described) = match result {
             Ok(opened) => opened,
             Err(error) => {
@@ -84,18 +94,29 @@ impl Session {
                     assembly.record_failed_attempt(now, error.may_be_off());
                 }
                 if self.ready.is_some() && !std::mem::replace(&mut self.warned, true) {
-                    let (stream, why) = (&self.settings.stream, error.to_string());
+                    let stream = &self.settings.stream;
+                    let why = error.to_string();
                     tracing::warn!(%stream, %target, why, "cannot open the stream yet; retrying");
                 }
-                self.refusals = if error.is_refusal() { self.refusals + 1 } else { 0 };
+
+                self.refusals = if error.is_refusal() {
+                    self.refusals + 1
+                } else {
+                    0
+                };
                 if self.ready.is_some() && self.refusals >= REFUSALS {
-                    self.fatal = Some(Error::NotOpened { after: now, why: error.to_string() });
+                    self.fatal = Some(Error::NotOpened {
+                        after: now,
+                        why: error.to_string(),
+                    });
                 }
                 if let (LegError::OtherTracks(what), None) = (&error, self.leg_changes.current()) {
                     self.fatal = Some(Error::TracksChanged(what.clone()));
                 }
+
                 return match error {
-                    // Nodes may serve TLS on a different port than they advertise, or only through the load balancer.
+                    // Nodes may serve TLS on a different port than they advertise, or only through
+                    // the load balancer.
                     LegError::Unreachable { .. } | LegError::Tls { .. } => {
                         self.apply(Input::Unreachable(&id, error.to_string()));
                     }
@@ -103,6 +124,7 @@ impl Session {
                 };
             }
         };
+
         let now = self.now();
         self.stalls.leg_opened(&target);
         if self.ready.is_some() {
@@ -110,20 +132,40 @@ impl Session {
             self.assembly = None;
             self.described = Some(described.clone());
         }
-        let StreamConfig { rtp_packets, transparent, .. } = self.settings.given;
+
+        let StreamConfig {
+            rtp_packets,
+            transparent,
+            ..
+        } = self.settings.given;
         let recordings = self.settings.recordings;
-        let ledger = self.resuming.as_ref().map(|resuming| Arc::clone(&resuming.ledger));
-        let tail = self.resuming.as_ref().map(|resuming| resuming.tail.clone()).unwrap_or_default();
+        let ledger = self
+            .resuming
+            .as_ref()
+            .map(|resuming| Arc::clone(&resuming.ledger));
+        let tail = self
+            .resuming
+            .as_ref()
+            .map(|resuming| resuming.tail.clone())
+            .unwrap_or_default();
         let assembly = self.assembly.get_or_insert_with(|| {
-            let mut new = Assembly::new(self.started, described.tracks.clone(), rtp_packets, recordings, ledger);
+            let mut new = Assembly::new(
+                self.started,
+                described.tracks.clone(),
+                rtp_packets,
+                recordings,
+                ledger,
+            );
             if transparent {
                 new.make_transparent();
             }
             if !tail.is_empty() {
                 new.resume(tail);
             }
+
             new
         });
+
         let key = assembly.open_leg(now, &described.tracks);
         self.legs.push(Running {
             id: id.clone(),
@@ -150,28 +192,39 @@ impl Session {
     /// Handles `item` and any further packets of the same frame that have already arrived.
     pub(super) fn packets(&mut self, index: usize, mut item: Option<Result<LegItem, LegError>>) {
         for _ in 1..MAX_PACKET_BATCH {
-            let frame_continues = matches!(&item, Some(Ok(LegItem::Rtp { packet, .. })) if !packet.marker);
+            let frame_continues =
+                matches!(&item, Some(Ok(LegItem::Rtp { packet, .. })) if !packet.marker);
             self.packet(index, item);
             if !frame_continues || !self.may_read() {
                 return;
             }
-            match self.legs[index].leg.poll_item(&mut Context::from_waker(Waker::noop())) {
+
+            match self.legs[index]
+                .leg
+                .poll_item(&mut Context::from_waker(Waker::noop()))
+            {
                 Poll::Ready(next) => item = next,
                 Poll::Pending => return,
             }
         }
+
         self.packet(index, item);
     }
 
     fn packet(&mut self, index: usize, item: Option<Result<LegItem, LegError>>) {
         let now = self.now();
-        let Some(running) = self.legs.get_mut(index) else { return };
+        let Some(running) = self.legs.get_mut(index) else {
+            return;
+        };
+
         let item = match item {
             Some(Ok(item)) => item,
             Some(Err(error)) => return self.lost(index, error.to_string()),
             None => return self.lost(index, "the server ended the session".to_owned()),
         };
-        // Sender reports also show that the leg is alive. The server sends them even while the camera is idle.
+
+        // Sender reports also show that the leg is alive. The server sends them even while the
+        // camera is idle.
         running.last_seen = now;
         let is_media = matches!(item, LegItem::Rtp { .. });
         if is_media {
@@ -194,9 +247,12 @@ impl Session {
         let id = self.legs[index].id.clone();
         tracing::info!(leg = %id, why, "a leg has ended");
         let now = self.now();
-        if let (Some(assembly), true) = (&mut self.assembly, self.leg_changes.current() == Some(&id)) {
+        if let (Some(assembly), true) =
+            (&mut self.assembly, self.leg_changes.current() == Some(&id))
+        {
             assembly.begin_measuring_pause(now);
         }
+
         drop(self.remove(index));
         self.apply(Input::Ended(&id, why));
         if let (None, Some(assembly)) = (self.leg_changes.current(), &mut self.assembly) {
@@ -210,7 +266,9 @@ impl Session {
         let is_read = self.may_read();
         if !is_read {
             // Reading is paused, so a lack of packets does not mean that a leg is dead.
-            self.legs.iter_mut().for_each(|running| running.last_seen = now);
+            self.legs
+                .iter_mut()
+                .for_each(|running| running.last_seen = now);
             self.outage.record_packet(now);
         }
         if let Some(assembly) = &mut self.assembly {
@@ -219,26 +277,44 @@ impl Session {
             }
             assembly.tick(now);
         }
-        let interval = self.assembly.as_ref().map_or(Duration::ZERO, Assembly::interval);
+
+        let interval = self
+            .assembly
+            .as_ref()
+            .map_or(Duration::ZERO, Assembly::interval);
         let longest_pause = (interval * SILENT_INTERVALS).min(MAX_SILENCE);
         self.leg_changes.set_longest_pause(longest_pause);
+
         let limit = self.settings.given.silence_timeout.max(longest_pause);
         // The frame interval is unknown before the second frame.
-        self.longest_pause = if interval.is_zero() { limit } else { longest_pause };
-        while let Some(index) =
-            self.legs.iter().position(|leg| leg.flowing && now.saturating_sub(leg.last_seen) >= limit)
+        self.longest_pause = if interval.is_zero() {
+            limit
+        } else {
+            longest_pause
+        };
+
+        while let Some(index) = self
+            .legs
+            .iter()
+            .position(|leg| leg.flowing && now.saturating_sub(leg.last_seen) >= limit)
         {
             self.lost(index, format!("no data received for {limit:?}"));
         }
+
         if self.settings.given.transparent {
             self.frame_interval = interval.min(MAX_SILENCE);
             self.check_stalls(now, is_read && since < MAX_TICK_DELAY);
         }
         self.apply(Input::Tick);
-        // While a recording is catching up, it delivers frames as fast as the application reads them. A full queue then
-        // does not mean that the application is too slow.
-        let excused =
-            self.assembly.as_ref().is_some_and(|assembly| assembly.splice.wants_recording()) && self.replay.gains();
-        self.unread.update(now, super::waiting_in(&self.to_app), excused);
+
+        // While a recording is catching up, it delivers frames as fast as the application reads
+        // them. A full queue then does not mean that the application is too slow.
+        let excused = self
+            .assembly
+            .as_ref()
+            .is_some_and(|assembly| assembly.splice.wants_recording())
+            && self.replay.gains();
+        self.unread
+            .update(now, super::waiting_in(&self.to_app), excused);
     }
 }

@@ -1,4 +1,5 @@
-//! The part of the session that reports moves to the fleet, logs outages and publishes the stream's status.
+//! The part of the session that reports moves to the fleet, logs outages and publishes the stream's
+//! status.
 
 use std::time::Duration;
 
@@ -11,16 +12,18 @@ use crate::clock::millis;
 use crate::leg_change::{Action, State};
 use crate::outage::OutageEvent;
 
-/// How long a report waits for the first frame after a handover, so that it includes that frame's delay.
+/// How long a report waits for the first frame after a handover, so that it includes that frame's
+/// delay.
 const FRAME_AFTER_MOVE: Duration = Duration::from_secs(1);
 
-/// How long a report waits for the first frame after the camera reconnects. Keyframes can be this far apart.
+/// How long a report waits for the first frame after the camera reconnects. Keyframes can be this
+/// far apart.
 const FRAME_AFTER_RETURN: Duration = Duration::from_secs(20);
 
 /// A completed handover that is waiting for its first frame before it is reported.
 pub(super) struct Moved {
-    /// How the handover happened. [`Action::Moved`] and [`Action::Returned`] are caused by a drain, which expects a
-    /// report. [`Action::Replaced`] follows a lost leg.
+    /// How the handover happened. [`Action::Moved`] and [`Action::Returned`] are caused by a drain,
+    /// which expects a report. [`Action::Replaced`] follows a lost leg.
     how: Action,
     at: Duration,
     frames: u64,
@@ -28,32 +31,54 @@ pub(super) struct Moved {
 
 impl Session {
     pub(super) fn has_moved(&mut self, how: Action) {
-        // Replacing a lost leg must not overwrite a pending report, because a drain is waiting for that report.
+        // Replacing a lost leg must not overwrite a pending report, because a drain is waiting for
+        // that report.
         if how != Action::Replaced || self.moved.is_none() {
-            let frames = self.assembly.as_ref().map_or(0, |assembly| assembly.watched_frames);
-            self.moved = Some(Moved { how, at: self.now(), frames });
+            let frames = self
+                .assembly
+                .as_ref()
+                .map_or(0, |assembly| assembly.watched_frames);
+            self.moved = Some(Moved {
+                how,
+                at: self.now(),
+                frames,
+            });
         }
     }
 
     pub(super) fn report_move(&mut self, now: Duration) {
-        let frames = self.assembly.as_ref().map_or(0, |assembly| assembly.watched_frames);
-        let filling = self.assembly.as_ref().is_some_and(|assembly| assembly.splice.is_filling());
+        let frames = self
+            .assembly
+            .as_ref()
+            .map_or(0, |assembly| assembly.watched_frames);
+        let filling = self
+            .assembly
+            .as_ref()
+            .is_some_and(|assembly| assembly.splice.is_filling());
         let done = |moved: &mut Moved| {
             let (longest, filling) = match moved.how {
                 Action::Moved { .. } => (FRAME_AFTER_MOVE, false),
-                // The camera resumes at a keyframe, and a recording may still supply the frames before that keyframe.
-                // Delay the report until the recording has been read.
+                // The camera resumes at a keyframe, and a recording may still supply the frames
+                // before that keyframe. Delay the report until the recording has been read.
                 Action::Returned { .. } => (FRAME_AFTER_RETURN, filling),
                 _ => (Duration::MAX, filling),
             };
             (frames > moved.frames && !filling) || now.saturating_sub(moved.at) >= longest
         };
-        let Some(Moved { how, .. }) = self.moved.take_if(done) else { return };
-        let Some(assembly) = &mut self.assembly else { return };
+
+        let Some(Moved { how, .. }) = self.moved.take_if(done) else {
+            return;
+        };
+        let Some(assembly) = &mut self.assembly else {
+            return;
+        };
+
         let (missing, interval) = assembly.missing();
         assembly.count_missed();
-        let (pause, counters) = (assembly.extra_pause(), assembly.counters());
+        let pause = assembly.extra_pause();
+        let counters = assembly.counters();
         self.last_pause = Some(pause);
+
         let worker = self.settings.worker.clone();
         self.report(match how {
             Action::Moved { drain, leg, new_leg, to } => {
@@ -70,13 +95,16 @@ impl Session {
         });
     }
 
-    /// Logs the start and end of an outage. Both use the same level, so that no log filter shows only one.
+    /// Logs the start and end of an outage. Both use the same level, so that no log filter shows
+    /// only one.
     fn log_outage(&mut self, now: Duration) {
         let stream = &self.settings.stream;
         match self.outage.poll(now, self.away_since, self.longest_pause) {
             Some(OutageEvent::Begins) => {
                 let silent = || "the connection is sending no data".to_owned();
-                let why = self.away_since.map_or_else(silent, |_| self.leg_changes.last_errors());
+                let why = self
+                    .away_since
+                    .map_or_else(silent, |_| self.leg_changes.last_errors());
                 tracing::warn!(%stream, why, "frames have stopped arriving; trying to recover");
             }
             Some(OutageEvent::Ends { away }) => {
@@ -96,14 +124,23 @@ impl Session {
     pub(super) fn publish(&mut self, now: Duration) {
         let state = self.leg_changes.state();
         let delivers = matches!(state, State::Live | State::Moving);
-        self.away_since = if delivers { None } else { self.away_since.or(Some(now)) };
+        self.away_since = if delivers {
+            None
+        } else {
+            self.away_since.or(Some(now))
+        };
         if state != State::Opening {
             self.log_outage(now);
         }
-        let counters = self.assembly.as_ref().map_or_else(|| self.status.borrow().counters, Assembly::counters);
+
+        let counters = self
+            .assembly
+            .as_ref()
+            .map_or_else(|| self.status.borrow().counters, Assembly::counters);
         let replay = self.replay.status(self.assembly.as_ref());
         let last_pause = self.last_pause;
-        let (leg, legs) = (self.leg_changes.current(), self.leg_changes.legs());
+        let leg = self.leg_changes.current();
+        let legs = self.leg_changes.legs();
         self.status.send_if_modified(|old| {
             if old.state == state
                 && old.counters == counters
@@ -114,7 +151,15 @@ impl Session {
             {
                 return false;
             }
-            *old = Status { state, leg: leg.cloned(), legs, counters, replay, last_pause };
+
+            *old = Status {
+                state,
+                leg: leg.cloned(),
+                legs,
+                counters,
+                replay,
+                last_pause,
+            };
             true
         });
     }

@@ -26,19 +26,69 @@ pub(crate) struct Quirks {
     pub b_frames: bool,
 }
 
-pub(crate) const PLAIN: Quirks =
-    Quirks { sent: 25.0, stamped: 25.0, burst: Duration::ZERO, odd_every: None, loops: usize::MAX, b_frames: false };
+pub(crate) const PLAIN: Quirks = Quirks {
+    sent: 25.0,
+    stamped: 25.0,
+    burst: Duration::ZERO,
+    odd_every: None,
+    loops: usize::MAX,
+    b_frames: false,
+};
 
 /// One camera for each known quirk.
 pub(crate) const ALL: [(&str, Quirks); 8] = [
     ("plain", PLAIN),
-    ("16 % slow", Quirks { sent: 21.0, ..PLAIN }),
-    ("25 % fast", Quirks { sent: 31.25, ..PLAIN }),
-    ("bursts", Quirks { burst: Duration::from_secs(5), ..PLAIN }),
-    ("odd stamps", Quirks { odd_every: Some(50), ..PLAIN }),
-    ("a still scene", Quirks { loops: 2 * GOP, ..PLAIN }),
-    ("B-frames", Quirks { b_frames: true, ..PLAIN }),
-    ("all quirks combined", Quirks { sent: 21.0, odd_every: Some(50), b_frames: true, ..PLAIN }),
+    (
+        "16 % slow",
+        Quirks {
+            sent: 21.0,
+            ..PLAIN
+        },
+    ),
+    (
+        "25 % fast",
+        Quirks {
+            sent: 31.25,
+            ..PLAIN
+        },
+    ),
+    (
+        "bursts",
+        Quirks {
+            burst: Duration::from_secs(5),
+            ..PLAIN
+        },
+    ),
+    (
+        "odd stamps",
+        Quirks {
+            odd_every: Some(50),
+            ..PLAIN
+        },
+    ),
+    (
+        "a still scene",
+        Quirks {
+            loops: 2 * GOP,
+            ..PLAIN
+        },
+    ),
+    (
+        "B-frames",
+        Quirks {
+            b_frames: true,
+            ..PLAIN
+        },
+    ),
+    (
+        "all quirks combined",
+        Quirks {
+            sent: 21.0,
+            odd_every: Some(50),
+            b_frames: true,
+            ..PLAIN
+        },
+    ),
 ];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,7 +104,10 @@ pub(crate) struct Shot {
 
 impl Shot {
     pub(crate) const fn mark(&self) -> FrameSignature {
-        FrameSignature { hash: self.hash, time: self.time }
+        FrameSignature {
+            hash: self.hash,
+            time: self.time,
+        }
     }
 }
 
@@ -66,6 +119,7 @@ impl Quirks {
             0 => due,
             burst => Duration::from_millis(((due.as_millis() / burst + 1) * burst) as u64),
         };
+
         // In each group of three, the frame displayed last is sent first: I P b b P b b.
         let shown = match (self.b_frames, number % GOP) {
             (false, _) | (true, 0) => number,
@@ -73,9 +127,19 @@ impl Quirks {
             (true, at) if at % 3 != 1 => number - 1,
             _ => number,
         };
-        let odd = self.odd_every.is_some_and(|every| number % every == every - 1);
-        let time = (shown as f64 / self.stamped * RATE as f64).round() as i64 + if odd { 3 * 3600 * RATE } else { 0 };
-        Shot { number, hash: Random::new(content as u64).next(), time, keyframe: number.is_multiple_of(GOP), sent }
+        let odd = self
+            .odd_every
+            .is_some_and(|every| number % every == every - 1);
+        let time = (shown as f64 / self.stamped * RATE as f64).round() as i64
+            + if odd { 3 * 3600 * RATE } else { 0 };
+
+        Shot {
+            number,
+            hash: Random::new(content as u64).next(),
+            time,
+            keyframe: number.is_multiple_of(GOP),
+            sent,
+        }
     }
 
     pub(crate) fn shots(&self, range: std::ops::Range<usize>) -> Vec<Shot> {

@@ -1,4 +1,5 @@
-//! Property tests for the leg state machine. They check its invariants under arbitrary sequences of inputs.
+//! Property tests for the leg state machine. They check its invariants under arbitrary sequences of
+//! inputs.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -58,11 +59,24 @@ impl World {
     fn new() -> Self {
         let last = AtomicU64::new(0);
         let new_id = Box::new(move || id(&format!("leg-{}", last.fetch_add(1, Ordering::Relaxed))));
-        let limits =
-            Limits { via: Via::Direct, leg_timeout: Duration::from_secs(10), cover_timeout: Duration::from_secs(20) };
+        let limits = Limits {
+            via: Via::Direct,
+            leg_timeout: Duration::from_secs(10),
+            cover_timeout: Duration::from_secs(20),
+        };
         let machine = LegChange::new(Duration::ZERO, limits, new_id);
-        let (alive, ever) = (BTreeSet::new(), BTreeSet::new());
-        let mut world = Self { machine, now: Duration::ZERO, alive, ever, begun: 0, done: 0, drains: 0 };
+        let alive = BTreeSet::new();
+        let ever = BTreeSet::new();
+        let mut world = Self {
+            machine,
+            now: Duration::ZERO,
+            alive,
+            ever,
+            begun: 0,
+            done: 0,
+            drains: 0,
+        };
+
         world.settle(None);
         world
     }
@@ -76,27 +90,41 @@ impl World {
     }
 
     fn happens(&mut self, what: &Happening) {
-        let (current, attempt) = (self.machine.current.clone(), self.attempt());
+        let current = self.machine.current.clone();
+        let attempt = self.attempt();
         let delivering = current.clone();
-        let covered = matches!(what, Happening::Covered).then(|| attempt.clone()).flatten();
+        let covered = matches!(what, Happening::Covered)
+            .then(|| attempt.clone())
+            .flatten();
         match (what, current, attempt) {
             (Happening::Order(candidates), Some(leg), _) => self.order(&leg, *candidates),
             (Happening::OrderAhead, _, Some(leg)) => self.order(&leg, 1),
             (Happening::CancelLast, _, _) => {
                 let drain = id(&format!("d{}", self.drains));
-                self.event(EventKind::DrainCancelled { drain, why: String::new() });
+                self.event(EventKind::DrainCancelled {
+                    drain,
+                    why: String::new(),
+                });
             }
             (Happening::Opened, _, Some(leg)) => self.machine.apply(self.now, Input::Opened(&leg)),
-            (Happening::Refused, _, Some(leg)) => self.machine.apply(self.now, Input::Refused(&leg, "no".into())),
-            (Happening::Packets, _, Some(leg)) => self.machine.apply(self.now, Input::Packets(&leg)),
-            (Happening::Covered, _, Some(leg)) => self.machine.apply(self.now, Input::Covered(&leg)),
+            (Happening::Refused, _, Some(leg)) => self
+                .machine
+                .apply(self.now, Input::Refused(&leg, "no".into())),
+            (Happening::Packets, _, Some(leg)) => {
+                self.machine.apply(self.now, Input::Packets(&leg))
+            }
+            (Happening::Covered, _, Some(leg)) => {
+                self.machine.apply(self.now, Input::Covered(&leg))
+            }
             (Happening::Ended, _, Some(leg)) => {
                 self.alive.remove(&leg);
-                self.machine.apply(self.now, Input::Ended(&leg, "gone".into()));
+                self.machine
+                    .apply(self.now, Input::Ended(&leg, "gone".into()));
             }
             (Happening::CurrentEnded, Some(leg), _) => {
                 self.alive.remove(&leg);
-                self.machine.apply(self.now, Input::Ended(&leg, "gone".into()));
+                self.machine
+                    .apply(self.now, Input::Ended(&leg, "gone".into()));
             }
             (Happening::Time(ms), _, _) => {
                 self.now += Duration::from_millis(u64::from(*ms));
@@ -104,12 +132,17 @@ impl World {
             }
             _ => return,
         }
+
         self.settle(delivering.filter(|_| covered.is_none()));
     }
 
     fn order(&mut self, leg: &LegId, candidates: u8) {
         self.drains += 1;
-        let candidate = |n| Candidate { node: id(&format!("n{n}")), rtsp: "x:1".into(), warm: n % 2 == 0 };
+        let candidate = |n| Candidate {
+            node: id(&format!("n{n}")),
+            rtsp: "x:1".into(),
+            warm: n % 2 == 0,
+        };
         let candidates = (0..candidates).map(candidate).collect();
         let legs = vec![LegNotice {
             leg: leg.clone(),
@@ -118,18 +151,30 @@ impl World {
             candidates,
             reason: MoveReason::NodeLeaves,
         }];
+
         let drain = id(&format!("d{}", self.drains));
-        self.event(EventKind::DrainMove(MoveCommand { drain, node: id("a"), legs }));
+        self.event(EventKind::DrainMove(MoveCommand {
+            drain,
+            node: id("a"),
+            legs,
+        }));
     }
 
     fn event(&mut self, what: EventKind) {
         static LAST: AtomicU64 = AtomicU64::new(0);
         let id = EventId::new(format!("e{}", LAST.fetch_add(1, Ordering::Relaxed))).expect("valid");
-        let event = FleetEvent { schema: SCHEMA, id, at: UnixMillis(0), node: self::id("a"), what };
+        let event = FleetEvent {
+            schema: SCHEMA,
+            id,
+            at: UnixMillis(0),
+            node: self::id("a"),
+            what,
+        };
         self.machine.apply(self.now, Input::Event(&event));
     }
 
-    /// Performs the pending actions and checks the invariants. `keep` is a delivering leg that must not be closed.
+    /// Performs the pending actions and checks the invariants. `keep` is a delivering leg that must
+    /// not be closed.
     fn settle(&mut self, keep: Option<LegId>) {
         for action in self.machine.actions() {
             match action {
@@ -137,20 +182,36 @@ impl World {
                     assert!(self.ever.insert(leg.clone()), "{leg} is used again");
                     self.alive.insert(leg);
                     let attempt = self.machine.attempt.as_ref();
-                    self.begun += u32::from(attempt.is_some_and(|a| a.command.is_some() && a.errors.is_empty()));
+                    self.begun += u32::from(
+                        attempt.is_some_and(|a| a.command.is_some() && a.errors.is_empty()),
+                    );
                 }
                 Action::Close { leg } => {
-                    assert_ne!(Some(&leg), keep.as_ref(), "the leg that delivers was closed");
+                    assert_ne!(
+                        Some(&leg),
+                        keep.as_ref(),
+                        "the leg that delivers was closed"
+                    );
                     self.alive.remove(&leg);
                 }
                 Action::Moved { .. } | Action::Failed { .. } => self.done += 1,
                 Action::Acknowledge { .. } | Action::Returned { .. } | Action::Replaced => {}
             }
         }
-        let (current, attempt) = (self.machine.current.clone(), self.attempt());
-        assert!(self.machine.current.is_some() || self.machine.attempt.is_some(), "nothing delivers, nothing is tried");
+
+        let current = self.machine.current.clone();
+        let attempt = self.attempt();
+        assert!(
+            self.machine.current.is_some() || self.machine.attempt.is_some(),
+            "nothing delivers, nothing is tried"
+        );
+
         let wanted: BTreeSet<LegId> = current.into_iter().chain(attempt).collect();
-        assert!(self.alive.is_subset(&wanted), "{:?} are open, {wanted:?} wanted", self.alive);
+        assert!(
+            self.alive.is_subset(&wanted),
+            "{:?} are open, {wanted:?} wanted",
+            self.alive
+        );
         assert!(self.machine.commands.len() <= self.drains as usize);
     }
 }

@@ -1,5 +1,5 @@
-//! The fuzzing entry point for the TLS record layer. A fuzzer cannot forge an authentication tag, so its input is
-//! encrypted first.
+//! The fuzzing entry point for the TLS record layer. A fuzzer cannot forge an authentication tag,
+//! so its input is encrypted first.
 
 use std::io::{self, IoSlice};
 
@@ -13,8 +13,9 @@ use crate::fuzzing::socket;
 
 /// Reads records from a node, with a handover after each read.
 ///
-/// Each record of the input is a content type, a length byte and the content. The type 255 makes the node update its
-/// key. From the first incomplete record onwards, the input is received without being encrypted.
+/// Each record of the input is a content type, a length byte and the content. The type 255 makes
+/// the node update its key. From the first incomplete record onwards, the input is received without
+/// being encrypted.
 pub fn tls(bytes: &[u8]) {
     _ = receive(bytes).now_or_never();
 }
@@ -41,7 +42,11 @@ async fn receive(mut bytes: &[u8]) -> io::Result<()> {
 }
 
 fn connection(incoming: &[u8]) -> io::Result<RecordLayer<Socket>> {
-    let direction = Direction { suite: Suite::Aes128Gcm, secret: Secret(vec![1; 32]), sequence: 0 };
+    let direction = Direction {
+        suite: Suite::Aes128Gcm,
+        secret: Secret(vec![1; 32]),
+        sequence: 0,
+    };
     let snapshot = TlsSnapshot {
         send: direction.clone(),
         receive: direction,
@@ -50,5 +55,6 @@ fn connection(incoming: &[u8]) -> io::Result<RecordLayer<Socket>> {
         unsent: Vec::new(),
         flags: Flags::default(),
     };
+
     RecordLayer::new(socket(incoming), snapshot)
 }

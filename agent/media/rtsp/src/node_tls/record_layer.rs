@@ -1,7 +1,9 @@
-//! The TLS 1.3 record layer (RFC 8446, section 5) for a connection that rustls has established and verified. Its whole
-//! state can be serialized. It supports application data, key updates and alerts, and ignores session tickets.
+//! The TLS 1.3 record layer (RFC 8446, section 5) for a connection that rustls has established and
+//! verified. Its whole state can be serialized. It supports application data, key updates and
+//! alerts, and ignores session tickets.
 //!
-//! A protocol error ends the connection permanently. Otherwise a caller that read again would skip the damaged record.
+//! A protocol error ends the connection permanently. Otherwise a caller that read again would skip
+//! the damaged record.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -38,13 +40,15 @@ const RECORD_OVERFLOW: u8 = 22;
 const INTERNAL_ERROR: u8 = 80;
 const USER_CANCELED: u8 = 90;
 
-/// The number of TLS records after which the key is updated. AES-GCM may protect at most 2^24.5 records with one key
-/// (RFC 8446, section 5.5).
+/// The number of TLS records after which the key is updated. AES-GCM may protect at most 2^24.5
+/// records with one key (RFC 8446, section 5.5).
 pub(super) const MAX_RECORDS_PER_KEY: u64 = 1 << 23;
 
-/// Everything that another process needs, besides the socket, to continue a TLS connection. It contains secrets.
+/// Everything that another process needs, besides the socket, to continue a TLS connection. It
+/// contains secrets.
 ///
-/// Only one holder of this state may ever write to the connection. Two would encrypt different records with one nonce.
+/// Only one holder of this state may ever write to the connection. Two would encrypt different
+/// records with one nonce.
 #[derive(Serialize, Deserialize)]
 pub struct TlsSnapshot {
     pub(super) send: Direction,
@@ -63,8 +67,8 @@ pub struct TlsSnapshot {
 pub(super) struct Flags {
     pub is_read_closed: bool,
     pub is_write_closed: bool,
-    /// Whether the node has asked for a TLS key update that has not been sent yet. One update before the next data
-    /// answers any number of requests.
+    /// Whether the node has asked for a TLS key update that has not been sent yet. One update
+    /// before the next data answers any number of requests.
     pub owes_key_update: bool,
 }
 
@@ -97,17 +101,24 @@ pub(crate) struct RecordLayer<T = TcpStream> {
 
 impl std::fmt::Debug for RecordLayer {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("RecordLayer").field("tcp", &self.tcp).finish_non_exhaustive()
+        f.debug_struct("RecordLayer")
+            .field("tcp", &self.tcp)
+            .finish_non_exhaustive()
     }
 }
 
-/// Returns the length of the record at the start of `bytes`, including its header, if the record is complete.
+/// Returns the length of the record at the start of `bytes`, including its header, if the record is
+/// complete.
 pub(super) fn record_length(bytes: &[u8]) -> Option<usize> {
-    announced_length(bytes).map(|length| HEADER_BYTES + length).filter(|length| *length <= bytes.len())
+    announced_length(bytes)
+        .map(|length| HEADER_BYTES + length)
+        .filter(|length| *length <= bytes.len())
 }
 
 fn announced_length(bytes: &[u8]) -> Option<usize> {
-    let [_, _, _, high, low, ..] = bytes else { return None };
+    let [_, _, _, high, low, ..] = bytes else {
+        return None;
+    };
     Some(usize::from(u16::from_be_bytes([*high, *low])))
 }
 
@@ -138,20 +149,29 @@ impl<T: Duplex> RecordLayer<T> {
     }
 
     fn check_usable(&self) -> io::Result<()> {
-        self.failure.as_deref().map_or(Ok(()), |why| Err(invalid(why)))
+        self.failure
+            .as_deref()
+            .map_or(Ok(()), |why| Err(invalid(why)))
     }
 
     /// Encrypts as much of `slices` as fits into one record, and returns the number of bytes used.
     pub(super) fn seal(&mut self, content_type: u8, slices: &[IoSlice<'_>]) -> io::Result<usize> {
-        let length = slices.iter().map(|slice| slice.len()).sum::<usize>().min(MAX_PLAINTEXT_BYTES);
+        let length = slices
+            .iter()
+            .map(|slice| slice.len())
+            .sum::<usize>()
+            .min(MAX_PLAINTEXT_BYTES);
         let [high, low] = ((length + 1 + TAG_BYTES) as u16).to_be_bytes();
         let header = [APPLICATION_DATA, 3, 3, high, low];
         self.unsent.extend_from_slice(&header);
+
         let start = self.unsent.len();
         for slice in slices {
             let room = start + length - self.unsent.len();
-            self.unsent.extend_from_slice(&slice[..slice.len().min(room)]);
+            self.unsent
+                .extend_from_slice(&slice[..slice.len().min(room)]);
         }
+
         self.unsent.extend_from_slice(&[content_type]);
         match self.send.seal(&header, &mut self.unsent[start..]) {
             Ok(tag) => self.unsent.extend_from_slice(tag.as_ref()),
@@ -172,38 +192,57 @@ impl<T: Duplex> RecordLayer<T> {
 
     /// Decrypts the next record. Returns false if it has not arrived completely.
     fn open_next(&mut self) -> Result<bool, Violation> {
-        if self.received.first().is_some_and(|content_type| *content_type != APPLICATION_DATA) {
-            return Err(Violation::new(UNEXPECTED_MESSAGE, "a record is not encrypted"));
+        if self
+            .received
+            .first()
+            .is_some_and(|content_type| *content_type != APPLICATION_DATA)
+        {
+            return Err(Violation::new(
+                UNEXPECTED_MESSAGE,
+                "a record is not encrypted",
+            ));
         }
         if announced_length(&self.received).is_some_and(|length| length > MAX_CIPHERTEXT_BYTES) {
             return Err(Violation::new(RECORD_OVERFLOW, "a record is too long"));
         }
-        let Some(length) = record_length(&self.received) else { return Ok(false) };
+        let Some(length) = record_length(&self.received) else {
+            return Ok(false);
+        };
+
         let mut record = self.received.split_to(length);
         let header = record.split_to(HEADER_BYTES);
         let opened = self.receive.open(&header, &mut record);
-        let opened = opened.ok_or_else(|| Violation::new(BAD_RECORD_MAC, "a record failed authentication"))?;
+        let opened = opened
+            .ok_or_else(|| Violation::new(BAD_RECORD_MAC, "a record failed authentication"))?;
         if opened.len() > MAX_PLAINTEXT_BYTES + 1 {
             return Err(Violation::new(RECORD_OVERFLOW, "a record is too long"));
         }
+
         // The content type is the last byte before the padding.
-        let content = opened.iter().rposition(|byte| *byte != 0).map(|end| (opened[end], &opened[..end]));
+        let content = opened
+            .iter()
+            .rposition(|byte| *byte != 0)
+            .map(|end| (opened[end], &opened[..end]));
         match content {
             Some((APPLICATION_DATA, data)) => self.plaintext.extend_from_slice(data),
             Some((HANDSHAKE, messages @ [_, ..])) => self.process_handshake(messages)?,
             Some((ALERT, [_, CLOSE_NOTIFY])) => self.flags.is_read_closed = true,
             // Ignore a `user_canceled` alert, because a `close_notify` follows it.
             Some((ALERT, [_, USER_CANCELED])) => {}
-            Some((ALERT, [_, code])) => return Err(Violation(None, format!("the node sent alert {code}"))),
+            Some((ALERT, [_, code])) => {
+                return Err(Violation(None, format!("the node sent alert {code}")));
+            }
             _ => return Err(Violation::new(UNEXPECTED_MESSAGE, "unexpected record")),
         }
+
         Ok(true)
     }
 
-    /// Processes the TLS handshake messages that arrive after the handshake: key updates and session tickets.
+    /// Processes the TLS handshake messages that arrive after the handshake: key updates and
+    /// session tickets.
     ///
-    /// A message that spans several records is rejected. Only a session ticket could be long enough, and those of
-    /// MediaMTX are a few hundred bytes.
+    /// A message that spans several records is rejected. Only a session ticket could be long
+    /// enough, and those of MediaMTX are a few hundred bytes.
     fn process_handshake(&mut self, mut messages: &[u8]) -> Result<(), Violation> {
         loop {
             messages = match messages {
@@ -217,9 +256,16 @@ impl<T: Duplex> RecordLayer<T> {
                 }
                 [NEW_SESSION_TICKET, 0, high, low, rest @ ..] => {
                     let rest = rest.get(usize::from(u16::from_be_bytes([*high, *low]))..);
-                    rest.ok_or_else(|| Violation::new(UNEXPECTED_MESSAGE, "a session ticket spans several records"))?
+                    rest.ok_or_else(|| {
+                        Violation::new(UNEXPECTED_MESSAGE, "a session ticket spans several records")
+                    })?
                 }
-                _ => return Err(Violation::new(UNEXPECTED_MESSAGE, "unexpected handshake message")),
+                _ => {
+                    return Err(Violation::new(
+                        UNEXPECTED_MESSAGE,
+                        "unexpected handshake message",
+                    ));
+                }
             };
         }
     }
@@ -236,7 +282,12 @@ impl<T: Duplex> RecordLayer<T> {
     fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.check_usable()?;
         while !self.unsent.is_empty() {
-            if ready!(poll_write_buf(Pin::new(&mut self.tcp), cx, &mut self.unsent))? == 0 {
+            if ready!(poll_write_buf(
+                Pin::new(&mut self.tcp),
+                cx,
+                &mut self.unsent
+            ))? == 0
+            {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
         }
@@ -245,19 +296,33 @@ impl<T: Duplex> RecordLayer<T> {
 }
 
 impl<T: Duplex> AsyncRead for RecordLayer<T> {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         this.check_usable()?;
         while this.plaintext.is_empty() && !this.flags.is_read_closed {
-            if this.open_next().map_err(|violation| this.fail(cx, violation))? {
+            if this
+                .open_next()
+                .map_err(|violation| this.fail(cx, violation))?
+            {
                 continue;
             }
+
             this.received.reserve(MAX_PLAINTEXT_BYTES);
             // Without a `close_notify`, the end of the data may be a truncation.
-            if ready!(poll_read_buf(Pin::new(&mut this.tcp), cx, &mut this.received))? == 0 {
+            if ready!(poll_read_buf(
+                Pin::new(&mut this.tcp),
+                cx,
+                &mut this.received
+            ))? == 0
+            {
                 return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into()));
             }
         }
+
         let length = this.plaintext.len().min(buffer.remaining());
         buffer.put_slice(&this.plaintext[..length]);
         this.plaintext.advance(length);
@@ -266,7 +331,11 @@ impl<T: Duplex> AsyncRead for RecordLayer<T> {
 }
 
 impl<T: Duplex> AsyncWrite for RecordLayer<T> {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.poll_write_vectored(cx, &[IoSlice::new(bytes)])
     }
 
@@ -279,14 +348,17 @@ impl<T: Duplex> AsyncWrite for RecordLayer<T> {
         if this.flags.is_write_closed {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
+
         ready!(this.poll_send(cx))?;
         if slices.iter().all(|slice| slice.is_empty()) {
             return Poll::Ready(Ok(0));
         }
+
         if this.flags.owes_key_update || this.send.direction().sequence >= MAX_RECORDS_PER_KEY {
             this.update_send_key()?;
         }
         let length = this.seal(APPLICATION_DATA, slices)?;
+
         // If the socket is full, the next write or flush sends the rest.
         _ = this.poll_send(cx)?;
         Poll::Ready(Ok(length))

@@ -1,10 +1,13 @@
-//! Tests a camera that moves to a new owner. First a temporary leg directly to the new owner (a bridge) takes over,
-//! with the new owner's numbering. Then a third leg with the same numbering replaces the bridge.
+//! Tests a camera that moves to a new owner. First a temporary leg directly to the new owner (a
+//! bridge) takes over, with the new owner's numbering. Then a third leg with the same numbering
+//! replaces the bridge.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use mtxfleet_stitch::{Codec, LegKey, Output, RtpPacket, Stitch, StitchConfig, TrackConfig, TrackId};
+use mtxfleet_stitch::{
+    Codec, LegKey, Output, RtpPacket, Stitch, StitchConfig, TrackConfig, TrackId,
+};
 
 const INTERVAL: Duration = Duration::from_millis(20);
 const TICKS: u32 = 160;
@@ -16,10 +19,20 @@ struct Numbers {
     timestamp: u32,
 }
 
-const OLD: Numbers = Numbers { sequence: 0, timestamp: 0 };
-/// The new owner's numbering. Its sequence numbers and timestamps wrap around between the second and the third leg.
-const NEW: Numbers = Numbers { sequence: 65_350, timestamp: 0_u32.wrapping_sub(200 * TICKS) };
-const FOREIGN: Numbers = Numbers { sequence: 30_000, timestamp: 7 };
+const OLD: Numbers = Numbers {
+    sequence: 0,
+    timestamp: 0,
+};
+/// The new owner's numbering. Its sequence numbers and timestamps wrap around between the second
+/// and the third leg.
+const NEW: Numbers = Numbers {
+    sequence: 65_350,
+    timestamp: 0_u32.wrapping_sub(200 * TICKS),
+};
+const FOREIGN: Numbers = Numbers {
+    sequence: 30_000,
+    timestamp: 7,
+};
 
 struct Call {
     stitch: Stitch,
@@ -34,9 +47,19 @@ struct Call {
 
 impl Call {
     fn new(silent_from: u16) -> Self {
-        let voice = TrackConfig { codec: Codec::Other, clock_rate: 8_000 };
+        let voice = TrackConfig {
+            codec: Codec::Other,
+            clock_rate: 8_000,
+        };
         let stitch = Stitch::new(vec![voice], StitchConfig::default());
-        Self { stitch, legs: Vec::new(), silent_from, times: Vec::new(), gaps: 0, covered: Vec::new() }
+        Self {
+            stitch,
+            legs: Vec::new(),
+            silent_from,
+            times: Vec::new(),
+            gaps: 0,
+            covered: Vec::new(),
+        }
     }
 
     fn open(&mut self, unit: u16, numbers: Numbers) {
@@ -54,8 +77,11 @@ impl Call {
         for unit in units {
             let now = INTERVAL * u32::from(unit);
             for (key, numbers) in self.legs.clone() {
-                let payload =
-                    if unit < self.silent_from { vec![unit as u8, (unit >> 8) as u8, 9] } else { vec![0xd5; 160] };
+                let payload = if unit < self.silent_from {
+                    vec![unit as u8, (unit >> 8) as u8, 9]
+                } else {
+                    vec![0xd5; 160]
+                };
                 let packet = RtpPacket {
                     sequence: unit.wrapping_add(numbers.sequence),
                     timestamp: (u32::from(unit) * TICKS).wrapping_add(numbers.timestamp),
@@ -63,8 +89,10 @@ impl Call {
                     payload: Bytes::from(payload),
                     extras: None,
                 };
+
                 self.stitch.push(now, key, TrackId(0), packet);
             }
+
             self.stitch.tick(now);
             while let Some(output) = self.stitch.poll() {
                 match output {
@@ -76,8 +104,8 @@ impl Call {
         }
     }
 
-    /// Simulates two handovers of an audio track. The first, during speech, is to the camera's new owner. The second,
-    /// during silence, is to a leg with the RTP offsets `next`.
+    /// Simulates two handovers of an audio track. The first, during speech, is to the camera's new
+    /// owner. The second, during silence, is to a leg with the RTP offsets `next`.
     fn bridged_into_silence(next: Numbers) -> Self {
         let mut call = Self::new(160);
         call.open(0, OLD);
@@ -85,6 +113,7 @@ impl Call {
         call.open(100, NEW);
         call.units(100..130);
         assert_eq!(call.covered, [true], "aligned by content");
+
         call.close_oldest(130);
         call.units(130..300);
         call.open(300, next);
@@ -100,7 +129,9 @@ fn leg_with_bridge_numbering_aligns_during_silence() {
     call.close_oldest(600);
     call.units(600..700);
     assert_eq!(call.gaps, 0);
-    let expected: Vec<i64> = (0..700).map(|unit| i64::from(unit) * i64::from(TICKS)).collect();
+    let expected: Vec<i64> = (0..700)
+        .map(|unit| i64::from(unit) * i64::from(TICKS))
+        .collect();
     assert_eq!(call.times, expected);
 }
 

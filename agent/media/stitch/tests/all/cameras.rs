@@ -1,12 +1,17 @@
-//! Tests cameras that change in mid-stream or violate the RFCs, and tracks in formats that the stitch does not parse.
+//! Tests cameras that change in mid-stream or violate the RFCs, and tracks in formats that the
+//! stitch does not parse.
 
 use std::time::Duration;
 
 use crate::model::source::{CAMERA_MTU, packetise};
 use crate::model::worker::TICK;
-use crate::model::{Kind, Leg, Numbering, Source, SourceConfig, cases, check, expected_content, run};
+use crate::model::{
+    Kind, Leg, Numbering, Source, SourceConfig, cases, check, expected_content, run,
+};
 use bytes::Bytes;
-use mtxfleet_stitch::{Codec, DiscontinuityKind, LegKey, Output, RtpPacket, Stitch, StitchConfig, TrackId};
+use mtxfleet_stitch::{
+    Codec, DiscontinuityKind, LegKey, Output, RtpPacket, Stitch, StitchConfig, TrackId,
+};
 use proptest::prelude::*;
 
 fn ms(ms: u64) -> Duration {
@@ -28,13 +33,18 @@ fn camera(tracks: &[Kind], seed: u64) -> Source {
 }
 
 fn leg(opened: u64, delay: u64) -> Leg {
-    Leg { opened: ms(opened), delay: ms(delay), spaces: Numbering::Same, dies: None }
+    Leg {
+        opened: ms(opened),
+        delay: ms(delay),
+        spaces: Numbering::Same,
+        dies: None,
+    }
 }
 
 /// Simulates a handover between two legs on one video track and returns all output.
 ///
-/// The second leg opens at `times.0` and lags by `times.1`. The first leg closes once the second can take over. `sends`
-/// maps each camera packet to the packets that a leg delivers.
+/// The second leg opens at `times.0` and lags by `times.1`. The first leg closes once the second
+/// can take over. `sends` maps each camera packet to the packets that a leg delivers.
 fn two_legs(
     source: &Source,
     times: (Duration, Duration),
@@ -43,8 +53,8 @@ fn two_legs(
     two_relays(source, Numbering::Same, times, sends)
 }
 
-/// Simulates a handover between two legs, like `two_legs`. `spaces` selects how the second leg's relay renumbers or
-/// splits packets.
+/// Simulates a handover between two legs, like `two_legs`. `spaces` selects how the second leg's
+/// relay renumbers or splits packets.
 fn two_relays(
     source: &Source,
     spaces: Numbering,
@@ -54,25 +64,44 @@ fn two_relays(
     let mut packets: Vec<(Duration, bool, RtpPacket)> = Vec::new();
     let mut split_seq = source.tracks[0].units[0].first_seq;
     for (index, unit) in source.tracks[0].units.iter().enumerate() {
-        let split = packetise(source.tracks[0].kind, &unit.nals, split_seq, unit.time, CAMERA_MTU / 2);
+        let split = packetise(
+            source.tracks[0].kind,
+            &unit.nals,
+            split_seq,
+            unit.time,
+            CAMERA_MTU / 2,
+        );
         split_seq += split.len() as i64;
-        let relayed = if spaces == Numbering::Split { &split } else { &unit.packets };
+
+        let relayed = if spaces == Numbering::Split {
+            &split
+        } else {
+            &unit.packets
+        };
         for packet in unit.packets.iter().flat_map(|packet| sends(index, packet)) {
             packets.push((unit.sent, false, packet));
         }
+
         for mut packet in relayed.iter().flat_map(|packet| sends(index, packet)) {
-            if let Numbering::Other { sequence, timestamp } = spaces {
+            if let Numbering::Other {
+                sequence,
+                timestamp,
+            } = spaces
+            {
                 packet.sequence = packet.sequence.wrapping_add(sequence);
                 packet.timestamp = packet.timestamp.wrapping_add(timestamp);
             }
             packets.push((unit.sent + behind, true, packet));
         }
     }
+
     packets.sort_by_key(|(at, ..)| *at);
     let mut stitch = Stitch::new(source.track_configs(), StitchConfig::default());
     let old = stitch.open_leg(ms(0));
-    let (mut new, mut old_is_open): (Option<LegKey>, bool) = (None, true);
-    let (mut outputs, mut ticked) = (Vec::new(), Duration::ZERO);
+    let mut new: Option<LegKey> = None;
+    let mut old_is_open: bool = true;
+    let mut outputs = Vec::new();
+    let mut ticked = Duration::ZERO;
     let end = packets.last().map_or(Duration::ZERO, |(at, ..)| *at) + ms(5_000);
     let mut packets = packets.into_iter().peekable();
     while ticked < end {
@@ -86,6 +115,7 @@ fn two_relays(
                 _ => {}
             }
         }
+
         stitch.tick(ticked);
         while let Some(output) = stitch.poll() {
             if let Output::Covered { .. } = output {
@@ -96,34 +126,47 @@ fn two_relays(
         }
         ticked += TICK;
     }
+
     assert!(!old_is_open, "the new leg took over");
     (outputs, stitch)
 }
 
-/// Checks that the camera's units appear once and in order, and that every gap is reported. Returns the number of
-/// missing units.
+/// Checks that the camera's units appear once and in order, and that every gap is reported. Returns
+/// the number of missing units.
 fn count_reported_missing(source: &Source, outputs: &[Output]) -> usize {
     let codec = source.tracks[0].kind.codec();
-    let sent: Vec<Bytes> = source.tracks[0].units.iter().map(|unit| expected_content(codec, unit)).collect();
-    let (mut before, mut reported, mut missing): (Option<usize>, bool, usize) = (None, false, 0);
+    let sent: Vec<Bytes> = source.tracks[0]
+        .units
+        .iter()
+        .map(|unit| expected_content(codec, unit))
+        .collect();
+    let mut before: Option<usize> = None;
+    let mut reported: bool = false;
+    let mut missing: usize = 0;
     for output in outputs {
         match output {
             Output::Discontinuity(_) => reported = true,
             Output::Covered { .. } => {}
             Output::Unit(unit) => {
                 let got = unit.annex_b(codec);
-                let index = sent.iter().position(|sent| *sent == got).expect("the unit matches a complete camera unit");
+                let index = sent
+                    .iter()
+                    .position(|sent| *sent == got)
+                    .expect("the unit matches a complete camera unit");
                 let expected = before.map_or(index, |before| before + 1);
                 assert!(index >= expected, "unit {index} after {before:?}");
                 assert!(
                     index == expected || reported,
                     "units {expected} to {index} are missing without a discontinuity"
                 );
+
                 missing += index - expected;
-                (before, reported) = (Some(index), false);
+                before = Some(index);
+                reported = false;
             }
         }
     }
+
     missing
 }
 
@@ -131,7 +174,10 @@ fn count_reported_missing(source: &Source, outputs: &[Output]) -> usize {
 fn clock_jumps(at: usize, by: i64) -> impl FnMut(usize, &RtpPacket) -> Vec<RtpPacket> {
     move |index, packet| {
         let jump = if index < at { 0 } else { by };
-        vec![RtpPacket { timestamp: packet.timestamp.wrapping_add(jump as u32), ..packet.clone() }]
+        vec![RtpPacket {
+            timestamp: packet.timestamp.wrapping_add(jump as u32),
+            ..packet.clone()
+        }]
     }
 }
 
@@ -180,12 +226,32 @@ proptest! {
 #[test]
 fn clock_going_back_near_a_handover_loses_nothing() {
     for (at, back) in (98..108).flat_map(|at| [(at, -3_600), (at, -7_200)]) {
-        for spaces in [Numbering::Same, Numbering::Split, Numbering::Other { sequence: 9_000, timestamp: 1 << 29 }] {
+        for spaces in [
+            Numbering::Same,
+            Numbering::Split,
+            Numbering::Other {
+                sequence: 9_000,
+                timestamp: 1 << 29,
+            },
+        ] {
             let source = camera(&[Kind::H264], 0);
-            let (outputs, _) = two_relays(&source, spaces, (ms(4_000), ms(41)), clock_jumps(at, back));
-            assert_eq!(count_reported_missing(&source, &outputs), 0, "at {at}, {back}, {spaces:?}");
-            let units = outputs.iter().filter(|output| matches!(output, Output::Unit(_))).count();
-            assert_eq!(units, source.tracks[0].units.len(), "marker bits still end frames");
+            let (outputs, _) =
+                two_relays(&source, spaces, (ms(4_000), ms(41)), clock_jumps(at, back));
+            assert_eq!(
+                count_reported_missing(&source, &outputs),
+                0,
+                "at {at}, {back}, {spaces:?}"
+            );
+
+            let units = outputs
+                .iter()
+                .filter(|output| matches!(output, Output::Unit(_)))
+                .count();
+            assert_eq!(
+                units,
+                source.tracks[0].units.len(),
+                "marker bits still end frames"
+            );
         }
     }
 }
@@ -194,11 +260,27 @@ fn clock_going_back_near_a_handover_loses_nothing() {
 fn coincidental_sequence_numbers_do_not_hide_a_loss() {
     let source = camera(&[Kind::H264], 1);
     for behind in 0..40_u16 {
-        let dying = Leg { dies: Some(ms(3_020)), ..leg(0, 0) };
-        let next = Leg { spaces: Numbering::Other { sequence: behind.wrapping_neg(), timestamp: 0 }, ..leg(3_140, 0) };
+        let dying = Leg {
+            dies: Some(ms(3_020)),
+            ..leg(0, 0)
+        };
+        let next = Leg {
+            spaces: Numbering::Other {
+                sequence: behind.wrapping_neg(),
+                timestamp: 0,
+            },
+            ..leg(3_140, 0)
+        };
         let run = run(&source, &[dying, next], &[], StitchConfig::default(), ms(0));
-        let is_reported = run.outputs.iter().any(|(_, output)| matches!(output, Output::Discontinuity(_)));
-        assert!(is_reported, "no loss reported with sequence numbers {behind} behind");
+        let is_reported = run
+            .outputs
+            .iter()
+            .any(|(_, output)| matches!(output, Output::Discontinuity(_)));
+
+        assert!(
+            is_reported,
+            "no loss reported with sequence numbers {behind} behind"
+        );
     }
 }
 
@@ -206,21 +288,36 @@ fn coincidental_sequence_numbers_do_not_hide_a_loss() {
 fn partial_frame_after_a_crash_is_not_emitted() {
     for seed in 0..20 {
         let source = camera(&[Kind::Opaque], seed);
-        let dying = Leg { dies: Some(ms(3_000)), ..leg(0, 0) };
+        let dying = Leg {
+            dies: Some(ms(3_000)),
+            ..leg(0, 0)
+        };
+
         // The new leg opens a few milliseconds into a frame of up to five packets.
-        let run = run(&source, &[dying, leg(3_083 + seed % 4, 0)], &[], StitchConfig::default(), ms(0));
+        let run = run(
+            &source,
+            &[dying, leg(3_083 + seed % 4, 0)],
+            &[],
+            StitchConfig::default(),
+            ms(0),
+        );
         let outputs: Vec<Output> = run.outputs.into_iter().map(|(_, output)| output).collect();
         let missing = count_reported_missing(&source, &outputs);
         assert!((2..=5).contains(&missing), "seed {seed}: {missing}");
     }
 }
 
-/// No metadata arrives during the handover, so the stitch must infer that the new leg's first document is complete.
+/// No metadata arrives during the handover, so the stitch must infer that the new leg's first
+/// document is complete.
 #[test]
 fn multi_packet_metadata_long_after_a_handover_is_complete() {
     let mut source = camera(&[Kind::H264, Kind::Opaque], 5);
-    source.tracks[1].units.retain(|unit| unit.sent.as_millis().is_multiple_of(3_000));
-    let (documents, mut sequence) = (source.tracks[1].units.len(), 65_000);
+    source.tracks[1]
+        .units
+        .retain(|unit| unit.sent.as_millis().is_multiple_of(3_000));
+
+    let documents = source.tracks[1].units.len();
+    let mut sequence = 65_000;
     for unit in &mut source.tracks[1].units {
         unit.first_seq = sequence;
         for packet in &mut unit.packets {
@@ -228,16 +325,37 @@ fn multi_packet_metadata_long_after_a_handover_is_complete() {
             sequence += 1;
         }
     }
-    assert!(source.tracks[1].units[2].packets.len() > 1, "the test needs a document of several packets");
-    let foreign = Numbering::Other { sequence: 77, timestamp: 1 << 20 };
+
+    assert!(
+        source.tracks[1].units[2].packets.len() > 1,
+        "the test needs a document of several packets"
+    );
+
+    let foreign = Numbering::Other {
+        sequence: 77,
+        timestamp: 1 << 20,
+    };
     for spaces in [Numbering::Same, foreign] {
-        let legs = [leg(0, 0), Leg { spaces, ..leg(3_500, 100) }];
+        let legs = [
+            leg(0, 0),
+            Leg {
+                spaces,
+                ..leg(3_500, 100)
+            },
+        ];
         let run = run(&source, &legs, &[], StitchConfig::default(), ms(0));
-        // The first metadata document is dropped. It arrives just as the leg opens, so the stitch cannot know that it
-        // is complete.
+
+        // The first metadata document is dropped. It arrives just as the leg opens, so the stitch
+        // cannot know that it is complete.
         assert_eq!(run.units(1).count(), documents - 1, "{spaces:?}");
+
         let sent = source.tracks[1].units.iter().skip(1);
-        assert!(run.units(1).zip(sent).all(|((_, got), sent)| got.annex_b(Codec::Other) == sent.nals[0]));
+        assert!(
+            run.units(1)
+                .zip(sent)
+                .all(|((_, got), sent)| got.annex_b(Codec::Other) == sent.nals[0])
+        );
+
         if matches!(spaces, Numbering::Same) {
             assert_eq!(run.discontinuities().count(), 0);
         }
@@ -251,10 +369,19 @@ fn late_metadata_after_a_handover_causes_no_gap() {
     documents.retain(|unit| unit.sent.as_millis().is_multiple_of(3_000));
     for (unit, sequence) in documents.iter_mut().zip(65_000..) {
         unit.packets.truncate(1);
-        (unit.first_seq, unit.packets[0].sequence, unit.packets[0].marker) = (sequence, sequence as u16, true);
+        unit.first_seq = sequence;
+        unit.packets[0].sequence = sequence as u16;
+        unit.packets[0].marker = true;
     }
+
     documents[2].sent += ms(2_300);
-    let run = run(&source, &[leg(0, 0), leg(3_500, 100)], &[], StitchConfig::default(), ms(0));
+    let run = run(
+        &source,
+        &[leg(0, 0), leg(3_500, 100)],
+        &[],
+        StitchConfig::default(),
+        ms(0),
+    );
     let reported: Vec<_> = run.discontinuities().collect();
     assert!(reported.is_empty(), "{reported:?}");
 }
@@ -263,11 +390,21 @@ fn late_metadata_after_a_handover_causes_no_gap() {
 fn frames_without_markers_are_split_by_timestamp() {
     for kind in [Kind::H264, Kind::H264Slices, Kind::H265] {
         let source = camera(&[kind], 11);
-        let unmarked = |_, packet: &RtpPacket| vec![RtpPacket { marker: false, ..packet.clone() }];
+        let unmarked = |_, packet: &RtpPacket| {
+            vec![RtpPacket {
+                marker: false,
+                ..packet.clone()
+            }]
+        };
         let (outputs, stitch) = two_legs(&source, (ms(4_000), ms(130)), unmarked);
         assert_eq!(count_reported_missing(&source, &outputs), 0, "{kind:?}");
+
         // The last frame is never emitted, because no later timestamp ends it.
-        assert_eq!(stitch.counters().frames as usize, source.tracks[0].units.len() - 1, "{kind:?}");
+        assert_eq!(
+            stitch.counters().frames as usize,
+            source.tracks[0].units.len() - 1,
+            "{kind:?}"
+        );
         assert_eq!(stitch.counters().unproven_handovers, 0, "{kind:?}");
     }
 }
@@ -278,14 +415,23 @@ fn duplicate_packets_are_emitted_once() {
     let twice = |_, packet: &RtpPacket| vec![packet.clone(), packet.clone()];
     let (outputs, stitch) = two_legs(&source, (ms(4_000), ms(130)), twice);
     assert_eq!(count_reported_missing(&source, &outputs), 0);
-    assert_eq!(stitch.counters().frames as usize, source.tracks[0].units.len());
-    assert!(!outputs.iter().any(|output| matches!(output, Output::Discontinuity(_))));
+    assert_eq!(
+        stitch.counters().frames as usize,
+        source.tracks[0].units.len()
+    );
+    assert!(
+        !outputs
+            .iter()
+            .any(|output| matches!(output, Output::Discontinuity(_)))
+    );
 }
 
-/// A keyframe brings new parameter sets and a new slice size. From then on, frames start with different NAL units.
+/// A keyframe brings new parameter sets and a new slice size. From then on, frames start with
+/// different NAL units.
 #[test]
 fn handover_survives_a_resolution_change() {
-    let (before, after) = (camera(&[Kind::H264], 13), camera(&[Kind::H264Slices], 14));
+    let before = camera(&[Kind::H264], 13);
+    let after = camera(&[Kind::H264Slices], 14);
     for changes_at in [50, 100, 105, 150] {
         let mut source = camera(&[Kind::H264], 13);
         let mut seq = source.tracks[0].units[0].first_seq;
@@ -296,17 +442,33 @@ fn handover_survives_a_resolution_change() {
             unit.packets = of.tracks[0].units[index].packets.clone();
             unit.first_seq = seq;
             for packet in &mut unit.packets {
-                (packet.sequence, packet.timestamp) = (seq as u16, time as u32);
+                packet.sequence = seq as u16;
+                packet.timestamp = time as u32;
                 seq += 1;
             }
         }
-        let run = run(&source, &[leg(0, 0), leg(4_000, 90)], &[], StitchConfig::default(), ms(0));
+
+        let run = run(
+            &source,
+            &[leg(0, 0), leg(4_000, 90)],
+            &[],
+            StitchConfig::default(),
+            ms(0),
+        );
         check(&source, &run, true);
-        assert_eq!((run.counters.unproven_handovers, run.discontinuities().count()), (0, 0), "at {changes_at}");
+        assert_eq!(
+            (
+                run.counters.unproven_handovers,
+                run.discontinuities().count()
+            ),
+            (0, 0),
+            "at {changes_at}"
+        );
     }
 }
 
-/// Sequence numbers and timestamps restart on one leg, and a second leg sees the same restart slightly later.
+/// Sequence numbers and timestamps restart on one leg, and a second leg sees the same restart
+/// slightly later.
 #[test]
 fn numbering_restart_during_handover_reports_every_loss() {
     for (restart, behind) in (80..130).step_by(3).flat_map(|at| [(at, 20), (at, 300)]) {
@@ -316,39 +478,65 @@ fn numbering_restart_during_handover_reports_every_loss() {
                 let shift = if index < restart { 0 } else { shift };
                 let sequence = packet.sequence.wrapping_add(shift);
                 let timestamp = packet.timestamp.wrapping_add(u32::from(shift) * 90_001);
-                vec![RtpPacket { sequence, timestamp, ..packet.clone() }]
+                vec![RtpPacket {
+                    sequence,
+                    timestamp,
+                    ..packet.clone()
+                }]
             };
             let (outputs, _) = two_legs(&source, (ms(4_000), ms(behind)), restarted);
             let missing = count_reported_missing(&source, &outputs);
-            // If the stitch cannot match frames between the two legs, it waits for a keyframe before it switches. The
-            // camera sends one per second.
-            assert!(missing <= 25 * 5, "{missing} at {restart}, {behind} ms behind");
+
+            // If the stitch cannot match frames between the two legs, it waits for a keyframe
+            // before it switches. The camera sends one per second.
+            assert!(
+                missing <= 25 * 5,
+                "{missing} at {restart}, {behind} ms behind"
+            );
             let unproven = |output: &&Output| matches!(output, Output::Discontinuity(found) if found.kind == DiscontinuityKind::UnprovenSwitch);
             assert!(outputs.iter().filter(unproven).count() <= 1);
         }
     }
 }
 
-/// Cameras that use intra refresh send no keyframes, so a reader that waited for one would never start.
+/// Cameras that use intra refresh send no keyframes, so a reader that waited for one would never
+/// start.
 #[test]
 fn recovery_points_count_as_keyframes() {
-    let mut stitch = Stitch::new(camera(&[Kind::H264], 0).track_configs(), StitchConfig::default());
+    let mut stitch = Stitch::new(
+        camera(&[Kind::H264], 0).track_configs(),
+        StitchConfig::default(),
+    );
     let leg = stitch.open_leg(ms(0));
-    let (mut sequence, mut begins) = (0, Vec::new());
+    let mut sequence = 0;
+    let mut begins = Vec::new();
     for number in 0..100_u32 {
         let recovery_point: &[u8] = &[0x06, 0x06, 0x01, 0xc4, 0x80];
         let slice: &[u8] = &[0x41, 0x9a, number as u8, 7];
-        for payload in [recovery_point, slice].into_iter().skip(usize::from(number % 25 != 10)) {
-            let (timestamp, marker) = (number * 3_600, payload == slice);
-            let packet =
-                RtpPacket { sequence, timestamp, marker, payload: Bytes::copy_from_slice(payload), extras: None };
+        for payload in [recovery_point, slice]
+            .into_iter()
+            .skip(usize::from(number % 25 != 10))
+        {
+            let timestamp = number * 3_600;
+            let marker = payload == slice;
+            let packet = RtpPacket {
+                sequence,
+                timestamp,
+                marker,
+                payload: Bytes::copy_from_slice(payload),
+                extras: None,
+            };
             stitch.push(ms(u64::from(number) * 40), leg, TrackId(0), packet);
             sequence += 1;
         }
+
         while let Some(output) = stitch.poll() {
-            let Output::Unit(unit) = output else { panic!("{output:?}") };
+            let Output::Unit(unit) = output else {
+                panic!("{output:?}")
+            };
             begins.extend(unit.keyframe.then_some(number));
         }
     }
+
     assert_eq!(begins, [10, 35, 60, 85]);
 }

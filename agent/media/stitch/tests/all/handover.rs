@@ -1,4 +1,5 @@
-//! Property tests in simulated time. They check that handovers deliver every frame exactly once and in order.
+//! Property tests in simulated time. They check that handovers deliver every frame exactly once and
+//! in order.
 
 use std::time::Duration;
 
@@ -15,7 +16,8 @@ fn ms(ms: u64) -> Duration {
 fn kinds() -> impl Strategy<Value = Vec<Kind>> {
     let video = prop_oneof![Just(Kind::H264), Just(Kind::H264Slices), Just(Kind::H265)];
     let audio = prop_oneof![Just(Kind::Audio), Just(Kind::UnmarkedAudio)];
-    (video, prop::collection::vec(audio, 0..=2)).prop_map(|(video, audio)| [vec![video], audio].concat())
+    (video, prop::collection::vec(audio, 0..=2))
+        .prop_map(|(video, audio)| [vec![video], audio].concat())
 }
 
 prop_compose! {
@@ -40,15 +42,24 @@ prop_compose! {
 }
 
 /// Generates legs that open 1.5 to 3 s apart, each lagging the camera by up to 450 ms.
-fn legs(count: std::ops::RangeInclusive<usize>, spaces: BoxedStrategy<Numbering>) -> impl Strategy<Value = Vec<Leg>> {
+fn legs(
+    count: std::ops::RangeInclusive<usize>,
+    spaces: BoxedStrategy<Numbering>,
+) -> impl Strategy<Value = Vec<Leg>> {
     prop::collection::vec((0..=MAX_SKEW_MS, 1_500..3_000_u64, spaces), count).prop_map(|legs| {
         let mut opened = 0;
         let leg = |(delay, after, spaces): (u64, u64, Numbering)| {
-            let leg = Leg { opened: ms(opened), delay: ms(delay), spaces, dies: None };
+            let leg = Leg {
+                opened: ms(opened),
+                delay: ms(delay),
+                spaces,
+                dies: None,
+            };
             opened += after;
             leg
         };
         let mut legs: Vec<Leg> = legs.into_iter().map(leg).collect();
+
         // The first leg defines the output's numbering, which the checks expect to be the camera's.
         if let Numbering::Other { .. } = legs[0].spaces {
             legs[0].spaces = Numbering::Same;
@@ -61,25 +72,54 @@ fn other_spaces() -> BoxedStrategy<Numbering> {
     prop_oneof![
         Just(Numbering::Same),
         Just(Numbering::Split),
-        any::<(u16, u32)>().prop_map(|(sequence, timestamp)| Numbering::Other { sequence, timestamp }),
+        any::<(u16, u32)>().prop_map(|(sequence, timestamp)| Numbering::Other {
+            sequence,
+            timestamp
+        }),
     ]
     .boxed()
 }
 
 fn losses(legs: usize) -> impl Strategy<Value = Vec<Loss>> {
-    let loss = (0..legs, 0..3_usize, 0..400_usize, 0..4_usize, 1..6_usize, any::<bool>());
+    let loss = (
+        0..legs,
+        0..3_usize,
+        0..400_usize,
+        0..4_usize,
+        1..6_usize,
+        any::<bool>(),
+    );
     prop::collection::vec(loss, 0..12).prop_map(move |losses| {
-        let each = |(leg, track, unit, packet, count, everywhere): (usize, usize, usize, usize, usize, bool)| {
+        let each = |(leg, track, unit, packet, count, everywhere): (
+            usize,
+            usize,
+            usize,
+            usize,
+            usize,
+            bool,
+        )| {
             let legs = if everywhere { 0..legs } else { leg..leg + 1 };
-            legs.map(move |leg| Loss { leg, track, unit, packet, count })
+            legs.map(move |leg| Loss {
+                leg,
+                track,
+                unit,
+                packet,
+                count,
+            })
         };
+
         losses.into_iter().flat_map(each).collect()
     })
 }
 
 /// Removes the simulated losses that refer to a track or access unit that `source` does not have.
 fn within(source: &Source, losses: Vec<Loss>) -> Vec<Loss> {
-    let fits = |loss: &Loss| source.tracks.get(loss.track).is_some_and(|track| loss.unit < track.units.len());
+    let fits = |loss: &Loss| {
+        source
+            .tracks
+            .get(loss.track)
+            .is_some_and(|track| loss.unit < track.units.len())
+    };
     losses.into_iter().filter(fits).collect()
 }
 
@@ -101,8 +141,9 @@ proptest! {
         let skew = ms(legs.windows(2).map(|pair| pair[1].delay.abs_diff(pair[0].delay)).max().unwrap_or_default().as_millis() as u64);
         for (track, config) in source.tracks.iter().enumerate() {
             let times: Vec<Duration> = run.units(track).map(|(at, _)| at).collect();
-            // Ignore the first few access units. On a track without marker bits, the stitch initially delays each
-            // packet until the next timestamp shows that its access unit has ended.
+            // Ignore the first few access units. On a track without marker bits, the stitch
+            // initially delays each packet until the next timestamp shows that its access unit has
+            // ended.
             let pause = times.windows(2).skip(6).map(|pair| pair[1] - pair[0]).max().unwrap_or_default();
             let most = skew + config.kind.interval() * 2 + crate::model::worker::SPREAD;
             prop_assert!(pause <= most, "track {} paused {:?}, at most {:?}", track, pause, most);

@@ -1,4 +1,5 @@
-//! Regression tests for packet loss at critical moments. Property tests and mutation testing found these cases.
+//! Regression tests for packet loss at critical moments. Property tests and mutation testing found
+//! these cases.
 
 use std::time::Duration;
 
@@ -26,10 +27,14 @@ fn camera(seed: u64, tracks: &[Kind], max_nal: usize) -> Source {
 #[test]
 fn leg_with_a_pending_gap_does_not_cover() {
     let source = camera(1, &[Kind::H264, Kind::Audio], 3_000);
-    let (video, audio) = (&source.tracks[0].units, &source.tracks[1].units);
-    let torn = (12..40).find(|unit| video[*unit].packets.len() > 2).expect("a unit of three packets");
+    let video = &source.tracks[0].units;
+    let audio = &source.tracks[1].units;
+    let torn = (12..40)
+        .find(|unit| video[*unit].packets.len() > 2)
+        .expect("a unit of three packets");
     let mut stitch = Stitch::new(source.track_configs(), StitchConfig::default());
-    let (old, new) = (stitch.open_leg(ms(0)), stitch.open_leg(ms(0)));
+    let old = stitch.open_leg(ms(0));
+    let new = stitch.open_leg(ms(0));
     let mut covered_at = None;
     for index in 0..torn + 5 {
         let now = video[index].sent;
@@ -46,6 +51,7 @@ fn leg_with_a_pending_gap_does_not_cover() {
                 }
             }
         }
+
         while let Some(output) = stitch.poll() {
             if let Output::Covered { leg, lossless } = output {
                 assert_eq!((leg, lossless), (new, true));
@@ -53,22 +59,38 @@ fn leg_with_a_pending_gap_does_not_cover() {
             }
         }
     }
-    assert!(covered_at > Some(torn), "covered in unit {covered_at:?}, torn in {torn}");
+
+    assert!(
+        covered_at > Some(torn),
+        "covered in unit {covered_at:?}, torn in {torn}"
+    );
 }
 
-/// One leg's node splits packets, which shifts its sequence numbers. Comparing them with the old leg's would wrongly
-/// suggest that frame 173 was already emitted.
+/// One leg's node splits packets, which shifts its sequence numbers. Comparing them with the old
+/// leg's would wrongly suggest that frame 173 was already emitted.
 #[test]
 fn splitting_relay_does_not_hide_a_loss_on_another_leg() {
     let source = camera(8_501_063_580_097_518_481, &[Kind::H265], 300);
-    let leg = |opened, delay, spaces| Leg { opened: ms(opened), delay: ms(delay), spaces, dies: None };
+    let leg = |opened, delay, spaces| Leg {
+        opened: ms(opened),
+        delay: ms(delay),
+        spaces,
+        dies: None,
+    };
     let legs = [
         leg(0, 0, Numbering::Same),
         leg(2_526, 0, Numbering::Same),
         leg(4_427, 0, Numbering::Same),
         leg(6_448, 40, Numbering::Split),
     ];
-    let loss = Loss { leg: 2, track: 0, unit: 171, packet: 1, count: 1 };
+    let loss = Loss {
+        leg: 2,
+        track: 0,
+        unit: 171,
+        packet: 1,
+        count: 1,
+    };
+
     let run = run(&source, &legs, &[loss], StitchConfig::default(), ms(397));
     check(&source, &run, false);
     assert_eq!(run.counters.lost_packets, 0);
@@ -81,21 +103,36 @@ fn leg_closed_without_packets_has_no_effect() {
     let old = stitch.open_leg(ms(0));
     for unit in &source.tracks[0].units {
         let fleeting: LegKey = stitch.open_leg(unit.sent);
-        unit.packets.iter().for_each(|packet| stitch.push(unit.sent, old, TrackId(0), packet.clone()));
+        unit.packets
+            .iter()
+            .for_each(|packet| stitch.push(unit.sent, old, TrackId(0), packet.clone()));
         stitch.close_leg(unit.sent, fleeting);
     }
+
     let outputs: Vec<Output> = std::iter::from_fn(|| stitch.poll()).collect();
-    assert!(outputs.iter().all(|output| matches!(output, Output::Unit(_))));
+    assert!(
+        outputs
+            .iter()
+            .all(|output| matches!(output, Output::Unit(_)))
+    );
     assert_eq!(outputs.len(), source.tracks[0].units.len());
 }
 
-/// The newest leg starts at frames that the previous leg has lost. It finds its position by matching the frames that
-/// the previous leg queued after that gap.
+/// The newest leg starts at frames that the previous leg has lost. It finds its position by
+/// matching the frames that the previous leg queued after that gap.
 #[test]
 fn new_leg_fills_the_gap_of_another_leg() {
     let source = camera(69_549_821_235_792_994, &[Kind::H264], 300);
-    let leg = |opened, delay, spaces| Leg { opened: ms(opened), delay: ms(delay), spaces, dies: None };
-    let other = Numbering::Other { sequence: 0, timestamp: 0 };
+    let leg = |opened, delay, spaces| Leg {
+        opened: ms(opened),
+        delay: ms(delay),
+        spaces,
+        dies: None,
+    };
+    let other = Numbering::Other {
+        sequence: 0,
+        timestamp: 0,
+    };
     let legs = [
         leg(0, 0, Numbering::Same),
         leg(2_463, 0, Numbering::Same),
@@ -103,7 +140,14 @@ fn new_leg_fills_the_gap_of_another_leg() {
         leg(6_271, 111, other),
         leg(8_176, 176, other),
     ];
-    let loss = Loss { leg: 3, track: 0, unit: 200, packet: 1, count: 3 };
+
+    let loss = Loss {
+        leg: 3,
+        track: 0,
+        unit: 200,
+        packet: 1,
+        count: 3,
+    };
     let run = run(&source, &legs, &[loss], StitchConfig::default(), ms(0));
     check(&source, &run, false);
     assert_eq!(run.discontinuities().count(), 0);

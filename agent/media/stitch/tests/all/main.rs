@@ -1,5 +1,5 @@
-//! Tests the stitch against simulated cameras, networks and nodes. All tests share one binary so that the model is
-//! linked only once.
+//! Tests the stitch against simulated cameras, networks and nodes. All tests share one binary so
+//! that the model is linked only once.
 
 mod bridge;
 mod cameras;

@@ -1,4 +1,5 @@
-//! In transparent mode the stitch emits every packet that a camera sends, once and in order, also across a handover.
+//! In transparent mode the stitch emits every packet that a camera sends, once and in order, also
+//! across a handover.
 
 use std::time::Duration;
 
@@ -7,25 +8,49 @@ use mtxfleet_stitch::{Codec, Output, RtpPacket, Stitch, StitchConfig, TrackConfi
 const FRAMES: u32 = 200;
 const FRAME_INTERVAL: Duration = Duration::from_millis(40);
 
-/// The number of the frame at which the second leg opens. The first leg is closed as soon as the second can take over.
+/// The number of the frame at which the second leg opens. The first leg is closed as soon as the
+/// second can take over.
 const HANDOVER_AT: u32 = 100;
 
 /// Sends each frame from `camera` on all open legs, and checks that the output equals the input.
-fn assert_forwarded(codec: Codec, transparent: bool, mut camera: impl FnMut(u32) -> Vec<RtpPacket>) {
-    let config = StitchConfig { transparent, ..StitchConfig::default() };
-    let mut stitch = Stitch::new(vec![TrackConfig { codec, clock_rate: 90_000 }], config);
+fn assert_forwarded(
+    codec: Codec,
+    transparent: bool,
+    mut camera: impl FnMut(u32) -> Vec<RtpPacket>,
+) {
+    let config = StitchConfig {
+        transparent,
+        ..StitchConfig::default()
+    };
+    let mut stitch = Stitch::new(
+        vec![TrackConfig {
+            codec,
+            clock_rate: 90_000,
+        }],
+        config,
+    );
     let mut legs = vec![stitch.open_leg(Duration::ZERO)];
-    let (mut sent, mut emitted) = (Vec::new(), Vec::new());
+    let mut sent = Vec::new();
+    let mut emitted = Vec::new();
+
     // Run for 25 extra ticks. They flush a final frame whose last packet has no marker bit.
     for frame in 0..FRAMES + 25 {
         let now = FRAME_INTERVAL * frame;
         if frame == HANDOVER_AT {
             legs.push(stitch.open_leg(now));
         }
-        let packets = if frame < FRAMES { camera(frame) } else { Vec::new() };
+
+        let packets = if frame < FRAMES {
+            camera(frame)
+        } else {
+            Vec::new()
+        };
         for leg in &legs {
-            packets.iter().for_each(|packet| stitch.push(now, *leg, TrackId(0), packet.clone()));
+            packets
+                .iter()
+                .for_each(|packet| stitch.push(now, *leg, TrackId(0), packet.clone()));
         }
+
         sent.extend(packets);
         stitch.tick(now);
         while let Some(output) = stitch.poll() {
@@ -35,18 +60,38 @@ fn assert_forwarded(codec: Codec, transparent: bool, mut camera: impl FnMut(u32)
                 Output::Discontinuity(_) => {}
             }
         }
-        assert!(legs.len() == 1 || frame < HANDOVER_AT + 75, "the handover takes more than three seconds");
+
+        assert!(
+            legs.len() == 1 || frame < HANDOVER_AT + 75,
+            "the handover takes more than three seconds"
+        );
     }
-    let numbers = |packets: &[RtpPacket]| packets.iter().map(|packet| packet.sequence).collect::<Vec<_>>();
+
+    let numbers = |packets: &[RtpPacket]| {
+        packets
+            .iter()
+            .map(|packet| packet.sequence)
+            .collect::<Vec<_>>()
+    };
     assert_eq!(numbers(&emitted), numbers(&sent));
-    assert!(emitted == sent && stitch.counters().unproven_handovers == 0, "{:?}", stitch.counters());
+    assert!(
+        emitted == sent && stitch.counters().unproven_handovers == 0,
+        "{:?}",
+        stitch.counters()
+    );
 }
 
-/// Returns an H.264 frame of three FU-A packets with consecutive sequence numbers. No frame is a keyframe.
+/// Returns an H.264 frame of three FU-A packets with consecutive sequence numbers. No frame is a
+/// keyframe.
 fn fragments(frame: u32) -> Vec<RtpPacket> {
     let packet = |(index, fu_header): (u32, u8)| {
         let payload = [&[0x7c, fu_header, 0x9a][..], &frame.to_be_bytes()].concat();
-        RtpPacket::new((3 * frame + index) as u16, 3_600 * frame, index == 2, payload.into())
+        RtpPacket::new(
+            (3 * frame + index) as u16,
+            3_600 * frame,
+            index == 2,
+            payload.into(),
+        )
     };
     (0..).zip([0x81, 0x01, 0x41]).map(packet).collect()
 }
@@ -94,12 +139,20 @@ fn reordered_and_repeated_packets_are_forwarded() {
 
 #[test]
 fn metadata_with_a_constant_timestamp_reaches_viewers_and_workers() {
-    for (transparent, marker, frames_apart) in
-        [(true, true, 1), (true, false, 25), (false, true, 25), (false, false, 25), (true, false, 1)]
-    {
+    for (transparent, marker, frames_apart) in [
+        (true, true, 1),
+        (true, false, 25),
+        (false, true, 25),
+        (false, false, 25),
+        (true, false, 1),
+    ] {
         assert_forwarded(Codec::Other, transparent, |frame| {
-            let packet =
-                RtpPacket::new((frame / frames_apart) as u16, 7, marker, format!("<event n='{frame}'/>").into());
+            let packet = RtpPacket::new(
+                (frame / frames_apart) as u16,
+                7,
+                marker,
+                format!("<event n='{frame}'/>").into(),
+            );
             Vec::from_iter((frame % frames_apart == 0).then_some(packet))
         });
     }
@@ -109,39 +162,72 @@ fn metadata_with_a_constant_timestamp_reaches_viewers_and_workers() {
 fn identical_metadata_documents_with_a_constant_timestamp_are_forwarded() {
     for phase in 0..3 {
         assert_forwarded(Codec::Other, true, |frame| {
-            // Skip some sequence numbers. The gaps make the stitch check whether each of these identical metadata
-            // documents was already emitted.
+            // Skip some sequence numbers. The gaps make the stitch check whether each of these
+            // identical metadata documents was already emitted.
             let sequence = frame + (frame + phase) / 3;
-            vec![RtpPacket::new(sequence as u16, 7, true, "<heartbeat/>".into())]
+            vec![RtpPacket::new(
+                sequence as u16,
+                7,
+                true,
+                "<heartbeat/>".into(),
+            )]
         });
     }
 }
 
 #[test]
 fn short_pause_of_the_camera_does_not_hand_over_to_a_leg_that_has_delivered_nothing() {
-    let config = StitchConfig { transparent: true, ..StitchConfig::default() };
-    let mut stitch = Stitch::new(vec![TrackConfig { codec: Codec::H264, clock_rate: 90_000 }], config);
+    let config = StitchConfig {
+        transparent: true,
+        ..StitchConfig::default()
+    };
+    let mut stitch = Stitch::new(
+        vec![TrackConfig {
+            codec: Codec::H264,
+            clock_rate: 90_000,
+        }],
+        config,
+    );
     let [warm, _cold] = [(); 2].map(|()| stitch.open_leg(Duration::ZERO));
-    fragments(0).into_iter().for_each(|packet| stitch.push(Duration::ZERO, warm, TrackId(0), packet));
+
+    fragments(0)
+        .into_iter()
+        .for_each(|packet| stitch.push(Duration::ZERO, warm, TrackId(0), packet));
     let mut is_covered_at = |seconds| {
         stitch.tick(Duration::from_secs(seconds));
         std::iter::from_fn(|| stitch.poll()).any(|output| matches!(output, Output::Covered { .. }))
     };
     assert!(!is_covered_at(4));
-    assert!(is_covered_at(7), "a camera that has stopped must not block a drain");
+    assert!(
+        is_covered_at(7),
+        "a camera that has stopped must not block a drain"
+    );
 }
 
 #[test]
 fn complete_frame_from_another_leg_replaces_an_incomplete_one() {
-    let config = StitchConfig { transparent: true, ..StitchConfig::default() };
-    let mut stitch = Stitch::new(vec![TrackConfig { codec: Codec::H264, clock_rate: 90_000 }], config);
+    let config = StitchConfig {
+        transparent: true,
+        ..StitchConfig::default()
+    };
+    let mut stitch = Stitch::new(
+        vec![TrackConfig {
+            codec: Codec::H264,
+            clock_rate: 90_000,
+        }],
+        config,
+    );
     let [lossy, complete] = [(); 2].map(|()| stitch.open_leg(Duration::ZERO));
+
     for frame in 0..10 {
         for (leg, lost) in [(lossy, Some(16)), (complete, None)] {
-            let packets = fragments(frame).into_iter().filter(|packet| Some(packet.sequence) != lost);
+            let packets = fragments(frame)
+                .into_iter()
+                .filter(|packet| Some(packet.sequence) != lost);
             packets.for_each(|packet| stitch.push(FRAME_INTERVAL * frame, leg, TrackId(0), packet));
         }
     }
+
     let packets = std::iter::from_fn(|| stitch.poll()).map(|output| match output {
         Output::Unit(unit) => unit.packets.len(),
         Output::Discontinuity(_) | Output::Covered { .. } => 0,
@@ -149,24 +235,40 @@ fn complete_frame_from_another_leg_replaces_an_incomplete_one() {
     assert_eq!(packets.sum::<usize>(), 30);
 }
 
-/// The first leg stops after 50 frames. A second leg, with unrelated sequence numbers and with `ticks` added to its
-/// timestamps, starts at frame 100. Returns how long it takes until the output continues.
+/// The first leg stops after 50 frames. A second leg, with unrelated sequence numbers and with
+/// `ticks` added to its timestamps, starts at frame 100. Returns how long it takes until the output
+/// continues.
 fn delay_after_an_outage(close_first_leg: bool, ticks: u32) -> Duration {
-    let config = StitchConfig { transparent: true, ..StitchConfig::default() };
-    let mut stitch = Stitch::new(vec![TrackConfig { codec: Codec::H264, clock_rate: 90_000 }], config);
+    let config = StitchConfig {
+        transparent: true,
+        ..StitchConfig::default()
+    };
+    let mut stitch = Stitch::new(
+        vec![TrackConfig {
+            codec: Codec::H264,
+            clock_rate: 90_000,
+        }],
+        config,
+    );
     let first = stitch.open_leg(Duration::ZERO);
+
     for frame in 0..50 {
-        fragments(frame).into_iter().for_each(|packet| stitch.push(FRAME_INTERVAL * frame, first, TrackId(0), packet));
+        fragments(frame)
+            .into_iter()
+            .for_each(|packet| stitch.push(FRAME_INTERVAL * frame, first, TrackId(0), packet));
     }
+
     if close_first_leg {
         stitch.close_leg(FRAME_INTERVAL * 50, first);
     }
     while stitch.poll().is_some() {}
+
     let second = stitch.open_leg(FRAME_INTERVAL * 100);
     let continues = |frame: &u32| {
         let now = FRAME_INTERVAL * *frame;
         for mut packet in fragments(*frame) {
-            (packet.sequence, packet.timestamp) = (packet.sequence + 20_000, packet.timestamp + ticks);
+            (packet.sequence, packet.timestamp) =
+                (packet.sequence + 20_000, packet.timestamp + ticks);
             stitch.push(now, second, TrackId(0), packet);
         }
         stitch.tick(now);
@@ -183,6 +285,12 @@ fn leg_that_starts_after_the_end_of_a_closed_leg_is_used_immediately() {
 #[test]
 fn search_for_a_common_frame_continues_while_a_match_is_possible() {
     let wait = StitchConfig::default().alignment_wait;
-    assert!(delay_after_an_outage(false, 0) >= wait, "an open leg may still catch up");
-    assert!(delay_after_an_outage(true, 1 << 30) >= wait, "a leg with unrelated timestamps may be behind the output");
+    assert!(
+        delay_after_an_outage(false, 0) >= wait,
+        "an open leg may still catch up"
+    );
+    assert!(
+        delay_after_an_outage(true, 1 << 30) >= wait,
+        "a leg with unrelated timestamps may be behind the output"
+    );
 }

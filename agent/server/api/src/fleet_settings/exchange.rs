@@ -1,5 +1,5 @@
-//! Transfers versions of the fleet settings between agents. They are compressed and encrypted with the cluster key,
-//! because they contain passwords.
+//! Transfers versions of the fleet settings between agents. They are compressed and encrypted with
+//! the cluster key, because they contain passwords.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,7 +18,8 @@ use crate::recordings::fetch;
 
 pub const ADDRESS: &str = "/v1/settings/versions";
 
-/// The maximum amount of settings text in one response. A single version that exceeds this limit is still sent.
+/// The maximum amount of settings text in one response. A single version that exceeds this limit is
+/// still sent.
 const BATCH_BYTES: usize = 1 << 20;
 const MAX_RESPONSE_BYTES: usize = 8 << 20;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -34,9 +35,16 @@ pub struct KnownVersions {
 ///
 /// # Errors
 /// Fails if the operating system cannot provide random bytes.
-pub fn encrypt_missing(history: &History, known: &KnownVersions, key: &ClusterKey) -> anyhow::Result<Vec<u8>> {
+pub fn encrypt_missing(
+    history: &History,
+    known: &KnownVersions,
+    key: &ClusterKey,
+) -> anyhow::Result<Vec<u8>> {
     let lacking = history.missing_from(&known.has, BATCH_BYTES);
-    seal(&serde_json::to_vec(&lacking.iter().map(Arc::as_ref).collect::<Vec<&Version>>())?, key)
+    seal(
+        &serde_json::to_vec(&lacking.iter().map(Arc::as_ref).collect::<Vec<&Version>>())?,
+        key,
+    )
 }
 
 fn seal(text: &[u8], key: &ClusterKey) -> anyhow::Result<Vec<u8>> {
@@ -48,17 +56,28 @@ fn seal(text: &[u8], key: &ClusterKey) -> anyhow::Result<Vec<u8>> {
 }
 
 fn open(sealed: &[u8], keys: &[ClusterKey]) -> anyhow::Result<Vec<u8>> {
-    let (nonce, rest) = sealed.split_first_chunk::<NONCE>().context("the encrypted settings are truncated")?;
-    let (tag, packed) = rest.split_first_chunk::<TAG>().context("the encrypted settings are truncated")?;
+    let (nonce, rest) = sealed
+        .split_first_chunk::<NONCE>()
+        .context("the encrypted settings are truncated")?;
+    let (tag, packed) = rest
+        .split_first_chunk::<TAG>()
+        .context("the encrypted settings are truncated")?;
     let with = |key: &ClusterKey| {
         let mut packed = packed.to_vec();
-        Cipher::new(&key.settings_key()).open(nonce, &[], &mut packed, tag).then_some(packed)
+        Cipher::new(&key.settings_key())
+            .open(nonce, &[], &mut packed, tag)
+            .then_some(packed)
     };
-    let packed = keys.iter().find_map(with).context("the settings were encrypted with a different cluster.key")?;
+    let packed = keys
+        .iter()
+        .find_map(with)
+        .context("the settings were encrypted with a different cluster.key")?;
+
     Ok(zstd::bulk::decompress(&packed, MAX_RESPONSE_BYTES)?)
 }
 
-/// Fetches the versions that this agent lacks from the agent at `http`. One call may return only some of them.
+/// Fetches the versions that this agent lacks from the agent at `http`. One call may return only
+/// some of them.
 ///
 /// # Errors
 /// Fails if the request fails or the response cannot be decrypted with any of `keys`.
@@ -70,8 +89,16 @@ pub async fn fetch_missing(
     has: BTreeSet<SettingsId>,
 ) -> anyhow::Result<Vec<Arc<Version>>> {
     let url = format!("{}{ADDRESS}", http.trim_end_matches('/'));
-    let request = agent_login.sign(client.post(url).json(&KnownVersions { has }).timeout(REQUEST_TIMEOUT), true);
-    let sealed = fetch(request, MAX_RESPONSE_BYTES).await.map_err(anyhow::Error::msg)?;
+    let request = agent_login.sign(
+        client
+            .post(url)
+            .json(&KnownVersions { has })
+            .timeout(REQUEST_TIMEOUT),
+        true,
+    );
+    let sealed = fetch(request, MAX_RESPONSE_BYTES)
+        .await
+        .map_err(anyhow::Error::msg)?;
     decrypt(&sealed, keys)
 }
 
@@ -96,12 +123,33 @@ mod tests {
         let [old, new] = [0x0f, 0xab].map(|byte| ClusterKey::new([byte; 32]));
         let mut history = History::default();
         let text = "token = \"s3cret-s3cret-s3cret\"\n".repeat(4);
-        history.change(Change { text, ..Change::default() }, 1, UnixMillis(1)).expect("create the first version");
-        let sealed = encrypt_missing(&history, &KnownVersions { has: BTreeSet::new() }, &old).expect("sealed");
+        history
+            .change(
+                Change {
+                    text,
+                    ..Change::default()
+                },
+                1,
+                UnixMillis(1),
+            )
+            .expect("create the first version");
+
+        let sealed = encrypt_missing(
+            &history,
+            &KnownVersions {
+                has: BTreeSet::new(),
+            },
+            &old,
+        )
+        .expect("sealed");
         assert!(!sealed.windows(6).any(|part| part == b"s3cret"));
+
         for keys in [&[old][..], &[new, old]] {
             let opened = open(&sealed, keys).expect("one of the keys matches");
-            assert_eq!(serde_json::from_slice::<History>(&opened).expect("read"), history);
+            assert_eq!(
+                serde_json::from_slice::<History>(&opened).expect("read"),
+                history
+            );
         }
         open(&sealed, &[new]).expect_err("a different key should fail");
         open(&sealed[..30], &[old]).expect_err("truncated data should fail");

@@ -1,7 +1,9 @@
-//! Serves a time range that may lie on several nodes and in the archive as one MP4, and reports its gaps.
+//! Serves a time range that may lie on several nodes and in the archive as one MP4, and reports its
+//! gaps.
 //!
-//! A range that one source has is passed through unchanged. Otherwise the pieces are fetched one after the other and
-//! joined while they are being sent, so memory use does not depend on the length of the clip.
+//! A range that one source has is passed through unchanged. Otherwise the pieces are fetched one
+//! after the other and joined while they are being sent, so memory use does not depend on the
+//! length of the clip.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -26,12 +28,12 @@ use super::{ListQuery, PlaybackRange, Recordings, mp4, recording_not_found};
 use crate::Snapshot;
 use crate::error::ApiError;
 
-/// The maximum number of entries in the response headers that list a clip's gaps and its unresponsive nodes. Proxies
-/// commonly limit all headers together to 8 kB.
+/// The maximum number of entries in the response headers that list a clip's gaps and its
+/// unresponsive nodes. Proxies commonly limit all headers together to 8 kB.
 const MAX_HEADER_ITEMS: usize = 60;
 
-/// MediaMTX writes frames to disk with a short delay. Missing video that is more recent than this is therefore not
-/// reported as a gap.
+/// MediaMTX writes frames to disk with a short delay. Missing video that is more recent than this
+/// is therefore not reported as a gap.
 const WRITE_DELAY: Duration = Duration::from_secs(1);
 
 /// The nodes and the archive from which the consecutive time ranges of one clip are fetched.
@@ -42,10 +44,12 @@ struct Sources {
     end: UnixMillis,
 }
 
-/// The state of a response that joins recordings from several sources into one MP4 while it is being sent.
+/// The state of a response that joins recordings from several sources into one MP4 while it is
+/// being sent.
 struct Joining {
     sources: Sources,
-    /// The remaining time ranges of the clip, each with its source, that have not been requested yet.
+    /// The remaining time ranges of the clip, each with its source, that have not been requested
+    /// yet.
     pieces: VecDeque<Piece>,
     body: Option<BodyDataStream>,
     joiner: Joiner,
@@ -53,62 +57,115 @@ struct Joining {
 }
 
 impl Recordings {
-    /// Serves a time range from wherever it was recorded. Returns `None` if no source lists anything in it.
+    /// Serves a time range from wherever it was recorded. Returns `None` if no source lists
+    /// anything in it.
     pub(super) async fn clip(
         self: &Arc<Self>,
         snapshot: &Arc<Snapshot>,
         stream: &StreamName,
         wanted: &PlaybackRange,
     ) -> Result<Option<Response>, ApiError> {
-        let Some(range) = wanted.times() else { return Ok(None) };
+        let Some(range) = wanted.times() else {
+            return Ok(None);
+        };
         let listed_at = Clock::wall();
-        let listed = self.list_all(snapshot, stream, &ListQuery::between(&range)).await;
+        let listed = self
+            .list_all(snapshot, stream, &ListQuery::between(&range))
+            .await;
         let Timeline { pieces, mut gaps } = Timeline::of(&listed.spans, range.clone());
         gaps.retain(|gap| listed_at.since(gap.start) > WRITE_DELAY || gap.end < range.end);
+
         let mut pieces = VecDeque::from(pieces);
-        let (recordings, snapshot) = (Arc::clone(self), Arc::clone(snapshot));
-        let sources = Sources { recordings, snapshot, stream: stream.clone(), end: range.end };
+        let recordings = Arc::clone(self);
+        let snapshot = Arc::clone(snapshot);
+        let sources = Sources {
+            recordings,
+            snapshot,
+            stream: stream.clone(),
+            end: range.end,
+        };
         let (mut response, start) = loop {
-            let Some(first) = pieces.pop_front() else { return Ok(None) };
+            let Some(first) = pieces.pop_front() else {
+                return Ok(None);
+            };
             match sources.open(&first, Duration::ZERO).await {
                 Err(error) if is_empty_remainder(&first, &error) => {}
                 opened => break opened?,
             }
         };
+
         if !pieces.is_empty() {
-            let (body, mut joiner) = (Some(response.into_body().into_data_stream()), Joiner::default());
+            let body = Some(response.into_body().into_data_stream());
+            let mut joiner = Joiner::default();
             joiner.begin(start);
-            let joining = Joining { sources, pieces, body, joiner, writer: FragmentWriter::default() };
+            let joining = Joining {
+                sources,
+                pieces,
+                body,
+                joiner,
+                writer: FragmentWriter::default(),
+            };
             response = mp4(futures::stream::try_unfold(joining, Joining::next), ());
         }
-        let gaps = gaps.iter().map(|gap| format!("{}/{}", gap.start.to_rfc3339(), gap.end.to_rfc3339()));
+
+        let gaps = gaps
+            .iter()
+            .map(|gap| format!("{}/{}", gap.start.to_rfc3339(), gap.end.to_rfc3339()));
         set_header(&mut response, START_HEADER, [start.to_rfc3339()]);
         set_header(&mut response, GAPS_HEADER, gaps);
-        set_header(&mut response, UNANSWERED_HEADER, unanswered(&listed, &range));
+        set_header(
+            &mut response,
+            UNANSWERED_HEADER,
+            unanswered(&listed, &range),
+        );
         Ok(Some(response))
     }
 }
 
 impl Sources {
-    /// Requests one time range of a clip from its source, extended by up to `overlap` before its start and after the
-    /// end of the clip.
+    /// Requests one time range of a clip from its source, extended by up to `overlap` before its
+    /// start and after the end of the clip.
     ///
     /// Returns the response and the requested start time.
-    async fn open(&self, piece: &Piece, overlap: Duration) -> Result<(Response, UnixMillis), ApiError> {
-        let Self { recordings, snapshot, stream, end } = self;
+    async fn open(
+        &self,
+        piece: &Piece,
+        overlap: Duration,
+    ) -> Result<(Response, UnixMillis), ApiError> {
+        let Self {
+            recordings,
+            snapshot,
+            stream,
+            end,
+        } = self;
         let Range { start, end } = with_overlap(piece, *end, overlap);
         if piece.source.as_str() == Archive::NAME {
-            let response = recordings.archived(stream, &PlaybackRange::between(piece.time.start..end), overlap).await?;
-            return Ok((response.ok_or_else(|| recording_not_found(stream))?, piece.time.start));
+            let response = recordings
+                .archived(
+                    stream,
+                    &PlaybackRange::between(piece.time.start..end),
+                    overlap,
+                )
+                .await?;
+            return Ok((
+                response.ok_or_else(|| recording_not_found(stream))?,
+                piece.time.start,
+            ));
         }
+
         let node = source(snapshot, piece.source.as_str())?;
-        Ok((recordings.serve_from_node(node, stream, &PlaybackRange::between(start..end)).await?, start))
+        Ok((
+            recordings
+                .serve_from_node(node, stream, &PlaybackRange::between(start..end))
+                .await?,
+            start,
+        ))
     }
 }
 
 impl Joining {
-    /// Returns the next MP4 fragment. An error aborts the response, so that the client cannot mistake a partial clip
-    /// for a complete one.
+    /// Returns the next MP4 fragment. An error aborts the response, so that the client cannot
+    /// mistake a partial clip for a complete one.
     async fn next(mut self) -> Result<Option<(Bytes, Self)>, BoxError> {
         match self.next_fragment().await {
             Ok(fragment) => Ok(fragment.map(|fragment| (fragment, self))),
@@ -123,7 +180,9 @@ impl Joining {
     async fn next_fragment(&mut self) -> Result<Option<Bytes>, BoxError> {
         loop {
             let Some(body) = &mut self.body else {
-                let Some(piece) = self.pieces.pop_front() else { return Ok(None) };
+                let Some(piece) = self.pieces.pop_front() else {
+                    return Ok(None);
+                };
                 match self.sources.open(&piece, OVERLAP).await {
                     Ok((response, start)) => {
                         self.joiner.begin(start);
@@ -133,8 +192,10 @@ impl Joining {
                     Err(error) if is_empty_remainder(&piece, &error) => {}
                     Err(error) => return Err(format!("{}: {error}", piece.source).into()),
                 }
+
                 continue;
             };
+
             let samples = match body.next().await {
                 Some(chunk) => self.joiner.push(&chunk?)?,
                 None => {
@@ -149,41 +210,70 @@ impl Joining {
     }
 }
 
-/// Returns the time range to request for one part of a clip that ends at `end`, extended by up to `overlap`.
+/// Returns the time range to request for one part of a clip that ends at `end`, extended by up to
+/// `overlap`.
 ///
-/// Other agents reject a range that is longer than [`MAX_DURATION_SECONDS`], so the longest clips get less overlap.
+/// Other agents reject a range that is longer than [`MAX_DURATION_SECONDS`], so the longest clips
+/// get less overlap.
 fn with_overlap(piece: &Piece, end: UnixMillis, overlap: Duration) -> Range<UnixMillis> {
-    let (overlap, longest) = (overlap.as_millis() as u64, MAX_DURATION_SECONDS as u64 * 1_000);
-    let start =
-        piece.time.start.0.saturating_sub(overlap).max(piece.available_from.0).max(end.0.saturating_sub(longest));
+    let overlap = overlap.as_millis() as u64;
+    let longest = MAX_DURATION_SECONDS as u64 * 1_000;
+    let start = piece
+        .time
+        .start
+        .0
+        .saturating_sub(overlap)
+        .max(piece.available_from.0)
+        .max(end.0.saturating_sub(longest));
     UnixMillis(start)..UnixMillis((end.0 + overlap).min(start + longest))
 }
 
 /// Returns true if the error only means that a very short part of the clip contains no frames.
 ///
-/// A listed recording can extend slightly past its last frame, and a request for that remainder fails with "not found".
+/// A listed recording can extend slightly past its last frame, and a request for that remainder
+/// fails with "not found".
 fn is_empty_remainder(piece: &Piece, error: &ApiError) -> bool {
     error.is_not_found() && piece.time.end.since(piece.time.start) < WRITE_DELAY
 }
 
 /// Returns the sources whose recordings may be missing from the timeline.
 ///
-/// These are the sources that did not respond, and the nodes that have files in the range but list no time spans.
-/// MediaMTX lists no spans if one of the files is empty.
-fn unanswered(listed: &RecordingsView, range: &Range<UnixMillis>) -> std::collections::BTreeSet<String> {
-    let has_files =
-        listed.segments.iter().filter(|segment| range.contains(&segment.start)).map(|segment| &segment.node);
+/// These are the sources that did not respond, and the nodes that have files in the range but list
+/// no time spans. MediaMTX lists no spans if one of the files is empty.
+fn unanswered(
+    listed: &RecordingsView,
+    range: &Range<UnixMillis>,
+) -> std::collections::BTreeSet<String> {
+    let has_files = listed
+        .segments
+        .iter()
+        .filter(|segment| range.contains(&segment.start))
+        .map(|segment| &segment.node);
     let unlisted = has_files.filter(|node| listed.spans.iter().all(|span| span.node != **node));
-    listed.unanswered.iter().map(|node| &node.node).chain(unlisted).map(ToString::to_string).collect()
+    listed
+        .unanswered
+        .iter()
+        .map(|node| &node.node)
+        .chain(unlisted)
+        .map(ToString::to_string)
+        .collect()
 }
 
-/// Sets a header to a comma-separated list, unless the list is empty. A list that is too long ends with `...`.
-fn set_header(response: &mut Response, name: &'static str, items: impl IntoIterator<Item = String>) {
+/// Sets a header to a comma-separated list, unless the list is empty. A list that is too long ends
+/// with `...`.
+fn set_header(
+    response: &mut Response,
+    name: &'static str,
+    items: impl IntoIterator<Item = String>,
+) {
     let mut items: Vec<String> = items.into_iter().take(MAX_HEADER_ITEMS + 1).collect();
     if let Some(excess) = items.get_mut(MAX_HEADER_ITEMS) {
         "...".clone_into(excess);
     }
-    if let Some(value) = HeaderValue::from_str(&items.join(", ")).ok().filter(|value| !value.is_empty()) {
+    if let Some(value) = HeaderValue::from_str(&items.join(", "))
+        .ok()
+        .filter(|value| !value.is_empty())
+    {
         response.headers_mut().insert(name, value);
     }
 }
@@ -198,8 +288,11 @@ mod tests {
     fn piece_is_requested_with_overlap_at_both_ends_but_never_for_more_than_an_hour() {
         let at = |seconds: u64| UnixMillis(seconds * 1_000);
         let requested = |start: u64, end: u64| {
-            let piece =
-                Piece { source: NodeId::new("i2").expect("valid"), time: at(start)..at(end), available_from: at(50) };
+            let piece = Piece {
+                source: NodeId::new("i2").expect("valid"),
+                time: at(start)..at(end),
+                available_from: at(50),
+            };
             with_overlap(&piece, at(end), OVERLAP)
         };
         assert_eq!(requested(105, 124), at(95)..at(134));

@@ -23,8 +23,8 @@ pub(crate) struct ListQuery {
     /// Lists only recordings before this time.
     #[schemars(extend("format" = "date-time"))]
     pub(super) end: Option<String>,
-    /// Lists only segments that started about this many seconds ago, by each node's clock. Nodes without such segments
-    /// list spans instead.
+    /// Lists only segments that started about this many seconds ago, by each node's clock. Nodes
+    /// without such segments list spans instead.
     pub(super) ago: Option<u64>,
     /// Lists only this node's own recordings.
     #[serde(default)]
@@ -33,27 +33,44 @@ pub(crate) struct ListQuery {
 
 impl ListQuery {
     pub(super) fn between(range: &Range<UnixMillis>) -> Self {
-        Self { start: Some(range.start.to_rfc3339()), end: Some(range.end.to_rfc3339()), ..Self::default() }
+        Self {
+            start: Some(range.start.to_rfc3339()),
+            end: Some(range.end.to_rfc3339()),
+            ..Self::default()
+        }
     }
 
     pub(super) fn times(&self) -> (Option<UnixMillis>, UnixMillis) {
         let time = |text: &Option<String>| text.as_deref().and_then(rfc3339::parse);
-        (time(&self.start), time(&self.end).unwrap_or(UnixMillis(u64::MAX)))
+        (
+            time(&self.start),
+            time(&self.end).unwrap_or(UnixMillis(u64::MAX)),
+        )
     }
 
     pub(super) fn timeout(&self) -> Duration {
-        if self.ago.is_some() { WORKER_LIST_TIMEOUT } else { RESPONSE_TIMEOUT }
+        if self.ago.is_some() {
+            WORKER_LIST_TIMEOUT
+        } else {
+            RESPONSE_TIMEOUT
+        }
     }
 
     pub(super) fn segments(&self, now: UnixMillis) -> Selection {
         let (from, to) = self.times();
-        let near = |ago: u64| Selection::Near(UnixMillis(now.0.saturating_sub(ago.saturating_mul(1_000))));
-        self.ago.map_or(Selection::Between(from.unwrap_or(UnixMillis(0)), to), near)
+        let near =
+            |ago: u64| Selection::Near(UnixMillis(now.0.saturating_sub(ago.saturating_mul(1_000))));
+        self.ago
+            .map_or(Selection::Between(from.unwrap_or(UnixMillis(0)), to), near)
     }
 
-    /// Returns the time range as query parameters. Those that are `None` are omitted from the request.
+    /// Returns the time range as query parameters. Those that are `None` are omitted from the
+    /// request.
     pub(super) fn range(&self) -> [(&'static str, Option<&str>); 2] {
-        [("start", self.start.as_deref()), ("end", self.end.as_deref())]
+        [
+            ("start", self.start.as_deref()),
+            ("end", self.end.as_deref()),
+        ]
     }
 }
 
@@ -64,22 +81,23 @@ pub(crate) struct PlaybackQuery {
     /// Plays only from this node's own recordings.
     #[serde(default)]
     pub(super) here: bool,
-    /// Playback starts at the last keyframe at or before this time. Not required with `run` and `segment`.
+    /// Playback starts at the last keyframe at or before this time. Not required with `run` and
+    /// `segment`.
     #[schemars(required, extend("format" = "date-time"))]
     pub(super) start: Option<String>,
     /// The maximum duration in seconds. Not required with `run` and `segment`.
     #[schemars(required, range(max = MAX_DURATION_SECONDS), extend("exclusiveMinimum" = 0))]
     duration: Option<f64>,
-    /// The ID of a continuous recording. Together with `segment`, it selects a segment file, or the next one in that
-    /// recording. Takes precedence over `start`.
+    /// The ID of a continuous recording. Together with `segment`, it selects a segment file, or the
+    /// next one in that recording. Takes precedence over `start`.
     run: Option<String>,
     /// The number of a segment file within the recording that `run` identifies.
     segment: Option<u64>,
     /// With `segment`, the byte offset at which to resume.
     #[serde(default)]
     from: u64,
-    /// With `segment`, returns the segment's frame index as JSON. If `start` is also set, only frames near that time
-    /// are listed.
+    /// With `segment`, returns the segment's frame index as JSON. If `start` is also set, only
+    /// frames near that time are listed.
     #[serde(default)]
     index: bool,
 }
@@ -92,29 +110,45 @@ pub(super) enum PlaybackRange {
 
 impl PlaybackRange {
     pub(super) fn between(range: Range<UnixMillis>) -> Self {
-        Self::Time { start: range.start.to_rfc3339(), duration: range.end.since(range.start).as_secs_f64() }
+        Self::Time {
+            start: range.start.to_rfc3339(),
+            duration: range.end.since(range.start).as_secs_f64(),
+        }
     }
 
     /// Returns the requested times. Returns `None` for a segment, or for a time before 1970.
     pub(super) fn times(&self) -> Option<Range<UnixMillis>> {
-        let Self::Time { start, duration } = self else { return None };
-        rfc3339::parse(start).map(|start| start..UnixMillis(start.0 + (duration * 1e3).ceil() as u64))
+        let Self::Time { start, duration } = self else {
+            return None;
+        };
+        rfc3339::parse(start)
+            .map(|start| start..UnixMillis(start.0 + (duration * 1e3).ceil() as u64))
     }
 
     pub(super) fn of(query: &PlaybackQuery) -> Result<Self, ApiError> {
         if let (Some(run), Some(segment)) = (&query.run, query.segment) {
             let near = query.start.as_deref().and_then(rfc3339::parse);
-            let (run, from, index) = (run.clone(), query.from, query.index);
-            return Ok(Self::Segment(Position { run, segment, from, index, near }));
+            let run = run.clone();
+            let from = query.from;
+            let index = query.index;
+            return Ok(Self::Segment(Position {
+                run,
+                segment,
+                from,
+                index,
+                near,
+            }));
         }
+
         let (Some(start), Some(duration)) = (query.start.clone(), query.duration) else {
             return Err(ApiError::bad(PLAYBACK_USAGE));
         };
         check_time(&start)?;
+
         if !(duration > 0.0 && duration <= MAX_DURATION_SECONDS) {
             return Err(ApiError::bad(format!(
-                "`duration` must be greater than 0 and at most {MAX_DURATION_SECONDS} seconds: use several requests for \
-                 a longer range"
+                "`duration` must be greater than 0 and at most {MAX_DURATION_SECONDS} seconds: \
+                 use several requests for a longer range"
             )));
         }
         Ok(Self::Time { start, duration })
@@ -122,8 +156,16 @@ impl PlaybackRange {
 
     pub(super) fn query(&self) -> Vec<(&'static str, String)> {
         match self {
-            Self::Time { start, duration } => vec![("start", start.clone()), ("duration", duration.to_string())],
-            Self::Segment(Position { run, segment, from, index, near }) => {
+            Self::Time { start, duration } => {
+                vec![("start", start.clone()), ("duration", duration.to_string())]
+            }
+            Self::Segment(Position {
+                run,
+                segment,
+                from,
+                index,
+                near,
+            }) => {
                 let near = near.map(|near| ("start", near.to_rfc3339()));
                 let position = [
                     ("run", run.clone()),
@@ -137,14 +179,14 @@ impl PlaybackRange {
     }
 }
 
-pub(super) const PLAYBACK_USAGE: &str = "invalid query: use ?start=RFC3339&duration=SECONDS or ?run=RUN&segment=NUMBER, and add &node=ID to \
-     select a node";
+pub(super) const PLAYBACK_USAGE: &str = "invalid query: use ?start=RFC3339&duration=SECONDS or ?run=RUN&segment=NUMBER, and add \
+     &node=ID to select a node";
 
 pub(super) fn check_time(time: &str) -> Result<(), ApiError> {
     match rfc3339::is_time(time) {
         true => Ok(()),
-        false => {
-            Err(ApiError::bad(format!("{time:?} is not a valid time: use RFC 3339, such as 2026-01-31T12:00:00.5Z")))
-        }
+        false => Err(ApiError::bad(format!(
+            "{time:?} is not a valid time: use RFC 3339, such as 2026-01-31T12:00:00.5Z"
+        ))),
     }
 }

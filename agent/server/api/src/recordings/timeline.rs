@@ -1,5 +1,5 @@
-//! Combines the recorded time spans of all nodes and the archive into one timeline. Playback uses it to choose a source
-//! for each part of a clip, and `mtxfleet recordings` prints it.
+//! Combines the recorded time spans of all nodes and the archive into one timeline. Playback uses
+//! it to choose a source for each part of a clip, and `mtxfleet recordings` prints it.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -7,18 +7,19 @@ use std::time::Duration;
 use mtxfleet_archive::Archive;
 use mtxfleet_wire::{NodeId, RecordedSpan, UnixMillis};
 
-/// The response header that lists the gaps in a clip, as comma-separated intervals of the form `START/END`.
+/// The response header that lists the gaps in a clip, as comma-separated intervals of the form
+/// `START/END`.
 pub const GAPS_HEADER: &str = "mtxfleet-gaps";
 
 /// The response header that lists the nodes whose recordings could not be considered for a clip.
 pub const UNANSWERED_HEADER: &str = "mtxfleet-unanswered";
 
-/// The response header that gives the wall-clock time of timestamp 0 in a clip. A start time inside the MP4 takes
-/// precedence.
+/// The response header that gives the wall-clock time of timestamp 0 in a clip. A start time inside
+/// the MP4 takes precedence.
 pub const START_HEADER: &str = "mtxfleet-start";
 
-/// Two spans count as continuous if the gap between them is shorter than this. Small gaps arise because span times are
-/// rounded, and because audio and video end at different times.
+/// Two spans count as continuous if the gap between them is shorter than this. Small gaps arise
+/// because span times are rounded, and because audio and video end at different times.
 const GAP_TOLERANCE: Duration = Duration::from_millis(100);
 
 /// A part of the timeline that one source provides.
@@ -27,14 +28,15 @@ pub struct Piece {
     /// The node that has the recording, or [`Archive::NAME`].
     pub source: NodeId,
     pub time: Range<UnixMillis>,
-    /// The time from which the source has this recording. It is earlier than the start of `time` if the recording
-    /// overlaps the previous part of the timeline.
+    /// The time from which the source has this recording. It is earlier than the start of `time` if
+    /// the recording overlaps the previous part of the timeline.
     pub available_from: UnixMillis,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Timeline {
-    /// The recorded parts of the time range, each with its source. They are in order and do not overlap.
+    /// The recorded parts of the time range, each with its source. They are in order and do not
+    /// overlap.
     pub pieces: Vec<Piece>,
     /// The parts of the range that no source has.
     pub gaps: Vec<Range<UnixMillis>>,
@@ -43,22 +45,45 @@ pub struct Timeline {
 impl Timeline {
     /// Builds a timeline that covers `range` with as few of the recorded `spans` as possible.
     pub fn of(spans: &[RecordedSpan], range: Range<UnixMillis>) -> Self {
-        let mut spans: Vec<&RecordedSpan> = spans.iter().filter(|span| span.start < range.end).collect();
+        let mut spans: Vec<&RecordedSpan> =
+            spans.iter().filter(|span| span.start < range.end).collect();
         spans.sort_by_key(|span| span.start);
-        let (mut timeline, mut position, mut rest) = (Self::default(), range.start, &spans[..]);
+        let mut timeline = Self::default();
+        let mut position = range.start;
+        let mut rest = &spans[..];
         while let Some(next) = rest.first().filter(|_| position < range.end) {
             let from = position.max(next.start);
-            // Allow 1 ms of tolerance, because nodes round their start times up and the archive rounds them down.
-            let (started, later) = rest.split_at(rest.partition_point(|span| span.start.0 <= from.0 + 1));
+            // Allow 1 ms of tolerance, because nodes round their start times up and the archive
+            // rounds them down.
+            let (started, later) =
+                rest.split_at(rest.partition_point(|span| span.start.0 <= from.0 + 1));
             rest = later;
+
             // A node is preferred to the archive, which is slower and may charge for downloads.
-            let rank = |span: &&&RecordedSpan| (span.end().min(range.end), span.node.as_str() != Archive::NAME);
-            let Some(span) = started.iter().max_by_key(rank).filter(|span| span.end() > from) else { continue };
+            let rank = |span: &&&RecordedSpan| {
+                (
+                    span.end().min(range.end),
+                    span.node.as_str() != Archive::NAME,
+                )
+            };
+            let Some(span) = started
+                .iter()
+                .max_by_key(rank)
+                .filter(|span| span.end() > from)
+            else {
+                continue;
+            };
+
             timeline.note_gap(position..from);
             position = span.end().min(range.end);
             let time = from.max(span.start)..position;
-            timeline.pieces.push(Piece { source: span.node.clone(), time, available_from: span.start });
+            timeline.pieces.push(Piece {
+                source: span.node.clone(),
+                time,
+                available_from: span.start,
+            });
         }
+
         timeline.note_gap(position..range.end);
         timeline
     }
@@ -74,7 +99,8 @@ impl Timeline {
 mod tests {
     use super::*;
 
-    /// Describes the timeline from 100 s to 200 s. Spans are given as source, start and end in seconds.
+    /// Describes the timeline from 100 s to 200 s. Spans are given as source, start and end in
+    /// seconds.
     fn timeline(spans: &[(&str, u64, u64)]) -> String {
         let span = |&(node, start, end): &(&str, u64, u64)| RecordedSpan {
             node: NodeId::new(node).expect("valid"),
@@ -82,30 +108,51 @@ mod tests {
             seconds: (end - start) as f64,
         };
         let spans: Vec<_> = spans.iter().map(span).collect();
-        let Timeline { pieces, gaps } = Timeline::of(&spans, UnixMillis(100_000)..UnixMillis(200_000));
-        let parts = pieces.iter().map(|piece| (piece.source.as_str(), &piece.time));
+        let Timeline { pieces, gaps } =
+            Timeline::of(&spans, UnixMillis(100_000)..UnixMillis(200_000));
+        let parts = pieces
+            .iter()
+            .map(|piece| (piece.source.as_str(), &piece.time));
         let parts = parts.chain(gaps.iter().map(|gap| ("gap", gap)));
         let text = |(name, time): (&str, &Range<UnixMillis>)| {
             format!("{name} {}-{}", time.start.0 / 1_000, time.end.0 / 1_000)
         };
+
         parts.map(text).collect::<Vec<_>>().join(", ")
     }
 
     #[test]
     fn overlapping_spans_become_consecutive_pieces() {
-        assert_eq!(timeline(&[("b", 140, 300), ("c", 120, 130), ("a", 0, 150)]), "a 100-150, b 150-200");
+        assert_eq!(
+            timeline(&[("b", 140, 300), ("c", 120, 130), ("a", 0, 150)]),
+            "a 100-150, b 150-200"
+        );
     }
 
     #[test]
     fn gaps_are_found_at_the_start_in_the_middle_and_at_the_end() {
         let expected = "a 110-120, a 130-190, gap 100-110, gap 120-130, gap 190-200";
-        assert_eq!(timeline(&[("a", 0, 50), ("a", 110, 120), ("a", 130, 190), ("b", 250, 260)]), expected);
+        assert_eq!(
+            timeline(&[
+                ("a", 0, 50),
+                ("a", 110, 120),
+                ("a", 130, 190),
+                ("b", 250, 260)
+            ]),
+            expected
+        );
         assert_eq!(timeline(&[]), "gap 100-200");
     }
 
     #[test]
     fn archive_provides_only_what_no_node_has() {
-        assert_eq!(timeline(&[("a", 90, 210), ("archive", 0, 300)]), "a 100-200");
-        assert_eq!(timeline(&[("a", 150, 210), ("archive", 0, 170)]), "archive 100-170, a 170-200");
+        assert_eq!(
+            timeline(&[("a", 90, 210), ("archive", 0, 300)]),
+            "a 100-200"
+        );
+        assert_eq!(
+            timeline(&[("a", 150, 210), ("archive", 0, 170)]),
+            "archive 100-170, a 170-200"
+        );
     }
 }

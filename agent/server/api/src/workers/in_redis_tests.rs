@@ -2,7 +2,9 @@
 
 use mtxfleet_registry::{Registry, RegistrySettings};
 use mtxfleet_test_support::redis::TestRedis;
-use mtxfleet_wire::{ClusterName, RegistryKeys, StitchCounters, StreamName, UnixMillis, WorkerId, worker_field};
+use mtxfleet_wire::{
+    ClusterName, RegistryKeys, StitchCounters, StreamName, UnixMillis, WorkerId, worker_field,
+};
 use redis::AsyncCommands as _;
 use redis::aio::MultiplexedConnection;
 use tokio::time::Instant;
@@ -14,7 +16,10 @@ fn record(worker: &str, stream: &str) -> WorkerRecord {
     WorkerRecord {
         worker: WorkerId::new(worker).expect("id"),
         stream: StreamName::new(stream).expect("name"),
-        counters: StitchCounters { frames: 7, ..StitchCounters::default() },
+        counters: StitchCounters {
+            frames: 7,
+            ..StitchCounters::default()
+        },
         legs: 1,
         last_pause_ms: Some(12),
         backlog_ms: None,
@@ -27,13 +32,19 @@ async fn write(connection: &mut MultiplexedConnection, key: &str, records: &[Wor
     let mut pipeline = redis::pipe();
     for record in records {
         let json = serde_json::to_string(record).expect("JSON");
-        pipeline.hset(key, worker_field(&record.worker, &record.stream), json).ignore();
+        pipeline
+            .hset(key, worker_field(&record.worker, &record.stream), json)
+            .ignore();
     }
     pipeline.query_async::<()>(connection).await.expect("HSET");
 }
 
 /// Polls until the result of a read satisfies `condition`.
-async fn until(workers: &WorkerRecords, what: &str, condition: impl Fn(&Result<Arc<FoundWorkers>, String>) -> bool) {
+async fn until(
+    workers: &WorkerRecords,
+    what: &str,
+    condition: impl Fn(&Result<Arc<FoundWorkers>, String>) -> bool,
+) {
     for _ in 0..200 {
         if condition(&workers.read().await) {
             return;
@@ -46,44 +57,95 @@ async fn until(workers: &WorkerRecords, what: &str, condition: impl Fn(&Result<A
 fn settings_with_long_timeout(url: String) -> RegistrySettings {
     let cluster = ClusterName::new("test").expect("name");
     let timeout = Duration::from_secs(10);
-    RegistrySettings { url, ca_file: None, cluster, timeout, event_log_length: 200, wait_replicas: 0, cameras: false }
+    RegistrySettings {
+        url,
+        ca_file: None,
+        cluster,
+        timeout,
+        event_log_length: 200,
+        wait_replicas: 0,
+        cameras: false,
+    }
 }
 
 #[tokio::test]
 async fn newest_records_are_returned_sorted_and_invalid_ones_skipped() {
-    let Some(redis) = TestRedis::start().await else { return };
+    let Some(redis) = TestRedis::start().await else {
+        return;
+    };
     let settings = settings_with_long_timeout(redis.url());
     let key = RegistryKeys::new(&settings.cluster).workers();
     let (registry, _events) = Registry::start(settings).expect("starts");
     let mut connection = redis.connection().await;
     let workers = alone(Some(registry.worker_records()));
     let nothing = workers.read().await.expect("read");
-    assert_eq!(*nothing, FoundWorkers { whole: true, ..FoundWorkers::default() });
+    assert_eq!(
+        *nothing,
+        FoundWorkers {
+            whole: true,
+            ..FoundWorkers::default()
+        }
+    );
 
-    let newest: Vec<_> = (0..MAX_RETURNED).map(|number| record(&format!("w{number:04}"), "cam1")).collect();
-    let older = |number| WorkerRecord { updated: UnixMillis(0), ..record(&format!("v{number:04}"), "cam1") };
-    write(&mut connection, &key, &(0..100).map(older).chain(newest.iter().rev().cloned()).collect::<Vec<_>>()).await;
-    connection.hset::<_, _, _, ()>(&key, "of/later", "{\"schema\":9}").await.expect("HSET");
-    until(&workers, "the newest", |found| found.as_ref().is_ok_and(|found| **found != *nothing)).await;
+    let newest: Vec<_> = (0..MAX_RETURNED)
+        .map(|number| record(&format!("w{number:04}"), "cam1"))
+        .collect();
+    let older = |number| WorkerRecord {
+        updated: UnixMillis(0),
+        ..record(&format!("v{number:04}"), "cam1")
+    };
+    write(
+        &mut connection,
+        &key,
+        &(0..100)
+            .map(older)
+            .chain(newest.iter().rev().cloned())
+            .collect::<Vec<_>>(),
+    )
+    .await;
+
+    connection
+        .hset::<_, _, _, ()>(&key, "of/later", "{\"schema\":9}")
+        .await
+        .expect("HSET");
+    until(&workers, "the newest", |found| {
+        found.as_ref().is_ok_and(|found| **found != *nothing)
+    })
+    .await;
+
     let found = workers.read().await.expect("read");
     assert_eq!(found.records, newest);
-    assert_eq!(found.left_out, 101, "100 older records and one unparsable record");
+    assert_eq!(
+        found.left_out, 101,
+        "100 older records and one unparsable record"
+    );
 }
 
 #[tokio::test]
 async fn cancelled_requests_share_one_redis_read() {
-    let Some(redis) = TestRedis::start().await else { return };
-    // Do not start a registry, because its background connections to Redis would distort this test's count.
-    let workers = alone(Some(RecordsInRedis::open(&settings_with_long_timeout(redis.url())).expect("a URL")));
+    let Some(redis) = TestRedis::start().await else {
+        return;
+    };
+
+    // Do not start a registry, because its background connections to Redis would distort this
+    // test's count.
+    let workers = alone(Some(
+        RecordsInRedis::open(&settings_with_long_timeout(redis.url())).expect("a URL"),
+    ));
     let mut connection = redis.connection().await;
     let mut accepted = async || -> u64 {
-        let info: String = redis::cmd("INFO").arg("stats").query_async(&mut connection).await.expect("INFO");
+        let info: String = redis::cmd("INFO")
+            .arg("stats")
+            .query_async(&mut connection)
+            .await
+            .expect("INFO");
         let line = info
             .lines()
             .find_map(|line| line.strip_prefix("total_connections_received:"))
             .expect("the connection counter");
         line.trim().parse().expect("a number")
     };
+
     let before = accepted().await;
     for _ in 0..50 {
         // Cancel the request before Redis can respond.
@@ -95,16 +157,29 @@ async fn cancelled_requests_share_one_redis_read() {
 
 #[tokio::test]
 async fn redis_timeout_is_cached_and_reads_recover() {
-    let Some(redis) = TestRedis::start().await else { return };
-    let (registry, _events) = Registry::start(settings_with_long_timeout(redis.url())).expect("starts");
+    let Some(redis) = TestRedis::start().await else {
+        return;
+    };
+    let (registry, _events) =
+        Registry::start(settings_with_long_timeout(redis.url())).expect("starts");
     let workers = alone(Some(registry.worker_records()));
     workers.read().await.expect("read");
     redis.freeze();
-    until(&workers, "a timeout error", |found| found.as_ref().is_err_and(|why| why.contains("did not respond"))).await;
+    until(&workers, "a timeout error", |found| {
+        found
+            .as_ref()
+            .is_err_and(|why| why.contains("did not respond"))
+    })
+    .await;
+
     let asked = Instant::now();
     let all = futures::future::join_all((0..50).map(|_| workers.read())).await;
     assert!(all.iter().all(Result::is_err), "{all:?}");
-    assert!(asked.elapsed() < Duration::from_secs(10), "the reads should share one timeout: {:?}", asked.elapsed());
+    assert!(
+        asked.elapsed() < Duration::from_secs(10),
+        "the reads should share one timeout: {:?}",
+        asked.elapsed()
+    );
     redis.thaw();
     until(&workers, "a successful read", Result::is_ok).await;
 }

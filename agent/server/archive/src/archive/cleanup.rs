@@ -1,7 +1,8 @@
 //! Deletes local recordings once they are archived.
 //!
-//! Without an archive, MediaMTX deletes its files after a few minutes. With an archive, MediaMTX keeps them long enough
-//! to outlast a storage outage, and this task deletes the uploaded files earlier.
+//! Without an archive, MediaMTX deletes its files after a few minutes. With an archive, MediaMTX
+//! keeps them long enough to outlast a storage outage, and this task deletes the uploaded files
+//! earlier.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -18,8 +19,9 @@ use super::upload::ENDED_AFTER;
 
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(30);
 
-/// If the free disk space falls below this multiple of [`Cleanup::min_free`], the oldest files are deleted even if they
-/// have not been uploaded. A storage outage must not fill the disk and stop live video.
+/// If the free disk space falls below this multiple of [`Cleanup::min_free`], the oldest files are
+/// deleted even if they have not been uploaded. A storage outage must not fill the disk and stop
+/// live video.
 const LOW_SPACE_FACTOR: u64 = 2;
 
 #[derive(Debug)]
@@ -42,28 +44,55 @@ impl Cleanup {
 
     /// Runs one cleanup pass. If a MediaMTX call fails, the next pass retries it.
     pub(super) async fn run_once(&self, now: UnixMillis, keep: Duration) {
-        // Use a blocking thread, because a hung network file system would otherwise block the agent's only runtime
-        // thread.
+        // Use a blocking thread, because a hung network file system would otherwise block the
+        // agent's only runtime thread.
         let dir = self.dir.clone();
-        let free = tokio::task::spawn_blocking(move || free_space(&dir)).await.unwrap_or_default();
-        let mut short = self.min_free.saturating_mul(LOW_SPACE_FACTOR).saturating_sub(free.unwrap_or(u64::MAX));
+        let free = tokio::task::spawn_blocking(move || free_space(&dir))
+            .await
+            .unwrap_or_default();
+        let mut short = self
+            .min_free
+            .saturating_mul(LOW_SPACE_FACTOR)
+            .saturating_sub(free.unwrap_or(u64::MAX));
         let is_due = |written: UnixMillis, is_saved: bool, short: u64| {
             let age = now.since(written);
             is_saved && age >= keep || short > 0 && age >= ENDED_AFTER
         };
-        if !self.disk.scan(now, false).await.all().any(|file| is_due(file.written, file.is_saved, short)) {
+
+        if !self
+            .disk
+            .scan(now, false)
+            .await
+            .all()
+            .any(|file| is_due(file.written, file.is_saved, short))
+        {
             return;
         }
-        let Ok(deletable) = self.mediamtx.deletable().await else { return };
+        let Ok(deletable) = self.mediamtx.deletable().await else {
+            return;
+        };
+
         let disk = self.disk.known().await;
-        let mut files = disk.files(|stream| deletable.has(stream), |file| is_due(file.written, file.is_saved, short));
+        let mut files = disk.files(
+            |stream| deletable.has(stream),
+            |file| is_due(file.written, file.is_saved, short),
+        );
         drop(disk);
+
         // Files that have not been uploaded are deleted last, and only if space is short.
         files.sort_by_key(|file| !file.is_saved);
         for file in files {
-            let name = file.path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+            let name = file
+                .path
+                .file_name()
+                .and_then(|name| name.to_str())
+                .unwrap_or_default();
             if is_due(file.written, file.is_saved, short)
-                && self.mediamtx.delete_recorded(&file.stream, name).await.is_ok()
+                && self
+                    .mediamtx
+                    .delete_recorded(&file.stream, name)
+                    .await
+                    .is_ok()
             {
                 short = short.saturating_sub(file.size);
             }

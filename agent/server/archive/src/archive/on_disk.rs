@@ -1,7 +1,8 @@
 //! Tracks the recording files on this node's disk and whether each has been uploaded.
 //!
-//! A month of recordings is a million files, but MediaMTX only writes to the newest. A directory is therefore listed
-//! again only when its modification time changes, and only files that may still grow are checked.
+//! A month of recordings is a million files, but MediaMTX only writes to the newest. A directory is
+//! therefore listed again only when its modification time changes, and only files that may still
+//! grow are checked.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::ffi::OsString;
@@ -14,15 +15,16 @@ use std::time::{Duration, UNIX_EPOCH};
 use mtxfleet_wire::{StreamName, UnixMillis};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
-/// The resolution of the file system's clock. Two changes within one tick get the same modification time.
+/// The resolution of the file system's clock. Two changes within one tick get the same modification
+/// time.
 const TICK: Duration = Duration::from_millis(100);
 
-/// A directory that appears unchanged is listed again after this long, because some file systems do not update
-/// directory times.
+/// A directory that appears unchanged is listed again after this long, because some file systems do
+/// not update directory times.
 const MAX_LISTING_AGE: Duration = Duration::from_secs(60);
 
-/// MediaMTX may still append to a file that it modified within this time. The newest file counts as open regardless of
-/// its age.
+/// MediaMTX may still append to a file that it modified within this time. The newest file counts as
+/// open regardless of its age.
 const OPEN_FILE_WINDOW: Duration = Duration::from_secs(60);
 
 /// The disk index that the upload and cleanup tasks share. It is cheap to clone.
@@ -63,8 +65,8 @@ pub(super) struct SegmentFile {
 /// A recording file that MediaMTX wrote.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Recorded {
-    /// The modification time. It is the first field so that files sort oldest first, the order in which MediaMTX
-    /// deletes them.
+    /// The modification time. It is the first field so that files sort oldest first, the order in
+    /// which MediaMTX deletes them.
     pub(super) written: UnixMillis,
     pub(super) path: PathBuf,
     pub(super) stream: StreamName,
@@ -105,13 +107,18 @@ impl OnDisk {
         while let Some(path) = paths.pop() {
             let mut dir = before.remove(&path).unwrap_or_else(|| {
                 let name = path.strip_prefix(&self.dir).ok().and_then(Path::to_str);
-                Directory { stream: name.and_then(|name| StreamName::new(name).ok()), ..Directory::default() }
+                Directory {
+                    stream: name.and_then(|name| StreamName::new(name).ok()),
+                    ..Directory::default()
+                }
             });
             let lost = dir.scan(&path, now, full);
-            self.lost.extend(lost.into_iter().map(|name| path.join(name)));
+            self.lost
+                .extend(lost.into_iter().map(|name| path.join(name)));
             paths.extend(dir.dirs.iter().cloned());
             self.dirs.insert(path, dir);
         }
+
         for (path, dir) in before {
             let lost = dir.files.into_iter().filter(|(_, file)| !file.is_saved);
             self.lost.extend(lost.map(|(name, _)| path.join(name)));
@@ -126,16 +133,28 @@ impl OnDisk {
     ) -> Vec<Recorded> {
         let mut found = Vec::new();
         for (path, dir) in &self.dirs {
-            let Some(stream) = dir.stream.as_ref().filter(|stream| of(stream)) else { continue };
+            let Some(stream) = dir.stream.as_ref().filter(|stream| of(stream)) else {
+                continue;
+            };
             let wanted = dir.files.iter().filter(|(_, file)| is_wanted(file));
-            found.extend(wanted.map(|(name, &SegmentFile { written, size, is_saved })| Recorded {
-                written,
-                path: path.join(name),
-                stream: stream.clone(),
-                size,
-                is_saved,
-            }));
+            found.extend(wanted.map(
+                |(
+                    name,
+                    &SegmentFile {
+                        written,
+                        size,
+                        is_saved,
+                    },
+                )| Recorded {
+                    written,
+                    path: path.join(name),
+                    stream: stream.clone(),
+                    size,
+                    is_saved,
+                },
+            ));
         }
+
         found.sort_unstable();
         found
     }
@@ -144,18 +163,26 @@ impl OnDisk {
         self.dirs.values().flat_map(|dir| dir.files.values())
     }
 
-    /// Returns an error message for each recording directory that cannot be listed. Other directories, such as
-    /// `lost+found`, are ignored.
+    /// Returns an error message for each recording directory that cannot be listed. Other
+    /// directories, such as `lost+found`, are ignored.
     pub(super) fn unlisted(&self) -> Vec<String> {
-        let ours = self.dirs.iter().filter(|(path, dir)| dir.stream.is_some() || **path == self.dir);
-        ours.filter_map(|(path, dir)| Some(format!("{}: {}", path.display(), dir.unlisted.as_ref()?))).collect()
+        let ours = self
+            .dirs
+            .iter()
+            .filter(|(path, dir)| dir.stream.is_some() || **path == self.dir);
+        ours.filter_map(|(path, dir)| {
+            Some(format!("{}: {}", path.display(), dir.unlisted.as_ref()?))
+        })
+        .collect()
     }
 
     /// Marks a file as uploaded, unless it has grown in the meantime.
     pub(super) fn note_saved(&mut self, file: &Recorded) {
         self.lost.remove(&file.path);
         let dir = file.path.parent().and_then(|dir| self.dirs.get_mut(dir));
-        let known = dir.zip(file.path.file_name()).and_then(|(dir, name)| dir.files.get_mut(name));
+        let known = dir
+            .zip(file.path.file_name())
+            .and_then(|(dir, name)| dir.files.get_mut(name));
         if let Some(known) = known.filter(|known| known.size == file.size) {
             known.is_saved = true;
         }
@@ -167,7 +194,8 @@ impl OnDisk {
 }
 
 impl Directory {
-    /// Updates this directory's state. Returns the names of files that disappeared before they were uploaded.
+    /// Updates this directory's state. Returns the names of files that disappeared before they were
+    /// uploaded.
     fn scan(&mut self, path: &Path, now: UnixMillis, full: bool) -> Vec<OsString> {
         let changed = fs::metadata(path).ok().map(|metadata| modified(&metadata));
         let is_unchanged = |(last, since): (UnixMillis, UnixMillis)| {
@@ -179,10 +207,14 @@ impl Directory {
             let entries = entries(path);
             let settled = changed.filter(|changed| entries.is_ok() && now.since(*changed) >= TICK);
             self.listed = settled.map(|changed| (changed, now));
-            let lost = entries.as_ref().map(|entries| self.update_entries(entries)).unwrap_or_default();
+            let lost = entries
+                .as_ref()
+                .map(|entries| self.update_entries(entries))
+                .unwrap_or_default();
             self.unlisted = entries.err();
             lost
         };
+
         self.refresh_open_files(path, now);
         lost
     }
@@ -200,33 +232,57 @@ impl Directory {
                 names.insert(name);
             }
         }
+
         let gone = self.files.extract_if(|name, _| !names.contains(name));
-        let lost = gone.filter(|(_, file)| !file.is_saved).map(|(name, _)| name).collect();
+        let lost = gone
+            .filter(|(_, file)| !file.is_saved)
+            .map(|(name, _)| name)
+            .collect();
         self.open.retain(|name| self.files.contains_key(name));
-        self.open.extend(names.into_iter().filter(|name| !self.files.contains_key(name)));
+        self.open.extend(
+            names
+                .into_iter()
+                .filter(|name| !self.files.contains_key(name)),
+        );
         lost
     }
 
-    /// Checks the open files individually, because appending to a file does not change its directory's modification
-    /// time.
+    /// Checks the open files individually, because appending to a file does not change its
+    /// directory's modification time.
     fn refresh_open_files(&mut self, path: &Path, now: UnixMillis) {
         for name in &self.open {
             // A deleted file is detected by the next listing.
-            let Ok(metadata) = fs::symlink_metadata(path.join(name)) else { continue };
-            let (written, size) = (modified(&metadata), metadata.len());
-            let is_saved = self.files.get(name).is_some_and(|known| known.is_saved && known.size == size);
-            self.files.insert(name.clone(), SegmentFile { written, size, is_saved });
+            let Ok(metadata) = fs::symlink_metadata(path.join(name)) else {
+                continue;
+            };
+
+            let written = modified(&metadata);
+            let size = metadata.len();
+            let is_saved = self
+                .files
+                .get(name)
+                .is_some_and(|known| known.is_saved && known.size == size);
+            self.files.insert(
+                name.clone(),
+                SegmentFile {
+                    written,
+                    size,
+                    is_saved,
+                },
+            );
         }
+
         let written = |name: &OsString| self.files.get(name).map(|file| file.written);
         let newest = self.open.iter().max_by_key(|name| written(name)).cloned();
         self.open.retain(|name| {
-            newest.as_ref() == Some(name) || written(name).is_none_or(|written| now.since(written) < OPEN_FILE_WINDOW)
+            newest.as_ref() == Some(name)
+                || written(name).is_none_or(|written| now.since(written) < OPEN_FILE_WINDOW)
         });
     }
 }
 
-/// Lists a directory. A missing directory is empty, because MediaMTX creates it with the first recording and removes it
-/// with the last.
+/// Lists a directory. A missing directory is empty, because MediaMTX creates it with the first
+/// recording and removes it with the last.
 fn entries(path: &Path) -> io::Result<Vec<DirEntry>> {
     match fs::read_dir(path).and_then(Iterator::collect) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
@@ -235,6 +291,9 @@ fn entries(path: &Path) -> io::Result<Vec<DirEntry>> {
 }
 
 fn modified(metadata: &Metadata) -> UnixMillis {
-    let since = metadata.modified().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+    let since = metadata
+        .modified()
+        .ok()
+        .and_then(|time| time.duration_since(UNIX_EPOCH).ok());
     UnixMillis(since.unwrap_or_default().as_millis() as u64)
 }

@@ -1,4 +1,5 @@
-//! Plays a time range of a stream from the archive, joining as many segments as necessary into one MP4.
+//! Plays a time range of a stream from the archive, joining as many segments as necessary into one
+//! MP4.
 
 use std::collections::VecDeque;
 use std::io;
@@ -12,10 +13,11 @@ use reqwest::Response;
 
 use super::Archive;
 
-/// How much earlier video to include when playback continues in another node's recording after a camera moved.
+/// How much earlier video to include when playback continues in another node's recording after a
+/// camera moved.
 ///
-/// The client aligns the new recording with the last video frames of the previous one, whose video may end slightly
-/// before its audio.
+/// The client aligns the new recording with the last video frames of the previous one, whose video
+/// may end slightly before its audio.
 const RUN_OVERLAP: Duration = Duration::from_secs(1);
 
 struct Playback {
@@ -28,11 +30,12 @@ struct Playback {
 }
 
 impl Archive {
-    /// Returns an MP4 that starts at the keyframe before `start`, as MediaMTX's playback server does. Returns `None` if
-    /// the archive has nothing in the range.
+    /// Returns an MP4 that starts at the keyframe before `start`, as MediaMTX's playback server
+    /// does. Returns `None` if the archive has nothing in the range.
     ///
-    /// The MP4 covers only one recording run, which is a series of segments without gaps. Make another request for what
-    /// follows. `start` selects the run, and `overlap` adds earlier frames of that run.
+    /// The MP4 covers only one recording run, which is a series of segments without gaps. Make
+    /// another request for what follows. `start` selects the run, and `overlap` adds earlier frames
+    /// of that run.
     ///
     /// # Errors
     ///
@@ -47,15 +50,34 @@ impl Archive {
         let end = UnixMillis(start.0 + duration.as_millis() as u64);
         let before = |time: Duration| UnixMillis(start.0.saturating_sub(time.as_millis() as u64));
         let earliest = before(overlap.max(RUN_OVERLAP));
-        let mut segments = self.segments(stream, earliest, end).await.map_err(|error| error.to_string())?.found;
+        let mut segments = self
+            .segments(stream, earliest, end)
+            .await
+            .map_err(|error| error.to_string())?
+            .found;
         let first = segments.iter().find(|segment| segment.end > start);
-        let Some(run) = first.map(|first| first.run.clone()) else { return Ok(None) };
-        let has_changed = segments.iter().any(|segment| segment.run != run && segment.end <= start);
-        let from = if has_changed { earliest } else { before(overlap) };
+        let Some(run) = first.map(|first| first.run.clone()) else {
+            return Ok(None);
+        };
+
+        let has_changed = segments
+            .iter()
+            .any(|segment| segment.run != run && segment.end <= start);
+        let from = if has_changed {
+            earliest
+        } else {
+            before(overlap)
+        };
         segments.retain(|segment| segment.run == run && segment.end > from);
+
         let left = segments.iter().map(|segment| segment.key(stream)).collect();
-        let playing =
-            Playback { archive: self.clone(), left, segment: None, cut: Cut::new(from, end), ready: VecDeque::new() };
+        let playing = Playback {
+            archive: self.clone(),
+            left,
+            segment: None,
+            cut: Cut::new(from, end),
+            ready: VecDeque::new(),
+        };
         Ok(Some(futures::stream::try_unfold(playing, Playback::next)))
     }
 }
@@ -70,12 +92,24 @@ impl Playback {
                 return Ok(None);
             }
             let Some(segment) = &mut self.segment else {
-                let Some(key) = self.left.pop_front() else { return Ok(None) };
-                self.segment = self.archive.storage.get(&key).await.map_err(io::Error::other)?;
+                let Some(key) = self.left.pop_front() else {
+                    return Ok(None);
+                };
+                self.segment = self
+                    .archive
+                    .storage
+                    .get(&key)
+                    .await
+                    .map_err(io::Error::other)?;
                 self.cut.next_segment();
                 continue;
             };
-            match segment.chunk().await.map_err(|error| io::Error::other(error.without_url()))? {
+
+            match segment
+                .chunk()
+                .await
+                .map_err(|error| io::Error::other(error.without_url()))?
+            {
                 Some(piece) => self.ready.extend(self.cut.push(&piece)?),
                 None => self.segment = None,
             }

@@ -4,8 +4,8 @@ use std::path::Path;
 
 use super::Archive;
 
-/// Returns the object key of a settings copy. It cannot collide with a segment's key, because those always contain a
-/// slash.
+/// Returns the object key of a settings copy. It cannot collide with a segment's key, because those
+/// always contain a slash.
 fn key(name: &str) -> String {
     format!("mtxfleet-settings-{name}")
 }
@@ -14,7 +14,9 @@ impl Archive {
     /// # Errors
     /// Fails if the storage is unreachable or rejects the request.
     pub async fn load_settings(&self, name: &str) -> anyhow::Result<Option<Vec<u8>>> {
-        let Some(response) = self.storage.get(&key(name)).await? else { return Ok(None) };
+        let Some(response) = self.storage.get(&key(name)).await? else {
+            return Ok(None);
+        };
         Ok(Some(response.bytes().await?.into()))
     }
 

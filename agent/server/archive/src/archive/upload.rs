@@ -1,5 +1,5 @@
-//! Uploads finished recording segments to the archive. A segment counts as finished once it has not been modified for a
-//! few seconds. If it grows after all, it is uploaded again.
+//! Uploads finished recording segments to the archive. A segment counts as finished once it has not
+//! been modified for a few seconds. If it grows after all, it is uploaded again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -25,18 +25,19 @@ use super::cleanup::Cleanup;
 use super::on_disk::{Disk, Recorded};
 use super::{Archive, Segment};
 
-/// A recording file counts as finished once it has not been modified for this long, because MediaMTX writes several
-/// times per second.
+/// A recording file counts as finished once it has not been modified for this long, because
+/// MediaMTX writes several times per second.
 ///
-/// The disk is scanned at half this interval, or at three times this interval while the storage is failing.
+/// The disk is scanned at half this interval, or at three times this interval while the storage is
+/// failing.
 pub(super) const ENDED_AFTER: Duration = Duration::from_secs(3);
 
-/// The maximum number of concurrent uploads. If this many fail in one round and none succeeds, the storage is
-/// considered down until the next round.
+/// The maximum number of concurrent uploads. If this many fail in one round and none succeeds, the
+/// storage is considered down until the next round.
 const MAX_CONCURRENT_UPLOADS: usize = 8;
 
-/// The maximum duration of a round of uploads, as a multiple of [`ENDED_AFTER`]. Uploads that take longer continue
-/// during later rounds.
+/// The maximum duration of a round of uploads, as a multiple of [`ENDED_AFTER`]. Uploads that take
+/// longer continue during later rounds.
 const ROUND_FACTOR: u32 = 10;
 
 /// The size in bytes of each segment of a stream, keyed by recording ID and segment number.
@@ -47,12 +48,14 @@ struct Uploads {
     archive: Archive,
     disk: Disk,
     pace: watch::Receiver<Pace>,
-    /// The segments that the archive already had for each stream, so that a restarted agent does not upload them again.
+    /// The segments that the archive already had for each stream, so that a restarted agent does
+    /// not upload them again.
     archived: BTreeMap<StreamName, Sizes>,
     /// The upload tasks, one per stream. Each returns the start time of its round.
     in_flight: JoinSet<(Instant, StreamUpload)>,
     shared: Arc<Shared>,
-    /// Files that the storage rejected in the last round. They are tried last, so that they do not block others.
+    /// Files that the storage rejected in the last round. They are tried last, so that they do not
+    /// block others.
     refused: BTreeSet<PathBuf>,
 }
 
@@ -87,8 +90,9 @@ fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Archive {
-    /// Starts uploading and cleaning up, until the receiver is dropped. After each round, an event reports how many
-    /// files remain. `min_free` is the free space in bytes below which the node accepts no more cameras.
+    /// Starts uploading and cleaning up, until the receiver is dropped. After each round, an event
+    /// reports how many files remain. `min_free` is the free space in bytes below which the node
+    /// accepts no more cameras.
     pub fn follow(
         &self,
         dir: PathBuf,
@@ -100,7 +104,12 @@ impl Archive {
         let (events, receiver) = mpsc::channel(1);
         let disk = Disk::new(dir.clone());
         let uploads = Uploads::new(self.clone(), disk.clone(), pace);
-        let tidying = Cleanup { dir, disk, mediamtx, min_free };
+        let tidying = Cleanup {
+            dir,
+            disk,
+            mediamtx,
+            min_free,
+        };
         tokio::spawn(async move {
             tokio::select! {
                 () = uploads.run(clock, ENDED_AFTER, events) => {}
@@ -122,29 +131,61 @@ impl Archive {
 impl Uploads {
     fn new(archive: Archive, disk: Disk, pace: watch::Receiver<Pace>) -> Self {
         let (archived, in_flight, refused, busy, round) = Default::default();
-        let shared = Arc::new(Shared { free: Semaphore::new(MAX_CONCURRENT_UPLOADS), busy, round });
-        Self { archive, disk, pace, archived, in_flight, shared, refused }
+        let shared = Arc::new(Shared {
+            free: Semaphore::new(MAX_CONCURRENT_UPLOADS),
+            busy,
+            round,
+        });
+        Self {
+            archive,
+            disk,
+            pace,
+            archived,
+            in_flight,
+            shared,
+            refused,
+        }
     }
 
     async fn run(mut self, clock: Clock, ended_after: Duration, events: mpsc::Sender<Event>) {
         let mut last_error = None;
         loop {
             let scanned_at = clock.mono();
-            let Round { taken, refused, storage_error, file_error } = self.round(ended_after).await;
-            let pause = if taken == 0 && storage_error.is_some() { ended_after * 3 } else { ended_after / 2 };
+            let Round {
+                taken,
+                refused,
+                storage_error,
+                file_error,
+            } = self.round(ended_after).await;
+            let pause = if taken == 0 && storage_error.is_some() {
+                ended_after * 3
+            } else {
+                ended_after / 2
+            };
+
             self.refused = refused;
             let disk = self.disk.known().await;
-            // Count an unreadable directory as one recording that is left to upload. A drain then does not terminate
-            // the machine while the directory's contents are unknown.
+            // Count an unreadable directory as one recording that is left to upload. A drain then
+            // does not terminate the machine while the directory's contents are unknown.
             let unlisted = disk.unlisted();
             let left = (disk.all().filter(|file| !file.is_saved).count() + unlisted.len()) as u32;
             drop(disk);
+
             let why = storage_error.or(unlisted.into_iter().next()).or(file_error);
             if why.is_some() && why != last_error {
                 tracing::warn!(left, why, "some recordings could not be archived; retrying");
             }
             last_error.clone_from(&why);
-            if events.send(Event::Archived(Archived { sampled_at: scanned_at, left, why })).await.is_err() {
+
+            if events
+                .send(Event::Archived(Archived {
+                    sampled_at: scanned_at,
+                    left,
+                    why,
+                }))
+                .await
+                .is_err()
+            {
                 return;
             }
             tokio::time::sleep(pause).await;
@@ -152,26 +193,35 @@ impl Uploads {
     }
 
     async fn round(&mut self, ended_after: Duration) -> Round {
-        // Use the time of the scan, not the current time, to decide whether a file is finished. A round can be long,
-        // and MediaMTX may still be writing to a file that was open during the scan.
+        // Use the time of the scan, not the current time, to decide whether a file is finished. A
+        // round can be long, and MediaMTX may still be writing to a file that was open during the
+        // scan.
         let scanned_at = Clock::wall();
-        // List every directory during a drain, because the machine may be terminated as soon as no file is left to
-        // upload.
+
+        // List every directory during a drain, because the machine may be terminated as soon as no
+        // file is left to upload.
         let is_draining = *self.pace.borrow() == Pace::Fast;
         let mut disk = self.disk.scan(scanned_at, is_draining).await;
         for path in disk.take_lost() {
             let path = path.display();
-            tracing::error!(%path, "a recording was deleted before it was archived, because the storage was unreachable for too \
-             long or the disk was nearly full");
+            tracing::error!(%path, "a recording was deleted before it was archived, because the storage was \
+                 unreachable for too long or the disk was nearly full");
         }
-        let mut left = disk.files(|_| true, |file| !file.is_saved && scanned_at.since(file.written) >= ended_after);
+
+        let mut left = disk.files(
+            |_| true,
+            |file| !file.is_saved && scanned_at.since(file.written) >= ended_after,
+        );
         drop(disk);
         left.retain(|file| !lock(&self.shared.busy).contains(&file.path));
         left.sort_by_key(|file| self.refused.contains(&file.path));
+
         let mut of_streams: Vec<(StreamName, Vec<Recorded>)> = Vec::new();
         let mut indexes: BTreeMap<StreamName, usize> = BTreeMap::new();
         for file in left {
-            let index = *indexes.entry(file.stream.clone()).or_insert(of_streams.len());
+            let index = *indexes
+                .entry(file.stream.clone())
+                .or_insert(of_streams.len());
             if index == of_streams.len() {
                 of_streams.push((file.stream.clone(), Vec::new()));
             }
@@ -179,26 +229,60 @@ impl Uploads {
         }
 
         while let Some(done) = self.in_flight.try_join_next() {
-            let Ok((_, StreamUpload { stream, archived, .. })) = done else { continue };
-            self.archived.extend(archived.map(|archived| (stream, archived)));
+            let Ok((
+                _,
+                StreamUpload {
+                    stream, archived, ..
+                },
+            )) = done
+            else {
+                continue;
+            };
+            self.archived
+                .extend(archived.map(|archived| (stream, archived)));
         }
-        // Limit the duration of the round. Progress is reported after each round, and uploading a backlog can take
-        // several hours.
-        let (began, until) = (Instant::now(), Instant::now() + ended_after * ROUND_FACTOR);
+
+        // Limit the duration of the round. Progress is reported after each round, and uploading a
+        // backlog can take several hours.
+        let began = Instant::now();
+        let until = Instant::now() + ended_after * ROUND_FACTOR;
         let mut pending = of_streams.len();
         for (stream, files) in of_streams {
             let archived = self.archived.remove(&stream);
-            let (archive, disk, shared) = (self.archive.clone(), self.disk.clone(), Arc::clone(&self.shared));
-            let of_stream = StreamUpload { archive, disk, shared, stream, archived, last: None };
-            self.in_flight.spawn(async move { (began, of_stream.upload(files, until).await) });
+            let archive = self.archive.clone();
+            let disk = self.disk.clone();
+            let shared = Arc::clone(&self.shared);
+            let of_stream = StreamUpload {
+                archive,
+                disk,
+                shared,
+                stream,
+                archived,
+                last: None,
+            };
+
+            self.in_flight
+                .spawn(async move { (began, of_stream.upload(files, until).await) });
         }
+
         while pending > 0
             && let Ok(Some(done)) = tokio::time::timeout_at(until, self.in_flight.join_next()).await
         {
-            let Ok((of_turn, StreamUpload { stream, archived, .. })) = done else { continue };
+            let Ok((
+                of_turn,
+                StreamUpload {
+                    stream, archived, ..
+                },
+            )) = done
+            else {
+                continue;
+            };
+
             pending -= usize::from(of_turn == began);
-            self.archived.extend(archived.map(|archived| (stream, archived)));
+            self.archived
+                .extend(archived.map(|archived| (stream, archived)));
         }
+
         std::mem::take(&mut lock(&self.shared.round))
     }
 }
@@ -211,65 +295,96 @@ struct StreamUpload {
     shared: Arc<Shared>,
     stream: StreamName,
     archived: Option<Sizes>,
-    /// The recording ID and segment number of the previous file, if that file was already in the archive.
+    /// The recording ID and segment number of the previous file, if that file was already in the
+    /// archive.
     ///
-    /// If the next file has the same size as the next archived segment, it is assumed to be uploaded too, and is not
-    /// read.
+    /// If the next file has the same size as the next archived segment, it is assumed to be
+    /// uploaded too, and is not read.
     last: Option<(String, u64)>,
 }
 
 impl StreamUpload {
     /// Uploads the files until the deadline. A file that cannot be read is skipped.
     async fn upload(mut self, files: Vec<Recorded>, until: Instant) -> Self {
-        let (shared, mut before) = (Arc::clone(&self.shared), None);
+        let shared = Arc::clone(&self.shared);
+        let mut before = None;
         for file in files {
-            // Files can be out of order, because those that the storage rejected earlier are tried last. In that case
-            // clear `self.last`, which is used to guess the next file's segment number.
+            // Files can be out of order, because those that the storage rejected earlier are tried
+            // last. In that case clear `self.last`, which is used to guess the next file's segment
+            // number.
             if before.replace(file.written) > Some(file.written) {
                 self.last = None;
             }
-            // If an upload has not started by the deadline, leave the file to the next round. Otherwise both rounds
-            // would upload it.
-            let Ok(_permit) = tokio::time::timeout_at(until, shared.free.acquire()).await else { break };
+
+            // If an upload has not started by the deadline, leave the file to the next round.
+            // Otherwise both rounds would upload it.
+            let Ok(_permit) = tokio::time::timeout_at(until, shared.free.acquire()).await else {
+                break;
+            };
             if Instant::now() >= until || lock(&shared.round).is_storage_down() {
                 break;
             }
+
             lock(&shared.busy).insert(file.path.clone());
             let put = self.put(&file).await;
             if put.is_ok() {
                 self.disk.known().await.note_saved(&file);
             }
             lock(&shared.busy).remove(&file.path);
+
             let mut round = lock(&shared.round);
             match put {
                 Ok(()) => round.taken += 1,
-                Err(error) if error.downcast_ref::<StorageError>().is_some_and(StorageError::is_storage_error) => {
+                Err(error)
+                    if error
+                        .downcast_ref::<StorageError>()
+                        .is_some_and(StorageError::is_storage_error) =>
+                {
                     round.refused.insert(file.path);
                     round.storage_error.get_or_insert_with(|| error.to_string());
                 }
                 Err(error) => {
-                    round.file_error.get_or_insert_with(|| format!("{}: {error:#}", file.path.display()));
+                    round
+                        .file_error
+                        .get_or_insert_with(|| format!("{}: {error:#}", file.path.display()));
                 }
             }
         }
+
         self
     }
 
     async fn put(&mut self, Recorded { path, size, .. }: &Recorded) -> anyhow::Result<()> {
-        let next = self.last.take().map(|(run, number)| (run, number.saturating_add(1)));
+        let next = self
+            .last
+            .take()
+            .map(|(run, number)| (run, number.saturating_add(1)));
         if next.as_ref().is_some_and(|next| self.has(next, *size)) {
             self.last = next;
             return Ok(());
         }
-        let (of, size) = (path.clone(), *size);
+
+        let of = path.clone();
+        let size = *size;
         let found = tokio::task::spawn_blocking(move || read_segment(&of, size)).await?;
+
         // A file without a valid segment cannot be played, so skip it.
         let Some(segment) = found? else { return Ok(()) };
         let key = segment.key(&self.stream);
         if self.archived.is_none() {
-            let archived = self.archive.segments(&self.stream, segment.begin, UnixMillis(u64::MAX)).await?;
-            self.archived = Some(archived.found.into_iter().map(|of| ((of.run, of.number), of.size)).collect());
+            let archived = self
+                .archive
+                .segments(&self.stream, segment.begin, UnixMillis(u64::MAX))
+                .await?;
+            self.archived = Some(
+                archived
+                    .found
+                    .into_iter()
+                    .map(|of| ((of.run, of.number), of.size))
+                    .collect(),
+            );
         }
+
         let own = (segment.run, segment.number);
         if self.has(&own, size) {
             self.last = Some(own);
@@ -280,15 +395,25 @@ impl StreamUpload {
     }
 
     fn has(&self, segment: &(String, u64), size: u64) -> bool {
-        self.archived.as_ref().is_some_and(|archived| archived.get(segment) == Some(&size))
+        self.archived
+            .as_ref()
+            .is_some_and(|archived| archived.get(segment) == Some(&size))
     }
 }
 
 /// Reads a file's segment metadata. Returns `None` if the file is not a segment or has no frames.
 fn read_segment(path: &Path, size: u64) -> io::Result<Option<Segment>> {
-    let Some((head, bytes)) = head(path)? else { return Ok(None) };
+    let Some((head, bytes)) = head(path)? else {
+        return Ok(None);
+    };
     match segment::end(&mut File::open(path)?, &bytes) {
-        Ok(end) => Ok(Some(Segment { begin: head.start, end, run: head.run, number: head.number, size })),
+        Ok(end) => Ok(Some(Segment {
+            begin: head.start,
+            end,
+            run: head.run,
+            number: head.number,
+            size,
+        })),
         Err(error) if error.kind() == io::ErrorKind::InvalidData => Ok(None),
         Err(error) => Err(error),
     }

@@ -1,5 +1,6 @@
-//! Reads a token's claims by the rules of MediaMTX v1.20.1. A single malformed claim or permission invalidates the whole
-//! token. Ignoring it could widen access, because a permission without a `path` covers every stream.
+//! Reads a token's claims by the rules of MediaMTX v1.20.1. A single malformed claim or permission
+//! invalidates the whole token. Ignoring it could widen access, because a permission without a
+//! `path` covers every stream.
 
 use std::fmt;
 
@@ -46,7 +47,9 @@ impl Registered {
         let mut found = Map::new();
         for (name, value) in members {
             let folded = name.to_uppercase().to_lowercase();
-            if REGISTERED_NAMES.contains(&folded.as_str()) && found.insert(folded, value.clone()).is_some() {
+            if REGISTERED_NAMES.contains(&folded.as_str())
+                && found.insert(folded, value.clone()).is_some()
+            {
                 return Err(format!("{name} appears more than once"));
             }
         }
@@ -55,10 +58,19 @@ impl Registered {
 }
 
 impl Claims {
-    /// Parses the claims, of which `permissions_claim` holds the permissions. The error names the invalid claim.
+    /// Parses the claims, of which `permissions_claim` holds the permissions. The error names the
+    /// invalid claim.
     pub(super) fn parse(json: &[u8], permissions_claim: &str) -> Result<Self, String> {
         let Members(members) = serde_json::from_slice(json).map_err(|error| error.to_string())?;
-        let Registered { iss, sub, aud, exp, nbf, iat, jti } = Registered::find(&members)?;
+        let Registered {
+            iss,
+            sub,
+            aud,
+            exp,
+            nbf,
+            iat,
+            jti,
+        } = Registered::find(&members)?;
         let in_claim = |name| move |problem| format!("{name}: {problem}");
 
         typed::<Option<String>>(&sub).map_err(in_claim("sub"))?;
@@ -82,12 +94,20 @@ impl Claims {
         let now = now.cast_signed();
         self.expires.is_none_or(|expires| now < expires)
             && self.not_before.is_none_or(|begins| now >= begins)
-            && wanted.issuer.as_ref().is_none_or(|issuer| self.issuer.as_ref() == Some(issuer))
-            && wanted.audience.as_ref().is_none_or(|audience| self.audiences.contains(audience))
+            && wanted
+                .issuer
+                .as_ref()
+                .is_none_or(|issuer| self.issuer.as_ref() == Some(issuer))
+            && wanted
+                .audience
+                .as_ref()
+                .is_none_or(|audience| self.audiences.contains(audience))
     }
 
     pub(super) fn allow(&self, request: &AuthRequest) -> bool {
-        self.permissions.iter().any(|permission| permission.allows(request))
+        self.permissions
+            .iter()
+            .any(|permission| permission.allows(request))
     }
 }
 
@@ -102,12 +122,18 @@ fn unix_seconds(value: &Value) -> Result<Option<i64>, String> {
         Value::String(text) if text.trim() == text => serde_json::from_str::<f64>(text).ok(),
         value => value.as_f64(),
     };
-    let seconds = seconds.filter(|seconds| seconds.abs() < MAX_UNIX_SECONDS).ok_or("expected seconds since 1970")?;
+    let seconds = seconds
+        .filter(|seconds| seconds.abs() < MAX_UNIX_SECONDS)
+        .ok_or("expected seconds since 1970")?;
     Ok(Some(seconds as i64))
 }
 
 fn audiences(value: &Value) -> Result<Vec<String>, String> {
-    if value.is_array() { typed(value) } else { typed::<Option<String>>(value).map(Vec::from_iter) }
+    if value.is_array() {
+        typed(value)
+    } else {
+        typed::<Option<String>>(value).map(Vec::from_iter)
+    }
 }
 
 /// Reads a list of permissions, or a string that contains one.
@@ -123,12 +149,19 @@ fn permission(fields: &Map<String, Value>) -> Result<Permission, String> {
     let mut permission = Permission::default();
     for (name, value) in fields {
         match name.as_str() {
-            "action" if ACTIONS.iter().any(|action| value == action) => permission.action = typed(value)?,
+            "action" if ACTIONS.iter().any(|action| value == action) => {
+                permission.action = typed(value)?
+            }
             "action" => return Err(format!("unknown action {value}")),
             "path" => permission.path = typed::<Option<String>>(value)?.unwrap_or_default(),
-            _ => return Err(format!("unknown field {name:?}; a permission has only \"action\" and \"path\"")),
+            _ => {
+                return Err(format!(
+                    "unknown field {name:?}; a permission has only \"action\" and \"path\""
+                ));
+            }
         }
     }
+
     Ok(permission)
 }
 

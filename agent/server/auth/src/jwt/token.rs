@@ -30,12 +30,23 @@ impl<'a> Token<'a> {
         let (signed, signature) = text.rsplit_once('.')?;
         let (header, claims) = signed.split_once('.')?;
 
-        // MediaMTX refuses two forms that serde would accept: an array in place of the object, and a null key ID.
+        // MediaMTX refuses two forms that serde would accept: an array in place of the object, and
+        // a null key ID.
         let header: Map<String, Value> = serde_json::from_slice(&decode(header)?).ok()?;
         if header.get("kid").is_some_and(Value::is_null) {
             return None;
         }
-        let Header { alg: algorithm, kid: key_id } = Header::deserialize(header).ok()?;
-        Some(Self { algorithm, key_id, claims: decode(claims)?, signed, signature: decode(signature)? })
+
+        let Header {
+            alg: algorithm,
+            kid: key_id,
+        } = Header::deserialize(header).ok()?;
+        Some(Self {
+            algorithm,
+            key_id,
+            claims: decode(claims)?,
+            signed,
+            signature: decode(signature)?,
+        })
     }
 }

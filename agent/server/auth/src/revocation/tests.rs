@@ -11,17 +11,23 @@ const fn at(seconds: u64) -> UnixMillis {
 
 fn viewer(name: &str, hash: &str, path: &str) -> User {
     User {
-        permissions: vec![Permission { action: Action::Read, path: path.to_owned() }],
+        permissions: vec![Permission {
+            action: Action::Read,
+            path: path.to_owned(),
+        }],
         ..User::named(name, hash, [])
     }
 }
 
 fn access(users: &[User]) -> Access {
-    Access { users: users.to_vec(), ..Access::allow_all() }
+    Access {
+        users: users.to_vec(),
+        ..Access::allow_all()
+    }
 }
 
-/// Returns a permission history in which the users changed from `before` to `after` at second 100. MediaMTX applied the
-/// change at second 101.
+/// Returns a permission history in which the users changed from `before` to `after` at second 100.
+/// MediaMTX applied the change at second 101.
 fn changed(before: &[User], after: &[User]) -> Ledger {
     let mut ledger = Ledger::default();
     ledger.update(Some(&access(before)), at(0));
@@ -31,7 +37,13 @@ fn changed(before: &[User], after: &[User]) -> Ledger {
 }
 
 fn session<'a>(user: &'a str, stream: &'a str, started: u64) -> Session<'a> {
-    Session { user, address: Some([10, 1, 0, 7].into()), publishes: false, stream, started: at(started) }
+    Session {
+        user,
+        address: Some([10, 1, 0, 7].into()),
+        publishes: false,
+        stream,
+        started: at(started),
+    }
 }
 
 fn is_revoked(ledger: &Ledger, user: &str, stream: &str, started: u64) -> bool {
@@ -40,9 +52,16 @@ fn is_revoked(ledger: &Ledger, user: &str, stream: &str, started: u64) -> bool {
 
 #[test]
 fn removing_a_user_revokes_only_that_user() {
-    let ledger = changed(&[viewer("anna", "a", ""), viewer("bob", "b", "")], &[viewer("bob", "b", "")]);
+    let ledger = changed(
+        &[viewer("anna", "a", ""), viewer("bob", "b", "")],
+        &[viewer("bob", "b", "")],
+    );
     assert!(is_revoked(&ledger, "anna", "cam1", 50));
-    assert!(is_revoked(&ledger, "anna", "cam1", 105), "a slower node admitted it");
+    assert!(
+        is_revoked(&ledger, "anna", "cam1", 105),
+        "a slower node admitted it"
+    );
+
     for other in ["bob", "", "known-to-the-authentication-server", FLEET_USER] {
         assert!(!is_revoked(&ledger, other, "cam1", 50), "{other}");
     }
@@ -50,7 +69,10 @@ fn removing_a_user_revokes_only_that_user() {
 
 #[test]
 fn password_change_revokes_only_sessions_that_may_have_used_the_old_password() {
-    let ledger = changed(&[viewer("anna", "old", ""), viewer("anna", "new", "")], &[viewer("anna", "new", "")]);
+    let ledger = changed(
+        &[viewer("anna", "old", ""), viewer("anna", "new", "")],
+        &[viewer("anna", "new", "")],
+    );
     assert!(is_revoked(&ledger, "anna", "cam1", 50));
     assert!(!is_revoked(&ledger, "anna", "cam1", 102));
     let [old, new] = ["old", "new"].map(|hash| ticket_user("anna", &password_tag(hash)));
@@ -63,12 +85,41 @@ fn narrowed_permissions_revoke_only_what_is_no_longer_allowed() {
     let before = [User::named("anna", "a", [Action::Read, Action::Publish])];
     let ledger = changed(&before, &[viewer("anna", "a", "~^gate/.*$")]);
     assert!(is_revoked(&ledger, "anna", "yard", 50) && !is_revoked(&ledger, "anna", "gate/1", 50));
-    assert!(ledger.is_revoked(&Session { publishes: true, ..session("anna", "gate/1", 50) }, at(200), Duration::ZERO));
+    assert!(ledger.is_revoked(
+        &Session {
+            publishes: true,
+            ..session("anna", "gate/1", 50)
+        },
+        at(200),
+        Duration::ZERO
+    ));
 
     for (name, hash) in [("anna", "a"), ("any", "")] {
-        let from = |network: &str| [User { ips: vec![network.to_owned()], ..viewer(name, hash, "") }];
-        assert!(is_revoked(&changed(&from("10.0.0.0/8"), &from("10.2.0.0/16")), "anna", "cam1", 50), "{name}");
-        assert!(!is_revoked(&changed(&from("10.0.0.0/8"), &from("10.1.0.0/16")), "anna", "cam1", 50), "{name}");
+        let from = |network: &str| {
+            [User {
+                ips: vec![network.to_owned()],
+                ..viewer(name, hash, "")
+            }]
+        };
+        assert!(
+            is_revoked(
+                &changed(&from("10.0.0.0/8"), &from("10.2.0.0/16")),
+                "anna",
+                "cam1",
+                50
+            ),
+            "{name}"
+        );
+
+        assert!(
+            !is_revoked(
+                &changed(&from("10.0.0.0/8"), &from("10.1.0.0/16")),
+                "anna",
+                "cam1",
+                50
+            ),
+            "{name}"
+        );
     }
 }
 
@@ -77,7 +128,12 @@ fn closing_a_fleet_or_removing_a_user_from_an_open_fleet_revokes_nothing() {
     let everyone = Access::allow_all().users;
     assert!(!is_revoked(&changed(&everyone, &[]), "", "cam1", 50));
     let with_anna = [&everyone[..], &[viewer("anna", "a", "")]].concat();
-    assert!(!is_revoked(&changed(&with_anna, &everyone), "anna", "cam1", 50));
+    assert!(!is_revoked(
+        &changed(&with_anna, &everyone),
+        "anna",
+        "cam1",
+        50
+    ));
 }
 
 #[test]
@@ -93,8 +149,14 @@ fn sessions_end_even_if_mediamtx_never_gets_the_change() {
     // Serialize and reload the state, to simulate a restart of the agent between the two updates.
     ledger = serde_json::from_str(&serde_json::to_string(&ledger).unwrap()).unwrap();
     ledger.update(Some(&access(&[])), at(150));
-    let ends = |started, now, delay| ledger.is_revoked(&session("anna", "cam1", started), at(now), delay);
-    assert!(!ends(120, 151, Duration::ZERO) && ends(120, 153, Duration::ZERO) && ends(900, 901, Duration::ZERO));
+
+    let ends =
+        |started, now, delay| ledger.is_revoked(&session("anna", "cam1", started), at(now), delay);
+    assert!(
+        !ends(120, 151, Duration::ZERO)
+            && ends(120, 153, Duration::ZERO)
+            && ends(900, 901, Duration::ZERO)
+    );
     assert!(!ends(120, 153, BALANCER_HEAD_START) && ends(120, 156, BALANCER_HEAD_START));
     assert_ne!(ledger.revision(at(900)), ledger.revision(at(901)));
     ledger.mark_applied(at(160));

@@ -1,5 +1,5 @@
-//! The RTSP requests of a camera probe, from `DESCRIBE` to `SETUP` (RFC 2326), and the mapping of responses to camera
-//! faults.
+//! The RTSP requests of a camera probe, from `DESCRIBE` to `SETUP` (RFC 2326), and the mapping of
+//! responses to camera faults.
 
 use std::time::Duration;
 
@@ -12,7 +12,8 @@ use url::Url;
 
 use crate::rtsp::{Connection, RequestError, Response};
 
-/// The timeout for the response to TEARDOWN. It is short because some cameras never respond to that request.
+/// The timeout for the response to TEARDOWN. It is short because some cameras never respond to that
+/// request.
 const TEARDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,7 +23,8 @@ pub(super) enum Transport {
 }
 
 impl Transport {
-    /// Returns the `Transport` header. The UDP ports are never used, because the probe does not send `PLAY`.
+    /// Returns the `Transport` header. The UDP ports are never used, because the probe does not
+    /// send `PLAY`.
     const fn header(self) -> &'static str {
         match self {
             Self::Tcp => "Transport: RTP/AVP/TCP;unicast;interleaved=0-1\r\n",
@@ -65,33 +67,56 @@ fn fault(answer: &Response, transport: Transport) -> Result<(), CameraFault> {
 
 impl<'a, S: AsyncRead + AsyncWrite + Unpin> Conversation<'a, S> {
     pub(super) fn new(stream: S, url: &'a Url, credentials: Option<&'a Credentials>) -> Self {
-        Self { rtsp: Connection::new(stream), url, credentials, auth: None }
+        Self {
+            rtsp: Connection::new(stream),
+            url,
+            credentials,
+            auth: None,
+        }
     }
 
     /// Performs the whole handshake except PLAY.
     pub(super) async fn try_stream(mut self, transport: Transport) -> Result<(), CameraFault> {
-        let described = self.request("DESCRIBE", self.url.as_str(), "Accept: application/sdp\r\n").await?;
+        let described = self
+            .request("DESCRIBE", self.url.as_str(), "Accept: application/sdp\r\n")
+            .await?;
         fault(&described, transport)?;
+
         if described.status >= 300 {
             return Ok(());
         }
         let track = track(&described, self.url.as_str());
         let set_up = self.request("SETUP", &track, transport.header()).await?;
         fault(&set_up, transport)?;
-        // Tear the session down, so that a camera that allows only one connection is free again immediately.
+
+        // Tear the session down, so that a camera that allows only one connection is free again
+        // immediately.
         if let Some(session) = set_up.session() {
             let session = format!("Session: {session}\r\n");
-            let _response = timeout(TEARDOWN_TIMEOUT, self.request("TEARDOWN", self.url.as_str(), &session)).await;
+            let _response = timeout(
+                TEARDOWN_TIMEOUT,
+                self.request("TEARDOWN", self.url.as_str(), &session),
+            )
+            .await;
         }
+
         match set_up.header("Transport") {
-            // Some cameras accept the SETUP but choose the other transport. MediaMTX treats that as an error.
-            Some(chosen) if chosen.contains("/TCP") != (transport == Transport::Tcp) => Err(transport.missing()),
+            // Some cameras accept the SETUP but choose the other transport. MediaMTX treats that as
+            // an error.
+            Some(chosen) if chosen.contains("/TCP") != (transport == Transport::Tcp) => {
+                Err(transport.missing())
+            }
             _ => Ok(()),
         }
     }
 
     /// Sends a request, and retries once with credentials if the camera challenges it.
-    async fn request(&mut self, method: &str, url: &str, headers: &str) -> Result<Response, CameraFault> {
+    async fn request(
+        &mut self,
+        method: &str,
+        url: &str,
+        headers: &str,
+    ) -> Result<Response, CameraFault> {
         let answer = self.exchange(method, url, headers).await?;
         if answer.status != 401 || self.credentials.is_none() {
             return Ok(answer);
@@ -104,11 +129,22 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Conversation<'a, S> {
         self.exchange(method, url, headers).await
     }
 
-    async fn exchange(&mut self, method: &str, url: &str, headers: &str) -> Result<Response, CameraFault> {
+    async fn exchange(
+        &mut self,
+        method: &str,
+        url: &str,
+        headers: &str,
+    ) -> Result<Response, CameraFault> {
         let auth = match self.auth.as_mut().zip(self.credentials) {
             Some((auth, Credentials { user, password })) => {
                 let body = Some(&b""[..]);
-                let authorization = auth.respond(&PasswordParams { username: user, password, uri: url, method, body });
+                let authorization = auth.respond(&PasswordParams {
+                    username: user,
+                    password,
+                    uri: url,
+                    method,
+                    body,
+                });
                 format!(
                     "Authorization: {}\r\n",
                     with_unescaped_user(authorization.map_err(unsupported_challenge)?, user)
@@ -116,22 +152,26 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Conversation<'a, S> {
             }
             None => String::new(),
         };
-        self.rtsp.request(method, url, &(auth + headers)).await.map_err(|why| match why {
-            RequestError::Broken(_) => CameraFault::NoAnswer,
-            RequestError::NotRtsp => CameraFault::NotRtsp,
-        })
+
+        self.rtsp
+            .request(method, url, &(auth + headers))
+            .await
+            .map_err(|why| match why {
+                RequestError::Broken(_) => CameraFault::NoAnswer,
+                RequestError::NotRtsp => CameraFault::NotRtsp,
+            })
     }
 }
 
-/// Handles a camera that requires an unsupported authentication scheme. No credentials were sent, so this is not
-/// reported as a wrong password, and MediaMTX may keep trying to connect.
+/// Handles a camera that requires an unsupported authentication scheme. No credentials were sent,
+/// so this is not reported as a wrong password, and MediaMTX may keep trying to connect.
 fn unsupported_challenge(why: String) -> CameraFault {
     tracing::warn!(why, "camera requires an unsupported authentication scheme");
     CameraFault::Other
 }
 
-/// Rewrites a Digest header to contain the user name unescaped, as MediaMTX sends it (gortsplib 5.6). Cameras do not
-/// support any form of escaping.
+/// Rewrites a Digest header to contain the user name unescaped, as MediaMTX sends it (gortsplib
+/// 5.6). Cameras do not support any form of escaping.
 fn with_unescaped_user(auth: String, user: &str) -> String {
     match auth.split_once(", realm=") {
         Some((_, rest)) => format!("Digest username=\"{user}\", realm={rest}"),
@@ -142,15 +182,29 @@ fn with_unescaped_user(auth: String, user: &str) -> String {
 /// Parses a `DESCRIBE` response and returns the URL of the track that the probe would set up.
 pub(crate) fn track_of_response(answer: &[u8]) -> Option<String> {
     let (message, length) = mtxfleet_rtsp::message::parse(answer).ok()??;
-    Some(track(&Response::of(message, &answer[..length])?, "rtsp://camera/"))
+    Some(track(
+        &Response::of(message, &answer[..length])?,
+        "rtsp://camera/",
+    ))
 }
 
 /// Returns the URL of the first video track, or of the first track if there is no video.
 fn track(described: &Response, url: &str) -> String {
     let text = String::from_utf8_lossy(&described.body);
     let sections: Vec<&str> = text.split("\nm=").skip(1).collect();
-    let section = sections.iter().find(|section| section.starts_with("video")).or(sections.first());
-    let control = section.and_then(|section| section.lines().find_map(|line| line.trim().strip_prefix("a=control:")));
-    let base = described.header("Content-Base").or(described.header("Content-Location")).unwrap_or(url);
+    let section = sections
+        .iter()
+        .find(|section| section.starts_with("video"))
+        .or(sections.first());
+    let control = section.and_then(|section| {
+        section
+            .lines()
+            .find_map(|line| line.trim().strip_prefix("a=control:"))
+    });
+    let base = described
+        .header("Content-Base")
+        .or(described.header("Content-Location"))
+        .unwrap_or(url);
+
     mtxfleet_rtsp::client::track_url(base, control.unwrap_or_default())
 }

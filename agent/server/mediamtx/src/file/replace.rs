@@ -1,5 +1,5 @@
-//! Replaces files atomically while preserving their owner and permissions, and backs up hand-written configuration
-//! files.
+//! Replaces files atomically while preserving their owner and permissions, and backs up
+//! hand-written configuration files.
 
 use std::io::{self, Write as _};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, chown};
@@ -10,8 +10,9 @@ use mediamtx_config::Document;
 /// The suffix for the backup of a file that existed before the agent wrote its own.
 const BACKUP_SUFFIX: &str = ".before-mtxfleet";
 
-/// Copies a hand-written file, with its permissions, to an unused backup name and returns that name. Returns `None` if
-/// the file does not exist, was rendered by mtxfleet, or is already backed up.
+/// Copies a hand-written file, with its permissions, to an unused backup name and returns that
+/// name. Returns `None` if the file does not exist, was rendered by mtxfleet, or is already backed
+/// up.
 ///
 /// # Errors
 /// Fails if the file cannot be read or copied.
@@ -24,6 +25,7 @@ pub fn back_up(file: &Path) -> io::Result<Option<PathBuf>> {
     if Document::is_rendered(&String::from_utf8_lossy(&text)) {
         return Ok(None);
     }
+
     let mut number = 1;
     loop {
         let mut backup = file.clone().into_os_string();
@@ -31,11 +33,12 @@ pub fn back_up(file: &Path) -> io::Result<Option<PathBuf>> {
         if number > 1 {
             backup.push(format!("-{number}"));
         }
+
         match std::fs::read(&backup) {
             Ok(kept) if kept == text => return Ok(None),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                // Remove a partial copy. The next attempt would otherwise treat it as a different backup and choose a
-                // new name.
+                // Remove a partial copy. The next attempt would otherwise treat it as a different
+                // backup and choose a new name.
                 std::fs::copy(&file, &backup).inspect_err(|_| _ = std::fs::remove_file(&backup))?;
                 return Ok(Some(backup.into()));
             }
@@ -60,9 +63,9 @@ pub fn replace_and_reload(file: &Path, text: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// Replaces `file` atomically by renaming a temporary file over it. An existing file keeps its owner and permissions. A
-/// new file gets `mode` and the owner of its directory. Returns false, without touching the file, if it already has
-/// this content.
+/// Replaces `file` atomically by renaming a temporary file over it. An existing file keeps its
+/// owner and permissions. A new file gets `mode` and the owner of its directory. Returns false,
+/// without touching the file, if it already has this content.
 ///
 /// # Errors
 /// Fails on file system errors, in which case `file` is unchanged.
@@ -77,40 +80,69 @@ pub fn replace(file: &Path, text: &str, mode: u32) -> io::Result<bool> {
     if std::fs::read(&file).is_ok_and(|old| old == text.as_bytes()) {
         return Ok(false);
     }
+
     let mut temp = file.clone().into_os_string();
     temp.push(".new");
     let temp = Path::new(&temp);
-    let written = write_temp(temp, old.as_ref(), text, mode).and_then(|()| std::fs::rename(temp, &file));
+    let written =
+        write_temp(temp, old.as_ref(), text, mode).and_then(|()| std::fs::rename(temp, &file));
     if written.is_err() {
         let _ = std::fs::remove_file(temp);
     }
-    written.map(|()| true).map_err(|error| with_chown_hint(&file, error))
+
+    written
+        .map(|()| true)
+        .map_err(|error| with_chown_hint(&file, error))
 }
 
-/// Adds a `chown` hint to a permission error, because only root can give the new file the old file's owner.
+/// Adds a `chown` hint to a permission error, because only root can give the new file the old
+/// file's owner.
 fn with_chown_hint(file: &Path, error: io::Error) -> io::Error {
-    let Some(directory) = file.parent().filter(|_| error.kind() == io::ErrorKind::PermissionDenied) else {
+    let Some(directory) = file
+        .parent()
+        .filter(|_| error.kind() == io::ErrorKind::PermissionDenied)
+    else {
         return error;
     };
-    let help = format!("{error}; as root: chown --reference={} {}", directory.display(), file.display());
+
+    let help = format!(
+        "{error}; as root: chown --reference={} {}",
+        directory.display(),
+        file.display()
+    );
     io::Error::new(error.kind(), help)
 }
 
-/// Writes the temporary file. It may contain passwords, so it stays private until it has the permissions of `old`.
-fn write_temp(path: &Path, old: Option<&std::fs::Metadata>, text: &str, mode: u32) -> io::Result<()> {
+/// Writes the temporary file. It may contain passwords, so it stays private until it has the
+/// permissions of `old`.
+fn write_temp(
+    path: &Path,
+    old: Option<&std::fs::Metadata>,
+    text: &str,
+    mode: u32,
+) -> io::Result<()> {
     let mode = if old.is_some() { 0o600 } else { mode };
-    let mut file = std::fs::OpenOptions::new().write(true).create(true).truncate(true).mode(mode).open(path)?;
+    let mut file = std::fs::OpenOptions::new()
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(mode)
+        .open(path)?;
     if let Some(old) = old {
         let new = file.metadata()?;
         if (new.uid(), new.gid()) != (old.uid(), old.gid()) {
             chown(path, Some(old.uid()), Some(old.gid()))?;
         }
         file.set_permissions(old.permissions())?;
-    } else if let Some(directory) = path.parent().and_then(|directory| std::fs::metadata(directory).ok()) {
+    } else if let Some(directory) = path
+        .parent()
+        .and_then(|directory| std::fs::metadata(directory).ok())
+    {
         // Only root can change the owner. Other users can still set the group to one of their own.
         let given = chown(path, Some(directory.uid()), Some(directory.gid()));
         let _ = given.or_else(|_| chown(path, None, Some(directory.gid())));
     }
+
     file.write_all(text.as_bytes())?;
     file.sync_all()
 }
@@ -124,31 +156,57 @@ mod tests {
     #[test]
     fn replace_is_atomic_keeps_permissions_and_skips_identical_content() {
         let directory = tempfile::tempdir().unwrap();
-        let (file, link) = (directory.path().join("mediamtx.yml"), directory.path().join("link.yml"));
+        let file = directory.path().join("mediamtx.yml");
+        let link = directory.path().join("link.yml");
         let replace = |file: &Path, text: &str| super::replace(file, text, SECRET_MODE);
         assert!(replace(&file, "a").unwrap(), "a new file should be written");
+
         let mode = || std::fs::metadata(&file).unwrap().permissions().mode() & 0o777;
         assert_eq!(mode() & 0o027, 0, "the file must not be world-readable");
         std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o644)).unwrap();
         std::os::unix::fs::symlink(&file, &link).unwrap();
+
         let inode = || std::fs::metadata(&file).unwrap().ino();
         let before = inode();
-        assert!(!replace(&link, "a").unwrap() && inode() == before, "identical content should not be rewritten");
-        assert!(replace(&link, "b").unwrap() && inode() != before, "new content should be renamed into place");
+        assert!(
+            !replace(&link, "a").unwrap() && inode() == before,
+            "identical content should not be rewritten"
+        );
+        assert!(
+            replace(&link, "b").unwrap() && inode() != before,
+            "new content should be renamed into place"
+        );
         assert_eq!(std::fs::read_to_string(&file).unwrap(), "b");
         assert_eq!(mode(), 0o644, "the existing mode should be kept");
+
         let before = inode();
         replace_and_reload(&link, "b").unwrap();
-        assert!(inode() != before, "the file should be rewritten to trigger a reload");
+        assert!(
+            inode() != before,
+            "the file should be rewritten to trigger a reload"
+        );
         assert!(std::fs::symlink_metadata(&link).unwrap().is_symlink());
-        assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 2, "no temporary file should remain");
+        assert_eq!(
+            std::fs::read_dir(directory.path()).unwrap().count(),
+            2,
+            "no temporary file should remain"
+        );
     }
 
     #[test]
     fn permission_error_suggests_chown() {
-        let error = |kind| with_chown_hint(Path::new("/etc/mtxfleet/mediamtx.yml"), io::Error::from(kind)).to_string();
+        let error = |kind| {
+            with_chown_hint(
+                Path::new("/etc/mtxfleet/mediamtx.yml"),
+                io::Error::from(kind),
+            )
+            .to_string()
+        };
         let denied = error(io::ErrorKind::PermissionDenied);
-        assert!(denied.ends_with("as root: chown --reference=/etc/mtxfleet /etc/mtxfleet/mediamtx.yml"), "{denied}");
+        assert!(
+            denied.ends_with("as root: chown --reference=/etc/mtxfleet /etc/mtxfleet/mediamtx.yml"),
+            "{denied}"
+        );
         assert!(!error(io::ErrorKind::StorageFull).contains("chown"));
     }
 
@@ -158,16 +216,32 @@ mod tests {
         let file = directory.path().join("mediamtx.yml");
         let keep = |text: &str| {
             std::fs::write(&file, text).unwrap();
-            back_up(&file).unwrap().map(|kept| kept.file_name().unwrap().to_str().unwrap().to_owned())
+            back_up(&file)
+                .unwrap()
+                .map(|kept| kept.file_name().unwrap().to_str().unwrap().to_owned())
         };
         assert_eq!(back_up(&file).unwrap(), None, "the file does not exist");
-        assert_eq!(keep("# Ingestion node of mtxfleet, for MediaMTX 1.20. Rendered.\nrtsp: yes\n"), None);
+        assert_eq!(
+            keep("# Ingestion node of mtxfleet, for MediaMTX 1.20. Rendered.\nrtsp: yes\n"),
+            None
+        );
+
         std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o640)).unwrap();
-        assert_eq!(keep("hls: no\n").as_deref(), Some("mediamtx.yml.before-mtxfleet"));
+        assert_eq!(
+            keep("hls: no\n").as_deref(),
+            Some("mediamtx.yml.before-mtxfleet")
+        );
         assert_eq!(keep("hls: no\n"), None, "the backup already exists");
-        assert_eq!(keep("hls: yes\n").as_deref(), Some("mediamtx.yml.before-mtxfleet-2"));
+        assert_eq!(
+            keep("hls: yes\n").as_deref(),
+            Some("mediamtx.yml.before-mtxfleet-2")
+        );
+
         let kept = directory.path().join("mediamtx.yml.before-mtxfleet");
-        assert_eq!(std::fs::metadata(&kept).unwrap().permissions().mode() & 0o777, 0o640);
+        assert_eq!(
+            std::fs::metadata(&kept).unwrap().permissions().mode() & 0o777,
+            0o640
+        );
         assert_eq!(std::fs::read_to_string(kept).unwrap(), "hls: no\n");
     }
 

@@ -22,8 +22,8 @@ pub struct ServerFile {
     pub rtsp_listen: Option<SocketAddr>,
     pub rtsps: Option<SocketAddr>,
     pub certificate: Option<(PathBuf, PathBuf)>,
-    /// The path at which the agent writes [`FLEET_PEM`]: next to `file` if that is set, otherwise next to the agent's
-    /// configuration.
+    /// The path at which the agent writes [`FLEET_PEM`]: next to `file` if that is set, otherwise
+    /// next to the agent's configuration.
     pub fleet_pem: PathBuf,
     pub hls: Option<SocketAddr>,
     pub webrtc: Option<WebRtc>,
@@ -44,52 +44,70 @@ pub(super) fn server_file(section: &Section<'_>) -> ServerFile {
     let own_settings = section
         .key(
             "overrides",
-            "A file with your own MediaMTX settings, in the format of `mediamtx.yml`. They are merged into the \
-         generated file.",
+            "A file with your own MediaMTX settings, in the format of `mediamtx.yml`. They are \
+             merged into the generated file.",
         )
         .optional("/etc/mtxfleet/own.yml", relative_path);
+
     if file.is_some() && file == own_settings {
         section.refuse(
             "overrides",
             "is the same file that the agent generates: put your own settings in a different file",
         );
     }
-    let fleet_pem = file.as_ref().map_or_else(|| section.dir().join(FLEET_PEM), |file| file.with_file_name(FLEET_PEM));
+
+    let fleet_pem = file.as_ref().map_or_else(
+        || section.dir().join(FLEET_PEM),
+        |file| file.with_file_name(FLEET_PEM),
+    );
     let program = section
         .key(
             "program",
-            "The MediaMTX executable, which validates a new `file` before it is installed. If it is \
-             missing, the file is not replaced while MediaMTX is running.",
+            "The MediaMTX executable, which validates a new `file` before it is installed. If \
+             it is missing, the file is not replaced while MediaMTX is running.",
         )
         .text("mediamtx", |text| path(text).map(|_| text.to_owned()));
     let address = |key, example, meaning| section.key(key, meaning).optional(example, socket);
     let rtsp_listen = section
-        .key("rtsp_listen", "The address on which MediaMTX listens for RTSP.")
+        .key(
+            "rtsp_listen",
+            "The address on which MediaMTX listens for RTSP.",
+        )
         .otherwise("all addresses, port of `rtsp`")
         .optional("0.0.0.0:8554", socket);
+
     let rtsps = address(
         "rtsps",
         "0.0.0.0:8322",
-        "The address for RTSP over TLS. With `cluster.tls`, it defaults to the RTSP port minus 232.",
+        "The address for RTSP over TLS. With `cluster.tls`, it defaults to the RTSP port minus \
+         232.",
     );
     let certificate = section
         .key(
             "certificate",
-            "A PEM certificate for `rtsps` to use instead of the fleet's. It is reloaded when it changes. \
-             Without `cluster.tls`, set it on all nodes or none, because it reduces the maximum packet size \
-             by 10 bytes.",
+            "A PEM certificate for `rtsps` to use instead of the fleet's. It is reloaded when \
+             it changes. Without `cluster.tls`, set it on all nodes or none, because it reduces \
+             the maximum packet size by 10 bytes.",
         )
         .optional("/etc/mtxfleet/tls.crt", relative_path);
+
     let key = section
-        .key("certificate_key", "The PEM file with the private key for `certificate`.")
+        .key(
+            "certificate_key",
+            "The PEM file with the private key for `certificate`.",
+        )
         .optional("/etc/mtxfleet/tls.key", relative_path);
     let is_whole = rtsps.is_some() && certificate.is_some() && key.is_some();
     if (certificate.is_some() || key.is_some())
         && !is_whole
         && section.are_valid(&["rtsps", "certificate", "certificate_key"])
     {
-        section.refuse("rtsps", "a custom certificate needs rtsps, certificate and certificate_key: set all three");
+        section.refuse(
+            "rtsps",
+            "a custom certificate needs rtsps, certificate and certificate_key: set all three",
+        );
     }
+
     ServerFile {
         file,
         own_settings,
@@ -98,7 +116,11 @@ pub(super) fn server_file(section: &Section<'_>) -> ServerFile {
         rtsps,
         certificate: certificate.zip(key),
         fleet_pem: std::path::absolute(&fleet_pem).unwrap_or(fleet_pem),
-        hls: address("hls", "0.0.0.0:8888", "The address for HLS, on distribution nodes."),
+        hls: address(
+            "hls",
+            "0.0.0.0:8888",
+            "The address for HLS, on distribution nodes.",
+        ),
         webrtc: webrtc(section),
         protocols: Protocols {
             rtmp: address(
@@ -108,14 +130,18 @@ pub(super) fn server_file(section: &Section<'_>) -> ServerFile {
                  balancer](../operate/balancers.md#rtmp-srt-and-moq).",
             ),
             srt: address("srt", "0.0.0.0:8890", "The UDP address for SRT."),
-            moq: address("moq", "0.0.0.0:8892", "The TCP and UDP address for MoQ. Plain QUIC uses the next port."),
+            moq: address(
+                "moq",
+                "0.0.0.0:8892",
+                "The TCP and UDP address for MoQ. Plain QUIC uses the next port.",
+            ),
         },
         record: section
             .key(
                 "record",
-                "Whether ingestion nodes keep a rolling recording, from which workers recover the frames \
-                 that they missed in a crash. If `overrides` turns recording off, set this to `false` as \
-                 well.",
+                "Whether ingestion nodes keep a rolling recording, from which workers recover \
+                 the frames that they missed in a crash. If `overrides` turns recording off, set \
+                 this to `false` as well.",
             )
             .flag(true),
     }
@@ -123,21 +149,34 @@ pub(super) fn server_file(section: &Section<'_>) -> ServerFile {
 
 fn webrtc(section: &Section<'_>) -> Option<WebRtc> {
     let address = section
-        .key("webrtc", "The address for WebRTC signalling, on distribution nodes.")
+        .key(
+            "webrtc",
+            "The address for WebRTC signalling, on distribution nodes.",
+        )
         .optional("0.0.0.0:8889", socket);
     let udp = section
         .key("webrtc_media", "The UDP address for WebRTC media.")
         .otherwise("port 8189 of `webrtc`")
         .optional("0.0.0.0:8189", socket);
     let tcp = section
-        .key("webrtc_media_tcp", "The TCP address for WebRTC media, for networks that block UDP.")
+        .key(
+            "webrtc_media_tcp",
+            "The TCP address for WebRTC media, for networks that block UDP.",
+        )
         .optional("0.0.0.0:8189", socket);
     let additional_hosts = section
         .key(
             "webrtc_public",
-            "Additional addresses or host names at which WebRTC viewers reach this node, for example behind NAT.",
+            "Additional addresses or host names at which WebRTC viewers reach this node, for \
+             example behind NAT.",
         )
         .list(&["203.0.113.7"], host);
+
     let address = address?;
-    Some(WebRtc { address, udp: udp.unwrap_or(SocketAddr::new(address.ip(), WEBRTC_MEDIA)), tcp, additional_hosts })
+    Some(WebRtc {
+        address,
+        udp: udp.unwrap_or(SocketAddr::new(address.ip(), WEBRTC_MEDIA)),
+        tcp,
+        additional_hosts,
+    })
 }

@@ -2,7 +2,8 @@
 
 use super::*;
 
-/// A response from v1.20.1 with one camera published by ffmpeg. The reader entry was added afterwards.
+/// A response from v1.20.1 with one camera published by ffmpeg. The reader entry was added
+/// afterwards.
 const PATHS: &str = r#"{"itemCount":1,"pageCount":1,"items":[{"name":"cam1","confName":"all_others","ready":true,"readyTime":"2026-11-23T15:22:33.817718012Z","available":true,"availableTime":"2026-11-23T15:22:33.817718012Z","online":true,"onlineTime":"2026-11-23T15:22:33.817722799Z","source":{"type":"rtspSession","id":"99a5feed-e9db-4679-97d9-820192c2d840"},"tracks":["H264"],"tracks2":[{"codec":"H264","codecProps":{"width":160,"height":120,"profile":"High 4:4:4 Predictive","level":"1"}}],"readers":[{"type":"rtspSession","id":"99a5feed-e9db-4679-97d9-820192c2d841"}],"inboundBytes":36069,"outboundBytes":17,"inboundFramesInError":0,"bytesReceived":36069,"bytesSent":17}]}"#;
 
 /// A response from v1.20.1.
@@ -21,7 +22,10 @@ fn path_is_parsed_with_its_reader_count() {
         outbound_bytes: 17,
         readers: 1,
     };
-    assert_eq!((page.item_count, page.page_count, page.items), (1, 1, vec![expected]));
+    assert_eq!(
+        (page.item_count, page.page_count, page.items),
+        (1, 1, vec![expected])
+    );
 }
 
 #[test]
@@ -38,24 +42,39 @@ fn session_is_parsed_with_its_discarded_packets() {
         outbound_bytes: 0,
         discarded_packets: 7,
     };
+
     assert_eq!(page.items, [expected]);
 }
 
 #[test]
 fn deprecated_field_names_are_accepted() {
-    let body = br#"{"itemCount":1,"pageCount":1,"items":[{"name":"cam1","ready":false,"readyTime":null,
+    let body =
+        br#"{"itemCount":1,"pageCount":1,"items":[{"name":"cam1","ready":false,"readyTime":null,
         "source":null,"bytesReceived":5,"bytesSent":6,"readers":null}]}"#;
     let path = parse_paths(body).unwrap().items.remove(0);
-    assert_eq!((path.available, path.inbound_bytes, path.outbound_bytes, path.readers), (false, 5, 6, 0));
+    assert_eq!(
+        (
+            path.available,
+            path.inbound_bytes,
+            path.outbound_bytes,
+            path.readers
+        ),
+        (false, 5, 6, 0)
+    );
+
     assert_eq!((path.source.as_str(), path.available_since), ("", None));
 }
 
 #[test]
 fn new_names_win_over_deprecated_ones() {
-    let body = br#"{"itemCount":1,"pageCount":1,"items":[{"name":"cam1","ready":false,"available":true,
+    let body =
+        br#"{"itemCount":1,"pageCount":1,"items":[{"name":"cam1","ready":false,"available":true,
         "inboundBytes":50,"bytesReceived":5,"outboundBytes":60,"bytesSent":6}]}"#;
     let path = parse_paths(body).unwrap().items.remove(0);
-    assert_eq!((path.available, path.inbound_bytes, path.outbound_bytes), (true, 50, 60));
+    assert_eq!(
+        (path.available, path.inbound_bytes, path.outbound_bytes),
+        (true, 50, 60)
+    );
 }
 
 #[test]
@@ -66,9 +85,15 @@ fn path_with_only_a_placeholder_is_not_available() {
             "availableTime":"2026-11-23T15:22:33Z",{online},"inboundBytes":1,"outboundBytes":1}}]}}"#
         );
         let path = parse_paths(body.as_bytes()).unwrap().items.remove(0);
-        (path.available, path.available_since.map(|since| since.0 % 100_000))
+        (
+            path.available,
+            path.available_since.map(|since| since.0 % 100_000),
+        )
     };
-    assert_eq!(path(r#""online":false,"onlineTime":null"#), (false, Some(53_000)));
+    assert_eq!(
+        path(r#""online":false,"onlineTime":null"#),
+        (false, Some(53_000))
+    );
     assert_eq!(
         path(r#""online":true,"onlineTime":"2026-11-23T15:22:40Z""#),
         (true, Some(60_000)),
@@ -81,18 +106,29 @@ fn hls_session_without_a_state_is_a_reader() {
     let body = br#"{"itemCount":1,"pageCount":1,"items":[{"id":"a","path":"cam1","query":"","remoteAddr":"[::1]:1",
         "user":"","userAgent":"","isCDN":false,"outboundBytes":9}]}"#;
     let session = parse_sessions(Protocol::Hls, body).unwrap().items.remove(0);
-    assert_eq!((session.state, session.outbound_bytes), (SessionState::Read, 9));
+    assert_eq!(
+        (session.state, session.outbound_bytes),
+        (SessionState::Read, 9)
+    );
 }
 
-/// The fixture follows `internal/defs/api_moq.go` in v1.20.1, because only browsers can publish over MoQ.
+/// The fixture follows `internal/defs/api_moq.go` in v1.20.1, because only browsers can publish
+/// over MoQ.
 #[test]
 fn moq_publisher_is_parsed_like_any_other() {
     let body = br#"{"itemCount":1,"pageCount":1,"items":[{"id":"a","remoteAddr":"127.0.0.1:1","state":"publish",
         "path":"cam1","query":"","userAgent":"","transport":"webtransport","version":"moqt-18","inboundBytes":9,
         "outboundBytes":0}]}"#;
     let session = parse_sessions(Protocol::Moq, body).unwrap().items.remove(0);
-    assert_eq!((session.protocol, session.state, session.inbound_bytes), (Protocol::Moq, SessionState::Publish, 9));
-    let path = parse_paths(PATHS.replace("rtspSession", "moqSession").as_bytes()).unwrap().items.remove(0);
+    assert_eq!(
+        (session.protocol, session.state, session.inbound_bytes),
+        (Protocol::Moq, SessionState::Publish, 9)
+    );
+
+    let path = parse_paths(PATHS.replace("rtspSession", "moqSession").as_bytes())
+        .unwrap()
+        .items
+        .remove(0);
     assert!(path.available && !path.is_pulled());
 }
 
@@ -101,8 +137,14 @@ fn text_with_escapes_is_unescaped() {
     let body =
         br#"{"itemCount":1,"pageCount":1,"items":[{"id":"a","state":"re\u0061d","path":"c\u002fm","query":"a=\"b\"&x",
         "remoteAddr":"","outboundBytes":9}]}"#;
-    let session = parse_sessions(Protocol::Rtsp, body).unwrap().items.remove(0);
-    assert_eq!((session.path.as_str(), session.query.as_str()), ("c/m", "a=\"b\"&x"));
+    let session = parse_sessions(Protocol::Rtsp, body)
+        .unwrap()
+        .items
+        .remove(0);
+    assert_eq!(
+        (session.path.as_str(), session.query.as_str()),
+        ("c/m", "a=\"b\"&x")
+    );
     assert_eq!(session.state, SessionState::Read);
 }
 
@@ -144,11 +186,25 @@ fn accepted_streams_are_derived_from_path_sources() {
         {"name":"gate","source":"rtsp://10.0.0.9:554/1"}"#;
     assert_eq!(
         takes(of_a_distribution_node),
-        Some(AcceptedSources { publishers: false, resolver_ports: [8700].into() })
+        Some(AcceptedSources {
+            publishers: false,
+            resolver_ports: [8700].into()
+        })
     );
+
     let own = r#"{"name":"all_others","source":"publisher"}"#;
-    assert_eq!(takes(own), Some(AcceptedSources { publishers: true, resolver_ports: [].into() }));
-    assert_eq!(takes(r#"{"name":"all_others"}"#), None, "the source is not reported");
+    assert_eq!(
+        takes(own),
+        Some(AcceptedSources {
+            publishers: true,
+            resolver_ports: [].into()
+        })
+    );
+    assert_eq!(
+        takes(r#"{"name":"all_others"}"#),
+        None,
+        "the source is not reported"
+    );
 }
 
 #[test]
@@ -158,10 +214,24 @@ fn recording_paths_are_derived_from_the_configuration() {
         recorded(&parse_configured(page.as_bytes()).expect("a list").items)
     };
     let path = |record: bool, format: &str| {
-        format!(r#"{{"name":"a","record":{record},"recordPath":"/{format}/%path/%s","recordFormat":"{format}"}}"#)
+        format!(
+            r#"{{"name":"a","record":{record},"recordPath":"/{format}/%path/%s","recordFormat":"{format}"}}"#
+        )
     };
-    let [fmp4, mpegts, off] = [path(true, "fmp4"), path(true, "mpegts"), path(false, "fmp4")];
-    assert_eq!(recorded(&format!("{fmp4},{mpegts}")), Some(["/fmp4/%path/%s".to_owned()].into()));
+    let [fmp4, mpegts, off] = [
+        path(true, "fmp4"),
+        path(true, "mpegts"),
+        path(false, "fmp4"),
+    ];
+
+    assert_eq!(
+        recorded(&format!("{fmp4},{mpegts}")),
+        Some(["/fmp4/%path/%s".to_owned()].into())
+    );
     assert_eq!(recorded(&off), Some([].into()));
-    assert_eq!(recorded(r#"{"name":"a"}"#), None, "recording is not reported");
+    assert_eq!(
+        recorded(r#"{"name":"a"}"#),
+        None,
+        "recording is not reported"
+    );
 }

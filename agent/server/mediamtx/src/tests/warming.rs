@@ -6,7 +6,13 @@ use mtxfleet_wire::{NodeId, StreamName};
 
 fn warmer_settings(rtsp: SocketAddr, credentials: Option<Credentials>) -> WarmerSettings {
     let node = NodeId::new("d2").unwrap();
-    WarmerSettings { rtsp: rtsp.to_string(), tls_only_at: Arc::default(), credentials, node, max: 3 }
+    WarmerSettings {
+        rtsp: rtsp.to_string(),
+        tls_only_at: Arc::default(),
+        credentials,
+        node,
+        max: 3,
+    }
 }
 
 fn warmer(rtsp: SocketAddr, credentials: Option<Credentials>) -> Warmer {
@@ -15,21 +21,31 @@ fn warmer(rtsp: SocketAddr, credentials: Option<Credentials>) -> Warmer {
 
 /// Returns the error from opening `cam1` without credentials.
 async fn refusal(rtsp: SocketAddr) -> String {
-    let opened = WarmReader::open(&warmer_settings(rtsp, None), &StreamName::new("cam1").unwrap()).await;
+    let opened = WarmReader::open(
+        &warmer_settings(rtsp, None),
+        &StreamName::new("cam1").unwrap(),
+    )
+    .await;
     format!("{:#}", opened.err().expect("opening should fail"))
 }
 
-/// Returns the number of bytes that the server has sent to the readers with which the agent keeps streams open.
+/// Returns the number of bytes that the server has sent to the readers with which the agent keeps
+/// streams open.
 async fn sent(api: &MediaMtx) -> u64 {
     let sessions = api.sample(&Clock::start()).await.unwrap().sessions;
-    sessions.iter().filter(|s| s.query == "warm=d2" && s.state == SessionState::Read).map(|s| s.outbound_bytes).sum()
+    sessions
+        .iter()
+        .filter(|s| s.query == "warm=d2" && s.state == SessionState::Read)
+        .map(|s| s.outbound_bytes)
+        .sum()
 }
 
 fn streams<const N: usize>(names: [&str; N]) -> Vec<StreamName> {
     names.map(|name| StreamName::new(name).unwrap()).to_vec()
 }
 
-/// Starts an ingestion server, and a distribution server that pulls from it on demand and closes unused paths quickly.
+/// Starts an ingestion server, and a distribution server that pulls from it on demand and closes
+/// unused paths quickly.
 async fn pair(what: &str) -> Option<(RealServer, RealServer)> {
     find("ffmpeg", what)?;
     let ingestion = RealServer::start(what, "paths:\n  all_others:\n").await?;
@@ -47,76 +63,153 @@ fn pulling_from(ingestion: &RealServer) -> String {
 
 #[tokio::test]
 async fn stream_stays_open_while_warm_and_closes_afterwards() {
-    let Some((ingestion, distribution)) = pair("warming on the real MediaMTX").await else { return };
+    let Some((ingestion, distribution)) = pair("warming on the real MediaMTX").await else {
+        return;
+    };
     let _cameras = ["cam1", "site/cam2"].map(|path| ingestion.publish(path));
-    let (api, clock) = (MediaMtx::new(settings(distribution.api)).unwrap(), Clock::start());
+    let api = MediaMtx::new(settings(distribution.api)).unwrap();
+    let clock = Clock::start();
     let open = async |name: &str| {
         let sample = api.sample(&clock).await.unwrap();
-        sample.paths.iter().any(|p| p.name == name && p.available && p.readers == 1)
+        sample
+            .paths
+            .iter()
+            .any(|p| p.name == name && p.available && p.readers == 1)
     };
 
     let mut warmer = warmer(distribution.rtsp, None);
     warmer.set(streams(["cam1", "site/cam2", "cam1"]));
-    wait_for("both streams warm", async || open("cam1").await && open("site/cam2").await).await;
+    wait_for("both streams warm", async || {
+        open("cam1").await && open("site/cam2").await
+    })
+    .await;
     wait_for("data to be received", async || sent(&api).await > 20_000).await;
+
     let sample = api.sample(&clock).await.unwrap();
-    let readers: Vec<_> = sample.sessions.iter().filter(|s| s.state == SessionState::Read).collect();
+    let readers: Vec<_> = sample
+        .sessions
+        .iter()
+        .filter(|s| s.state == SessionState::Read)
+        .collect();
     assert_eq!(readers.len(), 2);
-    assert!(readers.iter().all(|s| s.query == "warm=d2" && s.discarded_packets == 0), "{readers:?}");
-    let before = readers.iter().find(|s| s.path == "cam1").unwrap().id.clone();
+    assert!(
+        readers
+            .iter()
+            .all(|s| s.query == "warm=d2" && s.discarded_packets == 0),
+        "{readers:?}"
+    );
+
+    let before = readers
+        .iter()
+        .find(|s| s.path == "cam1")
+        .unwrap()
+        .id
+        .clone();
 
     // Dropping one stream must not disturb the other.
     warmer.set(streams(["cam1"]));
     wait_for("the dropped path to close", async || {
-        api.sample(&clock).await.unwrap().paths.iter().all(|p| p.name != "site/cam2" || !p.available)
+        api.sample(&clock)
+            .await
+            .unwrap()
+            .paths
+            .iter()
+            .all(|p| p.name != "site/cam2" || !p.available)
     })
     .await;
+
     let sample = api.sample(&clock).await.unwrap();
     assert!(sample.sessions.iter().any(|s| s.id == before));
-    assert_eq!(sample.sessions.iter().filter(|s| s.state == SessionState::Read).count(), 1);
+    assert_eq!(
+        sample
+            .sessions
+            .iter()
+            .filter(|s| s.state == SessionState::Read)
+            .count(),
+        1
+    );
 
     drop(warmer);
-    wait_for("all paths to close", async || api.sample(&clock).await.unwrap().paths.iter().all(|p| !p.available)).await;
+    wait_for("all paths to close", async || {
+        api.sample(&clock)
+            .await
+            .unwrap()
+            .paths
+            .iter()
+            .all(|p| !p.available)
+    })
+    .await;
 }
 
 #[tokio::test]
 async fn stream_is_kept_warm_on_a_tls_only_server() {
     let what = "warming on a MediaMTX that speaks TLS only";
-    let Some(ingestion) = RealServer::start(what, "paths:\n  all_others:\n").await else { return };
-    let (Some(distribution), Some(_)) =
-        (RealServer::with_tls_only(what, &pulling_from(&ingestion)).await, find("ffmpeg", what))
-    else {
+    let Some(ingestion) = RealServer::start(what, "paths:\n  all_others:\n").await else {
         return;
     };
+    let (Some(distribution), Some(_)) = (
+        RealServer::with_tls_only(what, &pulling_from(&ingestion)).await,
+        find("ffmpeg", what),
+    ) else {
+        return;
+    };
+
     let _camera = ingestion.publish("cam1");
-    let (api, clock) = (MediaMtx::new(settings(distribution.api)).unwrap(), Clock::start());
+    let api = MediaMtx::new(settings(distribution.api)).unwrap();
+    let clock = Clock::start();
     let (plain, tries) = mock_rtsp_server(b"RTSP/1.0 400 Bad Request\r\n\r\n").await;
-    let mut warmer =
-        Warmer::new(WarmerSettings { tls_only_at: Arc::clone(&api.tls_only_at), ..warmer_settings(plain, None) });
+    let mut warmer = Warmer::new(WarmerSettings {
+        tls_only_at: Arc::clone(&api.tls_only_at),
+        ..warmer_settings(plain, None)
+    });
+
     // As just after an agent starts, no sample has revealed yet that the server requires TLS.
     warmer.set(streams(["cam1"]));
-    wait_for("a failed attempt", async || tries.load(Ordering::Relaxed) > 0).await;
+    wait_for("a failed attempt", async || {
+        tries.load(Ordering::Relaxed) > 0
+    })
+    .await;
     api.sample(&clock).await.unwrap();
     wait_for("a warm stream", async || sent(&api).await > 20_000).await;
+
     let sample = api.sample(&clock).await.unwrap();
-    assert!(sample.paths.iter().any(|path| path.name == "cam1" && path.available), "{:?}", sample.paths);
+    assert!(
+        sample
+            .paths
+            .iter()
+            .any(|path| path.name == "cam1" && path.available),
+        "{:?}",
+        sample.paths
+    );
 }
 
 #[tokio::test]
 async fn broken_warm_stream_is_reopened() {
-    let Some((ingestion, distribution)) = pair("warming again on the real MediaMTX").await else { return };
-    let (api, clock) = (MediaMtx::new(settings(distribution.api)).unwrap(), Clock::start());
+    let Some((ingestion, distribution)) = pair("warming again on the real MediaMTX").await else {
+        return;
+    };
+    let api = MediaMtx::new(settings(distribution.api)).unwrap();
+    let clock = Clock::start();
     let _camera = ingestion.publish("cam1");
     let mut warmer = warmer(distribution.rtsp, None);
     warmer.set(streams(["cam1"]));
+
     let reader = async || {
         let sample = api.sample(&clock).await.unwrap();
-        sample.sessions.into_iter().find(|s| s.state == SessionState::Read && s.outbound_bytes > 0).map(|s| s.id)
+        sample
+            .sessions
+            .into_iter()
+            .find(|s| s.state == SessionState::Read && s.outbound_bytes > 0)
+            .map(|s| s.id)
     };
     wait_for("a warm stream", async || reader().await.is_some()).await;
+
     let first = reader().await.unwrap();
     api.disconnect(Protocol::Rtsp, &first).await.unwrap();
-    wait_for("a new reader", async || reader().await.is_some_and(|id| id != first)).await;
+    wait_for("a new reader", async || {
+        reader().await.is_some_and(|id| id != first)
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -124,14 +217,22 @@ async fn fleet_credentials_open_a_protected_stream() {
     let what = "warming with credentials on the real MediaMTX";
     let users = "authInternalUsers:\n- user: any\n  permissions: [{action: publish}, {action: api}]\n\
                  - user: fleet\n  pass: secret\n  permissions: [{action: read}]\npaths:\n  all_others:\n";
-    let (Some(server), Some(_)) = (RealServer::start(what, users).await, find("ffmpeg", what)) else { return };
+    let (Some(server), Some(_)) = (RealServer::start(what, users).await, find("ffmpeg", what))
+    else {
+        return;
+    };
+
     let _camera = server.publish("cam1");
     let mut with = warmer(server.rtsp, Some(credentials()));
     with.set(streams(["cam1"]));
     let api = MediaMtx::new(settings(server.api)).unwrap();
     wait_for("a warm stream", async || sent(&api).await > 0).await;
+
     let refused = refusal(server.rtsp).await;
-    assert!(refused.starts_with("DESCRIBE failed with status 401: set the fleet's credentials"), "{refused}");
+    assert!(
+        refused.starts_with("DESCRIBE failed with status 401: set the fleet's credentials"),
+        "{refused}"
+    );
 }
 
 #[tokio::test]
@@ -143,7 +244,8 @@ async fn warm_streams_are_limited() {
     assert_eq!(warmer.kept.len(), 0);
 }
 
-/// Starts a server that sends `answer` to each connection's first request, and counts its connections.
+/// Starts a server that sends `answer` to each connection's first request, and counts its
+/// connections.
 async fn mock_rtsp_server(answer: &'static [u8]) -> (SocketAddr, Arc<AtomicUsize>) {
     let tries = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&tries);
@@ -158,6 +260,7 @@ async fn mock_rtsp_server(answer: &'static [u8]) -> (SocketAddr, Arc<AtomicUsize
             let _ = stream.write_all(answer).await;
         }
     });
+
     (address, tries)
 }
 
@@ -183,7 +286,8 @@ async fn invalid_response_fails_and_is_retried() {
 static PLAYING: AtomicUsize = AtomicUsize::new(0);
 static SENT: AtomicUsize = AtomicUsize::new(0);
 
-/// Answers DESCRIBE, SETUP and PLAY, then sends 4 Mbit/s in bursts of one frame at 25 frames a second.
+/// Answers DESCRIBE, SETUP and PLAY, then sends 4 Mbit/s in bursts of one frame at 25 frames a
+/// second.
 async fn stream_forever(stream: tokio::net::TcpStream) {
     let (read, mut write) = stream.into_split();
     let mut lines = BufReader::new(read).lines();
@@ -192,8 +296,15 @@ async fn stream_forever(stream: tokio::net::TcpStream) {
         match lines.next_line().await {
             Ok(Some(line)) if line.is_empty() => {
                 requests += 1;
-                let sdp = if requests == 1 { "m=video 0 RTP/AVP 96\r\na=control:trackID=0\r\n" } else { "" };
-                let answer = format!("RTSP/1.0 200 OK\r\nSession: 1\r\nContent-Length: {}\r\n\r\n{sdp}", sdp.len());
+                let sdp = if requests == 1 {
+                    "m=video 0 RTP/AVP 96\r\na=control:trackID=0\r\n"
+                } else {
+                    ""
+                };
+                let answer = format!(
+                    "RTSP/1.0 200 OK\r\nSession: 1\r\nContent-Length: {}\r\n\r\n{sdp}",
+                    sdp.len()
+                );
                 if write.write_all(answer.as_bytes()).await.is_err() {
                     return;
                 }
@@ -202,6 +313,7 @@ async fn stream_forever(stream: tokio::net::TcpStream) {
             _ => return,
         }
     }
+
     PLAYING.fetch_add(1, Ordering::Relaxed);
     let mut frame = tokio::time::interval(Duration::from_millis(40));
     loop {
@@ -214,12 +326,16 @@ async fn stream_forever(stream: tokio::net::TcpStream) {
 }
 
 #[tokio::test]
-#[ignore = "a measurement: cargo test --release -p mtxfleet-mediamtx --lib cost_of_warming -- --ignored --nocapture"]
+#[ignore = "a measurement: cargo test --release -p mtxfleet-mediamtx --lib cost_of_warming -- \
+     --ignored --nocapture"]
 async fn cost_of_warming() {
     let (sender, address) = std::sync::mpsc::channel();
     // The server runs in its own thread, so that this thread's CPU time is only the agent's.
     std::thread::spawn(move || {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .unwrap();
         runtime.block_on(async {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             sender.send(listener.local_addr().unwrap()).unwrap();
@@ -228,17 +344,37 @@ async fn cost_of_warming() {
             }
         });
     });
+
     let count = 50;
     let node = NodeId::new("d2").unwrap();
     let rtsp = address.recv().unwrap().to_string();
-    let mut warmer =
-        Warmer::new(WarmerSettings { rtsp, tls_only_at: Arc::default(), credentials: None, node, max: count });
-    warmer.set((0..count).map(|n| StreamName::new(format!("cam{n}")).unwrap()).collect());
-    wait_for("all open", async || PLAYING.load(Ordering::Relaxed) == count).await;
-    let (cpu, bytes) = (super::real_mediamtx::thread_cpu(), SENT.load(Ordering::Relaxed));
+    let mut warmer = Warmer::new(WarmerSettings {
+        rtsp,
+        tls_only_at: Arc::default(),
+        credentials: None,
+        node,
+        max: count,
+    });
+    warmer.set(
+        (0..count)
+            .map(|n| StreamName::new(format!("cam{n}")).unwrap())
+            .collect(),
+    );
+    wait_for("all open", async || {
+        PLAYING.load(Ordering::Relaxed) == count
+    })
+    .await;
+
+    let cpu = super::real_mediamtx::thread_cpu();
+    let bytes = SENT.load(Ordering::Relaxed);
     let span = Duration::from_secs(5);
     tokio::time::sleep(span).await;
+
     let cpu = super::real_mediamtx::thread_cpu() - cpu;
-    let rate = mtxfleet_wire::Bitrate::from_bytes((SENT.load(Ordering::Relaxed) - bytes) as u64, span);
-    println!("{count} warm streams, {rate} in all: {:.2} % of a core", cpu.as_secs_f64() / span.as_secs_f64() * 100.0);
+    let rate =
+        mtxfleet_wire::Bitrate::from_bytes((SENT.load(Ordering::Relaxed) - bytes) as u64, span);
+    println!(
+        "{count} warm streams, {rate} in all: {:.2} % of a core",
+        cpu.as_secs_f64() / span.as_secs_f64() * 100.0
+    );
 }

@@ -1,4 +1,5 @@
-//! The relay process. It serves the connections that it receives from the agent, or from the relay that it replaces.
+//! The relay process. It serves the connections that it receives from the agent, or from the relay
+//! that it replaces.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -25,11 +26,11 @@ const AGENT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Selects when a relay process exits. It never exits while MediaMTX is reading a stream from it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lifetime {
-    /// The agent started the relay. The relay exits once it has no streams, if the agent is down or has told it to
-    /// stop.
+    /// The agent started the relay. The relay exits once it has no streams, if the agent is down or
+    /// has told it to stop.
     WhileNeeded,
-    /// The relay runs in its own container. It keeps running without an agent, and exits only after an agent has told
-    /// it to stop.
+    /// The relay runs in its own container. It keeps running without an agent, and exits only after
+    /// an agent has told it to stop.
     Service,
 }
 
@@ -59,16 +60,25 @@ impl Drop for Counted {
     }
 }
 
-/// Runs a relay until it is no longer needed. `program` identifies the executable. Dropping the future closes all streams.
+/// Runs a relay until it is no longer needed. `program` identifies the executable. Dropping the
+/// future closes all streams.
 ///
 /// # Errors
 /// Fails if the relay's socket cannot be created in `dir`.
 pub async fn run(dir: &Path, program: String, lifetime: Lifetime) -> io::Result<()> {
-    let (dir, id) = (Directory::open(dir)?, uuid::Uuid::new_v4().simple().to_string());
+    let dir = Directory::open(dir)?;
+    let id = uuid::Uuid::new_v4().simple().to_string();
     let listener = dir.listen(&id)?;
     let (source, upstreams, usage) = Default::default();
-    let relay =
-        Arc::new(Relay { program, lifetime, source, upstreams, successor: Successor::at(dir.current()), usage });
+    let relay = Arc::new(Relay {
+        program,
+        lifetime,
+        source,
+        upstreams,
+        successor: Successor::at(dir.current()),
+        usage,
+    });
+
     tokio::select! {
         () = relay.accept(listener) => {}
         () = relay.unneeded() => {}
@@ -80,9 +90,14 @@ pub async fn run(dir: &Path, program: String, lifetime: Lifetime) -> io::Result<
 impl Relay {
     async fn unneeded(&self) {
         let mut usage = self.usage.subscribe();
-        _ = tokio::time::timeout(AGENT_TIMEOUT, usage.wait_for(|usage| usage.has_had_agent)).await.is_ok();
+        _ = tokio::time::timeout(AGENT_TIMEOUT, usage.wait_for(|usage| usage.has_had_agent))
+            .await
+            .is_ok();
         let is_orphan = |usage: &Usage| self.lifetime == Lifetime::WhileNeeded && usage.agents == 0;
-        _ = usage.wait_for(|usage| usage.connections == 0 && (usage.is_retired || is_orphan(usage))).await.is_ok();
+        _ = usage
+            .wait_for(|usage| usage.connections == 0 && (usage.is_retired || is_orphan(usage)))
+            .await
+            .is_ok();
     }
 
     async fn accept(self: &Arc<Self>, listener: UnixListener) {
@@ -106,10 +121,15 @@ impl Relay {
     async fn answer(self: Arc<Self>, mut caller: HandoverConnection, to_serve: PendingSender) {
         match caller.receive_json().await.map(|(kind, _)| kind) {
             Ok(HandoverKind::GetSettings) => {
-                self.usage.send_modify(|usage| (usage.agents, usage.has_had_agent) = (usage.agents + 1, true));
+                self.usage.send_modify(|usage| {
+                    (usage.agents, usage.has_had_agent) = (usage.agents + 1, true)
+                });
                 while self.answer_agent(&mut caller, &to_serve).await.is_ok() {}
                 self.usage.send_modify(|usage| usage.agents -= 1);
-                tracing::info!(streams = self.status().connections, "the agent has disconnected from the relay");
+                tracing::info!(
+                    streams = self.status().connections,
+                    "the agent has disconnected from the relay"
+                );
             }
             Ok(HandoverKind::Viewer(stream)) => {
                 if let Err(error) = self.take_over(stream, caller).await {
@@ -120,17 +140,36 @@ impl Relay {
         }
     }
 
-    async fn answer_agent(&self, agent: &mut HandoverConnection, to_serve: &PendingSender) -> io::Result<()> {
+    async fn answer_agent(
+        &self,
+        agent: &mut HandoverConnection,
+        to_serve: &PendingSender,
+    ) -> io::Result<()> {
         let (request, mut files) = agent.receive().await?;
         match serde_json::from_slice(&request).unwrap_or(Request::Status) {
-            Request::Configure { node, user, password } => {
-                self.source.get_or_init(|| (node.clone(), routes::source(node, self.upstreams.subscribe())));
-                self.upstreams.send_modify(|known| known.credentials = Some(Credentials { user, password }));
+            Request::Configure {
+                node,
+                user,
+                password,
+            } => {
+                self.source.get_or_init(|| {
+                    (
+                        node.clone(),
+                        routes::source(node, self.upstreams.subscribe()),
+                    )
+                });
+                self.upstreams
+                    .send_modify(|known| known.credentials = Some(Credentials { user, password }));
             }
             Request::Routes(routes) => self.upstreams.send_modify(|known| known.routes = routes),
             Request::Serve { stream, read } => {
                 let socket = files.pop().ok_or(io::ErrorKind::InvalidData)?;
-                _ = to_serve.send(Pending { stream, socket, read, counted: self.count() });
+                _ = to_serve.send(Pending {
+                    stream,
+                    socket,
+                    read,
+                    counted: self.count(),
+                });
             }
             Request::Retire => {
                 self.usage.send_modify(|usage| usage.is_retired = true);
@@ -138,24 +177,53 @@ impl Relay {
             }
             Request::Status => {}
         }
+
         agent.send_json(&self.status(), &[]).await
     }
 
-    async fn serve(self: Arc<Self>, Pending { stream, socket, read, counted: _counted }: Pending) {
+    async fn serve(
+        self: Arc<Self>,
+        Pending {
+            stream,
+            socket,
+            read,
+            counted: _counted,
+        }: Pending,
+    ) {
         if let (Some((_, source)), Ok(socket)) = (self.source.get(), mtxfleet_rtsp::adopt(socket)) {
-            source.serve(socket, &read, self.successor.clone(), HandoverKind::Viewer(stream.as_str().into())).await;
+            source
+                .serve(
+                    socket,
+                    &read,
+                    self.successor.clone(),
+                    HandoverKind::Viewer(stream.as_str().into()),
+                )
+                .await;
         }
     }
 
-    async fn take_over(&self, name: serde_json::Value, previous: HandoverConnection) -> io::Result<()> {
+    async fn take_over(
+        &self,
+        name: serde_json::Value,
+        previous: HandoverConnection,
+    ) -> io::Result<()> {
         let stream: StreamName = serde_json::from_value(name.clone())?;
-        // Refuse the handover unless this relay knows the stream's owner. It may not yet, if the agent has only just
-        // started.
-        let is_ready = !self.usage.borrow().is_retired && self.upstreams.borrow().routes.contains_key(&stream);
+        // Refuse the handover unless this relay knows the stream's owner. It may not yet, if the
+        // agent has only just started.
+        let is_ready =
+            !self.usage.borrow().is_retired && self.upstreams.borrow().routes.contains_key(&stream);
         let source = self.source.get().filter(|_| is_ready);
-        let (_, source) = source.ok_or_else(|| io::Error::other(format!("this relay cannot read {stream}")))?;
+        let (_, source) =
+            source.ok_or_else(|| io::Error::other(format!("this relay cannot read {stream}")))?;
         let _counted = self.count();
-        source.take_over(&stream, previous, self.successor.clone(), HandoverKind::Viewer(name)).await
+        source
+            .take_over(
+                &stream,
+                previous,
+                self.successor.clone(),
+                HandoverKind::Viewer(name),
+            )
+            .await
     }
 
     fn count(&self) -> Counted {
@@ -164,7 +232,11 @@ impl Relay {
     }
 
     fn status(&self) -> Status {
-        let totals = self.source.get().map(|(_, source)| source.totals().into()).unwrap_or_default();
+        let totals = self
+            .source
+            .get()
+            .map(|(_, source)| source.totals().into())
+            .unwrap_or_default();
         let usage = self.usage.borrow();
         Status {
             program: self.program.clone(),

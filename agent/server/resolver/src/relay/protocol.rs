@@ -1,8 +1,9 @@
 //! The messages between an agent and a relay process. The agent opens a connection with
-//! [`mtxfleet_rtsp::HandoverKind::GetSettings`], and the relay answers each [`Request`] that follows with its [`Status`].
+//! [`mtxfleet_rtsp::HandoverKind::GetSettings`], and the relay answers each [`Request`] that
+//! follows with its [`Status`].
 //!
-//! An agent also talks to the relay of an earlier or later release, so these names must not change. A relay ignores a
-//! request that it cannot parse.
+//! An agent also talks to the relay of an earlier or later release, so these names must not change.
+//! A relay ignores a request that it cannot parse.
 
 use std::collections::BTreeMap;
 use std::ops::Add;
@@ -12,22 +13,22 @@ use serde::{Deserialize, Serialize};
 
 #[derive(Serialize, Deserialize)]
 pub(super) enum Request {
-    /// The first request on a connection to a relay. It carries the node's ID and the credentials for reading from
-    /// stream owners.
+    /// The first request on a connection to a relay. It carries the node's ID and the credentials
+    /// for reading from stream owners.
     Configure {
         node: NodeId,
         user: String,
         password: String,
     },
     Routes(Routes),
-    /// Asks the relay to serve the attached connection from MediaMTX. `read` holds the request bytes that the resolver
-    /// has already read from it but not answered.
+    /// Asks the relay to serve the attached connection from MediaMTX. `read` holds the request
+    /// bytes that the resolver has already read from it but not answered.
     Serve {
         stream: StreamName,
         read: Vec<u8>,
     },
-    /// Tells an outdated relay process to hand its connections to the relay that replaces it, and to exit when it has
-    /// none left.
+    /// Tells an outdated relay process to hand its connections to the relay that replaces it, and
+    /// to exit when it has none left.
     Retire,
     Status,
 }
@@ -57,8 +58,8 @@ pub(super) struct Status {
     pub totals: RelayTotals,
 }
 
-/// The stream counters of a relay process, or their sum over several processes. The fields are described in
-/// [`mtxfleet_fanout::Totals`].
+/// The stream counters of a relay process, or their sum over several processes. The fields are
+/// described in [`mtxfleet_fanout::Totals`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RelayTotals {

@@ -23,7 +23,8 @@ pub(super) struct Upstreams {
     pub credentials: Option<Credentials>,
 }
 
-/// Whether the relay can read from `owner`. It cannot if the owner requires TLS without a pinned certificate.
+/// Whether the relay can read from `owner`. It cannot if the owner requires TLS without a pinned
+/// certificate.
 pub(crate) const fn can_be_relayed(owner: &StreamOwner) -> bool {
     !owner.tls || owner.rtsps.is_some()
 }
@@ -31,9 +32,20 @@ pub(crate) const fn can_be_relayed(owner: &StreamOwner) -> bool {
 /// Returns the owners that the relay may read from. This node is never one of them.
 pub(super) fn routes_of(owners: &Owners, own: &Own) -> Routes {
     let route = |(stream, owner): (&StreamName, &StreamOwner)| {
-        (stream.clone(), Route { node: owner.node.clone(), rtsp: owner.rtsp.clone(), rtsps: owner.rtsps.clone() })
+        (
+            stream.clone(),
+            Route {
+                node: owner.node.clone(),
+                rtsp: owner.rtsp.clone(),
+                rtsps: owner.rtsps.clone(),
+            },
+        )
     };
-    owners.others(own).filter(|(_, owner)| can_be_relayed(owner)).map(route).collect()
+    owners
+        .others(own)
+        .filter(|(_, owner)| can_be_relayed(owner))
+        .map(route)
+        .collect()
 }
 
 pub(super) fn source(node: NodeId, known: watch::Receiver<Upstreams>) -> Source {
@@ -44,7 +56,14 @@ pub(super) fn source(node: NodeId, known: watch::Receiver<Upstreams>) -> Source 
         tokio::spawn(follow(sender, known, stream.clone()));
         Some(owner)
     };
-    Source::new(SourceConfig { node, connector: Some(connector), max_streams: MAX_STREAMS }, Box::new(find))
+    Source::new(
+        SourceConfig {
+            node,
+            connector: Some(connector),
+            max_streams: MAX_STREAMS,
+        },
+        Box::new(find),
+    )
 }
 
 /// Connects each leg to its owner, over TLS if the owner offers it.
@@ -52,27 +71,55 @@ pub(super) fn source(node: NodeId, known: watch::Receiver<Upstreams>) -> Source 
 struct OwnerConnector(watch::Receiver<Upstreams>);
 
 impl Connector for OwnerConnector {
-    fn connect<'a>(&'a self, node: Option<&'a str>, _apart: bool) -> BoxFuture<'a, io::Result<NodeConnection>> {
+    fn connect<'a>(
+        &'a self,
+        node: Option<&'a str>,
+        _apart: bool,
+    ) -> BoxFuture<'a, io::Result<NodeConnection>> {
         Box::pin(async move {
-            let route = self.0.borrow().routes.values().find(|route| Some(route.rtsp.as_str()) == node).cloned();
-            let route = route.ok_or_else(|| io::Error::other("the node no longer owns any stream"))?;
+            let route = self
+                .0
+                .borrow()
+                .routes
+                .values()
+                .find(|route| Some(route.rtsp.as_str()) == node)
+                .cloned();
+            let route =
+                route.ok_or_else(|| io::Error::other("the node no longer owns any stream"))?;
             let socket = match PinnedServer::at(&route.rtsp, route.rtsps.as_ref()) {
-                Some(pinned) => Socket::Right(Box::new(pinned.tls()?.wrap(connect(&pinned.address).await?).await?)),
+                Some(pinned) => Socket::Right(Box::new(
+                    pinned.tls()?.wrap(connect(&pinned.address).await?).await?,
+                )),
                 None => Socket::Left(connect(&route.rtsp).await?),
             };
-            let pass = LegCredentials { login: self.0.borrow().credentials.clone(), ..LegCredentials::default() };
-            Ok(NodeConnection { socket, address: route.rtsp, pass })
+            let pass = LegCredentials {
+                login: self.0.borrow().credentials.clone(),
+                ..LegCredentials::default()
+            };
+
+            Ok(NodeConnection {
+                socket,
+                address: route.rtsp,
+                pass,
+            })
         })
     }
 }
 
 fn owner_of(stream: &StreamName, known: &mut watch::Receiver<Upstreams>) -> Option<Owner> {
     let known = known.borrow_and_update();
-    known.routes.get(stream).map(|route| Owner { node: route.node.clone(), rtsp: route.rtsp.clone() })
+    known.routes.get(stream).map(|route| Owner {
+        node: route.node.clone(),
+        rtsp: route.rtsp.clone(),
+    })
 }
 
 /// Publishes changes of the stream's owner until the stream or the relay is closed.
-async fn follow(sender: watch::Sender<Option<Owner>>, mut known: watch::Receiver<Upstreams>, stream: StreamName) {
+async fn follow(
+    sender: watch::Sender<Option<Owner>>,
+    mut known: watch::Receiver<Upstreams>,
+    stream: StreamName,
+) {
     loop {
         tokio::select! {
             changed = known.changed() => if changed.is_err() {

@@ -1,5 +1,5 @@
-//! The invariants that must hold in every simulated fault schedule. The checker knows the true state: which nodes run,
-//! which are stopped and which are partitioned.
+//! The invariants that must hold in every simulated fault schedule. The checker knows the true
+//! state: which nodes run, which are stopped and which are partitioned.
 
 use mtxfleet_wire::Liveness;
 
@@ -9,17 +9,18 @@ use super::schedule::{Conditions, MS, Micros, SECOND};
 pub enum Invariant {
     /// Every running node suspects a crashed, stopped or partitioned node, and keeps suspecting it.
     SilenceIsSuspectedByAll,
-    /// Every running node soon declares a crashed, stopped or partitioned node dead, if another node can confirm the
-    /// failure.
+    /// Every running node soon declares a crashed, stopped or partitioned node dead, if another
+    /// node can confirm the failure.
     SilenceIsConfirmedByAll,
     /// If a node is running and reachable, every other node soon sees it as alive again.
     LifeIsSeenByAll,
-    /// A node is declared dead only if it really was unreachable for at least three seconds, and that outage is ongoing
-    /// or ended very recently.
+    /// A node is declared dead only if it really was unreachable for at least three seconds, and
+    /// that outage is ongoing or ended very recently.
     NoFalseDeaths,
     /// An isolated node declares no other node dead.
     IsolatedNodeDeclaresNoDeaths,
-    /// No node sees more than half of the fleet as dead unless that many nodes really were unreachable.
+    /// No node sees more than half of the fleet as dead unless that many nodes really were
+    /// unreachable.
     HalfIsNeverDeadByMistake,
 }
 
@@ -38,14 +39,15 @@ pub struct Bounds {
     pub cleared: Micros,
 }
 
-/// The extra time allowed when more than a quarter of the fleet is unresponsive, because the detector then slows down.
+/// The extra time allowed when more than a quarter of the fleet is unresponsive, because the
+/// detector then slows down.
 const STRAINED: Micros = 4 * SECOND;
 /// The extra time allowed for a node that was never seen alive.
 const NEVER_SEEN: Micros = 35 * SECOND;
 /// A gap between two outages that is shorter than this is too brief to be noticed.
 const UNNOTICED: Micros = SECOND;
-/// A node that is unreachable for less than this must not be declared dead. The value covers a one-second stall plus
-/// the delays that preceded it.
+/// A node that is unreachable for less than this must not be declared dead. The value covers a
+/// one-second stall plus the delays that preceded it.
 pub const STALL: Micros = 3 * SECOND;
 
 impl Bounds {
@@ -55,9 +57,17 @@ impl Bounds {
             Conditions::Lossy => (3 * SECOND, 4 * SECOND),
             Conditions::Starved => (25 * SECOND, 15 * SECOND),
         };
-        let suspected = if is_strained { suspected + STRAINED } else { suspected };
+        let suspected = if is_strained {
+            suspected + STRAINED
+        } else {
+            suspected
+        };
         let confirmed = suspected + 4_500 * MS + if never_seen { NEVER_SEEN } else { 0 };
-        Self { suspected, confirmed, cleared }
+        Self {
+            suspected,
+            confirmed,
+            cleared,
+        }
     }
 }
 
@@ -77,14 +87,19 @@ pub struct Pair {
 
 impl Pair {
     pub const fn new(now: Micros) -> Self {
-        Self { truth: Truth::Reached { since: now }, last_silence: None }
+        Self {
+            truth: Truth::Reached { since: now },
+            last_silence: None,
+        }
     }
 
     pub fn update(&mut self, now: Micros, is_silent: bool) {
         self.truth = match (self.truth, is_silent) {
             (Truth::Reached { .. }, true) => {
                 let goes_on = self.last_silence.filter(|(_, to)| now < to + UNNOTICED);
-                Truth::Silent { since: goes_on.map_or(now, |(from, _)| from) }
+                Truth::Silent {
+                    since: goes_on.map_or(now, |(from, _)| from),
+                }
             }
             (Truth::Silent { since }, false) => {
                 self.last_silence = Some((since, now));
@@ -97,11 +112,14 @@ impl Pair {
     /// Whether it could be correct to consider the node dead now.
     pub fn may_be_dead(&self, now: Micros, bounds: Bounds) -> bool {
         let is_silent = matches!(self.truth, Truth::Silent { since } if now >= since + STALL);
-        is_silent || self.last_silence.is_some_and(|(from, to)| to >= from + STALL && now <= to + bounds.cleared)
+        is_silent
+            || self
+                .last_silence
+                .is_some_and(|(from, to)| to >= from + STALL && now <= to + bounds.cleared)
     }
 
-    /// Returns the invariant that `liveness` violates, if any. `calm_since` is the time of the last change that
-    /// affected the observer or the observed node.
+    /// Returns the invariant that `liveness` violates, if any. `calm_since` is the time of the last
+    /// change that affected the observer or the observed node.
     pub fn check(
         &self,
         now: Micros,
@@ -111,7 +129,9 @@ impl Pair {
     ) -> Option<Invariant> {
         let for_long = |since: Micros, bound: Micros| now > since.max(calm_since) + bound;
         match (self.truth, liveness) {
-            (Truth::Silent { since }, Some(Liveness::Alive)) if for_long(since, bounds.suspected) => {
+            (Truth::Silent { since }, Some(Liveness::Alive))
+                if for_long(since, bounds.suspected) =>
+            {
                 Some(Invariant::SilenceIsSuspectedByAll)
             }
             (Truth::Silent { since }, Some(Liveness::Alive | Liveness::Suspect))

@@ -1,9 +1,9 @@
-//! Simulates the failure detector in virtual time with seeded schedules of crashes, stops, partitions, packet loss and
-//! CPU starvation. The invariants are checked ten times a second.
+//! Simulates the failure detector in virtual time with seeded schedules of crashes, stops,
+//! partitions, packet loss and CPU starvation. The invariants are checked ten times a second.
 //!
-//! For a long run, use `MTXFLEET_DETECTOR_NODE_SECONDS=10000000 cargo test --release -p mtxfleet-gossip --lib
-//! simulation -- --nocapture`. `MTXFLEET_DETECTOR_FIRST` sets the first seed. `MTXFLEET_DETECTOR_SEED` replays one
-//! schedule and prints its log.
+//! For a long run, use `MTXFLEET_DETECTOR_NODE_SECONDS=10000000 cargo test --release -p
+//! mtxfleet-gossip --lib simulation -- --nocapture`. `MTXFLEET_DETECTOR_FIRST` sets the first seed.
+//! `MTXFLEET_DETECTOR_SEED` replays one schedule and prints its log.
 
 mod invariants;
 mod process;
@@ -24,17 +24,29 @@ const TRIES: u64 = 50;
 
 fn variable(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
-    Some(text.parse().unwrap_or_else(|_| panic!("{name} must be a number, but is {text:?}")))
+    Some(
+        text.parse()
+            .unwrap_or_else(|_| panic!("{name} must be a number, but is {text:?}")),
+    )
 }
 
-/// Runs schedules on all cores, starting at seed `first`, until `node_seconds` have been simulated or an invariant is
-/// violated. Returns the outcomes for each kind of conditions, the next unused seed and the first violation.
-fn run(first: u64, node_seconds: u64, defect: Option<Defect>) -> ([Outcomes; 3], u64, Option<(u64, Violation)>) {
-    let (next, passed, found) = (AtomicU64::new(first), AtomicU64::new(0), AtomicU64::new(u64::MAX));
+/// Runs schedules on all cores, starting at seed `first`, until `node_seconds` have been simulated
+/// or an invariant is violated. Returns the outcomes for each kind of conditions, the next unused
+/// seed and the first violation.
+fn run(
+    first: u64,
+    node_seconds: u64,
+    defect: Option<Defect>,
+) -> ([Outcomes; 3], u64, Option<(u64, Violation)>) {
+    let next = AtomicU64::new(first);
+    let passed = AtomicU64::new(0);
+    let found = AtomicU64::new(u64::MAX);
     let seen = Mutex::new(<[Outcomes; 3]>::default());
     let work = || {
         let mut worst: Option<(u64, Violation)> = None;
-        while passed.load(Ordering::Relaxed) < node_seconds * SECOND && found.load(Ordering::Relaxed) == u64::MAX {
+        while passed.load(Ordering::Relaxed) < node_seconds * SECOND
+            && found.load(Ordering::Relaxed) == u64::MAX
+        {
             let seed = next.fetch_add(1, Ordering::Relaxed);
             let mut world = World::new(seed, defect, false);
             let result = world.run();
@@ -43,17 +55,26 @@ fn run(first: u64, node_seconds: u64, defect: Option<Defect>) -> ([Outcomes; 3],
                 found.fetch_min(seed, Ordering::Relaxed);
                 worst = Some((seed, broken));
             }
-            seen.lock().expect("no panic in a schedule")[world.schedule.conditions as usize].add(world.seen);
+            seen.lock().expect("no panic in a schedule")[world.schedule.conditions as usize]
+                .add(world.seen);
         }
+
         worst
     };
+
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let broken = std::thread::scope(|scope| {
         let threads: Vec<_> = (0..cores).map(|_| scope.spawn(work)).collect();
-        let found = threads.into_iter().filter_map(|thread| thread.join().expect("no panic in a schedule"));
+        let found = threads
+            .into_iter()
+            .filter_map(|thread| thread.join().expect("no panic in a schedule"));
         found.min_by_key(|(seed, _)| *seed)
     });
-    (seen.into_inner().expect("no panic in a schedule"), next.into_inner(), broken)
+    (
+        seen.into_inner().expect("no panic in a schedule"),
+        next.into_inner(),
+        broken,
+    )
 }
 
 impl Outcomes {
@@ -71,7 +92,9 @@ fn spread(times: &mut [u64]) -> String {
     times.sort_unstable();
     let at = |share: f64| {
         let rank = (times.len() as f64 * share).ceil() as usize;
-        times.get(rank.saturating_sub(1)).map_or(f64::NAN, |time| *time as f64 / SECOND as f64)
+        times
+            .get(rank.saturating_sub(1))
+            .map_or(f64::NAN, |time| *time as f64 / SECOND as f64)
     };
     format!("{:.1} / {:.1} / {:.1} s", at(0.5), at(0.99), at(1.0))
 }
@@ -87,17 +110,23 @@ fn failures_are_detected_without_false_deaths() {
         println!("{:?}", world.schedule);
         panic!("schedule {seed}: {result:?}");
     }
+
     let wanted = variable("MTXFLEET_DETECTOR_NODE_SECONDS").unwrap_or(NODE_SECONDS);
     let first = variable("MTXFLEET_DETECTOR_FIRST").unwrap_or(0);
     let (mut seen, next, broken) = run(first, wanted, None);
     if let Some((seed, broken)) = broken {
         panic!("schedule {seed} breaks {broken:?}\nsee it with MTXFLEET_DETECTOR_SEED={seed}");
     }
+
     println!("seeds {first} to {}: every invariant held", next - 1);
-    for (conditions, seen) in [Conditions::Calm, Conditions::Lossy, Conditions::Starved].into_iter().zip(&mut seen) {
+    for (conditions, seen) in [Conditions::Calm, Conditions::Lossy, Conditions::Starved]
+        .into_iter()
+        .zip(&mut seen)
+    {
         println!(
-            "{conditions:?}: {} node-seconds, {} crashes, {} false suspicions; a single crash was suspected by \
-             all nodes after (p50 / p99 / max) {} and declared dead by all after {}",
+            "{conditions:?}: {} node-seconds, {} crashes, {} false suspicions; a single crash \
+             was suspected by all nodes after (p50 / p99 / max) {} and declared dead by all \
+             after {}",
             seen.node_micros / SECOND,
             seen.crashes,
             seen.suspicions,
@@ -111,14 +140,30 @@ fn failures_are_detected_without_false_deaths() {
 fn each_defect_is_found_by_its_invariant() {
     // Each search starts at the first seed that is known to expose the defect.
     let expected = [
-        (3, Defect::OneIsBlind, &[Invariant::SilenceIsSuspectedByAll][..]),
-        (0, Defect::ReportsAreLost, &[Invariant::SilenceIsConfirmedByAll]),
-        (2, Defect::TheStoppedStayMute, &[Invariant::LifeIsSeenByAll, Invariant::NoFalseDeaths]),
+        (
+            3,
+            Defect::OneIsBlind,
+            &[Invariant::SilenceIsSuspectedByAll][..],
+        ),
+        (
+            0,
+            Defect::ReportsAreLost,
+            &[Invariant::SilenceIsConfirmedByAll],
+        ),
+        (
+            2,
+            Defect::TheStoppedStayMute,
+            &[Invariant::LifeIsSeenByAll, Invariant::NoFalseDeaths],
+        ),
     ];
+
     for (first, defect, invariants) in expected {
         let (_, _, broken) = run(first, TRIES * 1_000, Some(defect));
         let (seed, broken) = broken.unwrap_or_else(|| panic!("{defect:?} is not found"));
         println!("{defect:?}: schedule {seed} breaks {broken:?}");
-        assert!(invariants.contains(&broken.invariant), "{defect:?}: {broken:?}");
+        assert!(
+            invariants.contains(&broken.invariant),
+            "{defect:?}: {broken:?}"
+        );
     }
 }

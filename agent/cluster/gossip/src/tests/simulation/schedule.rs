@@ -26,7 +26,10 @@ pub enum Conditions {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
     /// The node is killed with SIGKILL, and restarts after `back_after` if that is set.
-    Crash { node: usize, back_after: Option<Micros> },
+    Crash {
+        node: usize,
+        back_after: Option<Micros>,
+    },
     /// The node is paused with SIGSTOP and resumed with SIGCONT.
     Stop { node: usize, time: Micros },
     /// The nodes whose bit is set in `side` are partitioned from the others.
@@ -56,21 +59,35 @@ impl Schedule {
             Conditions::Starved => random.one_of(&[0, 0, 100, 250]),
         };
         let stalls = (conditions == Conditions::Starved).then(|| {
-            (random.between(50 * MS, 2 * SECOND), random.one_of(&[50 * MS, 150 * MS, 300 * MS, 600 * MS, SECOND]))
+            (
+                random.between(50 * MS, 2 * SECOND),
+                random.one_of(&[50 * MS, 150 * MS, 300 * MS, 600 * MS, SECOND]),
+            )
         });
         let end = random.between(75 * SECOND, 140 * SECOND);
         let faulty = SETTLED..end - CALM_AT_THE_END;
         let mut faults = Vec::new();
         let mut at = faulty.start;
+
         // Some faults overlap and others follow one another.
         loop {
-            at += random.one_of(&[0, 300 * MS, 2 * SECOND, 8 * SECOND, 20 * SECOND]) + random.below(SECOND);
+            at += random.one_of(&[0, 300 * MS, 2 * SECOND, 8 * SECOND, 20 * SECOND])
+                + random.below(SECOND);
             if at >= faulty.end {
                 break;
             }
             faults.push((at, Fault::draw(random, nodes)));
         }
-        Self { nodes, conditions, lost_in_1000, max_delay: random.one_of(&[MS, 5 * MS, 50 * MS]), stalls, faults, end }
+
+        Self {
+            nodes,
+            conditions,
+            lost_in_1000,
+            max_delay: random.one_of(&[MS, 5 * MS, 50 * MS]),
+            stalls,
+            faults,
+            end,
+        }
     }
 }
 
@@ -79,15 +96,38 @@ impl Fault {
         let node = random.below(nodes as u64) as usize;
         match random.below(10) {
             0..4 => {
-                let back = [None, Some(50 * MS), Some(SECOND), Some(3 * SECOND), Some(12 * SECOND)];
-                Self::Crash { node, back_after: random.one_of(&back) }
+                let back = [
+                    None,
+                    Some(50 * MS),
+                    Some(SECOND),
+                    Some(3 * SECOND),
+                    Some(12 * SECOND),
+                ];
+                Self::Crash {
+                    node,
+                    back_after: random.one_of(&back),
+                }
             }
             4..8 => {
-                let time = random.one_of(&[300 * MS, SECOND, SECOND, SECOND, 3 * SECOND, 8 * SECOND, 20 * SECOND]);
+                let time = random.one_of(&[
+                    300 * MS,
+                    SECOND,
+                    SECOND,
+                    SECOND,
+                    3 * SECOND,
+                    8 * SECOND,
+                    20 * SECOND,
+                ]);
                 Self::Stop { node, time }
             }
-            8 => Self::Split { side: 1 << node, time: random.between(SECOND, 15 * SECOND) },
-            _ => Self::Split { side: random.next(), time: random.between(SECOND, 15 * SECOND) },
+            8 => Self::Split {
+                side: 1 << node,
+                time: random.between(SECOND, 15 * SECOND),
+            },
+            _ => Self::Split {
+                side: random.next(),
+                time: random.between(SECOND, 15 * SECOND),
+            },
         }
     }
 }

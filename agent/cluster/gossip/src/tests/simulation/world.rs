@@ -1,4 +1,5 @@
-//! A simulated fleet in virtual time, with stalled processes, delayed and lost datagrams, and scheduled faults.
+//! A simulated fleet in virtual time, with stalled processes, delayed and lost datagrams, and
+//! scheduled faults.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -78,8 +79,8 @@ struct Machine {
     buffered: usize,
     stopped: bool,
     side: bool,
-    /// Since when the process has been able to receive gossip. This is its start, or its resumption if it was stopped
-    /// right after starting.
+    /// Since when the process has been able to receive gossip. This is its start, or its resumption
+    /// if it was stopped right after starting.
     listens_since: Micros,
     stopped_at: Micros,
     /// The process's last start, or the end of its last long stall.
@@ -99,8 +100,8 @@ pub struct Outcomes {
     /// How often a live, reachable node was suspected.
     pub suspicions: u64,
     pub crashes: u64,
-    /// For each crash that no other fault overlapped, `suspected_after` holds the time until all nodes suspected the
-    /// crashed node. `dead_after` holds the time until all declared it dead.
+    /// For each crash that no other fault overlapped, `suspected_after` holds the time until all
+    /// nodes suspected the crashed node. `dead_after` holds the time until all declared it dead.
     pub suspected_after: Vec<Micros>,
     pub dead_after: Vec<Micros>,
 }
@@ -154,6 +155,7 @@ impl World {
             names,
             schedule,
         };
+
         for node in 0..world.names.len() {
             world.start(node);
         }
@@ -178,7 +180,13 @@ impl World {
 
     fn push(&mut self, at: Micros, to: usize, generation: u32, what: EventKind) {
         self.seq += 1;
-        self.queue.push(Reverse(Event { at, seq: self.seq, to, generation, what }));
+        self.queue.push(Reverse(Event {
+            at,
+            seq: self.seq,
+            to,
+            generation,
+            what,
+        }));
     }
 
     fn note(&mut self, what: impl FnOnce() -> String) {
@@ -228,8 +236,10 @@ impl World {
             }
             _ => {}
         }
+
         let machine = &mut self.machines[to];
-        if machine.process.is_none() || (event.generation != 0 && event.generation != machine.lives) {
+        if machine.process.is_none() || (event.generation != 0 && event.generation != machine.lives)
+        {
             return Ok(());
         }
         if self.now < machine.held_until {
@@ -243,23 +253,38 @@ impl World {
             self.queue.push(Reverse(event));
             return Ok(());
         }
+
         machine.buffered = 0;
         self.act(event)
     }
 
     fn act(&mut self, event: Event) -> Result<(), Violation> {
-        let (now, to) = (self.now, event.to);
-        let Some(process) = &mut self.machines[to].process else { return Ok(()) };
+        let now = self.now;
+        let to = event.to;
+        let Some(process) = &mut self.machines[to].process else {
+            return Ok(());
+        };
+
         let changes = match event.what {
             EventKind::Round => {
                 process.round(now, &mut self.network);
-                // Gossip rounds that were missed during a stall are run afterwards, as with tokio's `interval`.
-                self.push(event.at.min(now) + ROUND, to, event.generation, EventKind::Round);
+                // Gossip rounds that were missed during a stall are run afterwards, as with tokio's
+                // `interval`.
+                self.push(
+                    event.at.min(now) + ROUND,
+                    to,
+                    event.generation,
+                    EventKind::Round,
+                );
                 Vec::new()
             }
             EventKind::Poll => {
                 let blind = self.defect == Some(Defect::OneIsBlind) && to == 0 && now > SETTLED;
-                let changes = if blind { Vec::new() } else { process.poll(now, &self.names, &self.reports) };
+                let changes = if blind {
+                    Vec::new()
+                } else {
+                    process.poll(now, &self.names, &self.reports)
+                };
                 self.push(now + POLL, to, event.generation, EventKind::Poll);
                 changes
             }
@@ -286,6 +311,7 @@ impl World {
             }
             _ => Vec::new(),
         };
+
         self.deliver(to);
         for change in changes {
             self.changed(to, change)?;
@@ -294,7 +320,9 @@ impl World {
     }
 
     fn deliver(&mut self, from: usize) {
-        let Some(process) = &mut self.machines[from].process else { return };
+        let Some(process) = &mut self.machines[from].process else {
+            return;
+        };
         let mut out = std::mem::take(&mut process.out);
         for (to, message) in out.drain(..) {
             let is_cut = self.is_split && self.machines[from].side != self.machines[to].side;
@@ -305,6 +333,7 @@ impl World {
             let generation = self.machines[to].lives;
             self.push(at, to, generation, EventKind::Receive { from, message });
         }
+
         if let Some(process) = &mut self.machines[from].process {
             process.out = out;
         }
@@ -316,14 +345,24 @@ impl World {
         let nodes = self.names.len();
         let machine = &mut self.machines[node];
         machine.lives += 1;
+
         let generation = machine.lives;
         machine.process = Some(Process::start(node, nodes, generation, now, random));
-        (machine.held_until, machine.buffered, machine.stopped) = (0, 0, false);
-        (machine.listens_since, machine.calm_since) = (now, now);
-        for (every, what) in [(ROUND, EventKind::Round), (POLL, EventKind::Poll), (REPORT, EventKind::Report)] {
+        machine.held_until = 0;
+        machine.buffered = 0;
+        machine.stopped = false;
+        machine.listens_since = now;
+        machine.calm_since = now;
+
+        for (every, what) in [
+            (ROUND, EventKind::Round),
+            (POLL, EventKind::Poll),
+            (REPORT, EventKind::Report),
+        ] {
             let at = now + self.scheduler.below(every);
             self.push(at, node, generation, what);
         }
+
         if self.schedule.stalls.is_some() {
             let at = now + self.scheduler.below(SECOND);
             self.push(at, node, generation, EventKind::Stall);
@@ -347,10 +386,16 @@ impl World {
                 if machine.process.take().is_none() {
                     return;
                 }
+
                 self.seen.crashes += 1;
                 machine.stopped = false;
-                let is_alone = self.machines.iter().all(|machine| !machine.stopped) && !self.is_split;
-                let others_run = self.machines.iter().filter(|machine| machine.process.is_some()).count();
+                let is_alone =
+                    self.machines.iter().all(|machine| !machine.stopped) && !self.is_split;
+                let others_run = self
+                    .machines
+                    .iter()
+                    .filter(|machine| machine.process.is_some())
+                    .count();
                 let is_timed = is_alone && others_run + 1 == self.names.len();
                 self.timed = is_timed.then_some((node, self.now, None));
                 if let Some(time) = back_after {
@@ -362,9 +407,15 @@ impl World {
                 if self.machines[node].process.is_none() || self.machines[node].stopped {
                     return;
                 }
+
                 self.hold(node, time);
                 (self.machines[node].stopped, self.machines[node].stopped_at) = (true, self.now);
-                self.push(self.machines[node].held_until, node, generation, EventKind::Continue);
+                self.push(
+                    self.machines[node].held_until,
+                    node,
+                    generation,
+                    EventKind::Continue,
+                );
                 if self.defect == Some(Defect::TheStoppedStayMute) {
                     self.machines[node].held_until = Micros::MAX / 2;
                 }
@@ -382,6 +433,7 @@ impl World {
                 self.timed = None;
             }
         }
+
         self.truth_changed();
     }
 
@@ -390,11 +442,16 @@ impl World {
         is_lost || !self.machines[node].answers() || self.is_partitioned(observer, node)
     }
 
-    /// Whether the node knows no peer and cannot reach any seed, which is equivalent to being partitioned.
+    /// Whether the node knows no peer and cannot reach any seed, which is equivalent to being
+    /// partitioned.
     fn is_lost(&self, node: usize) -> bool {
-        let knows_nobody = self.machines[node].process.as_ref().is_some_and(Process::knows_no_peer);
+        let knows_nobody = self.machines[node]
+            .process
+            .as_ref()
+            .is_some_and(Process::knows_no_peer);
         let mut seeds = (0..self.names.len().min(SEEDS)).filter(|seed| *seed != node);
-        knows_nobody && seeds.all(|seed| !self.machines[seed].answers() || self.is_partitioned(node, seed))
+        knows_nobody
+            && seeds.all(|seed| !self.machines[seed].answers() || self.is_partitioned(node, seed))
     }
 
     fn truth_changed(&mut self) {
@@ -418,7 +475,10 @@ impl World {
         match change {
             Change::Suspected(node) => {
                 let node = self.numbers[&node];
-                if matches!(self.pairs[observer * nodes + node].truth, Truth::Reached { .. }) {
+                if matches!(
+                    self.pairs[observer * nodes + node].truth,
+                    Truth::Reached { .. }
+                ) {
                     self.seen.suspicions += 1;
                 }
             }
@@ -426,28 +486,46 @@ impl World {
                 let node = self.numbers[&node];
                 let pair = self.pairs[observer * nodes + node];
                 let bounds = Bounds::new(self.schedule.conditions, false, false);
-                self.require(Invariant::NoFalseDeaths, pair.may_be_dead(self.now, bounds), || {
-                    format!("n{node:02} is dead to n{observer:02}, and {pair:?}")
-                })?;
-                let is_alone = (0..nodes).all(|other| other == observer || self.is_partitioned(observer, other));
-                // If a node was already unreachable before the partition, a third node may have confirmed its death by
-                // then.
-                let is_since = matches!(pair.truth, Truth::Silent { since } if since >= self.split_at);
-                let no_third_node = self.machines[observer].process.as_ref().is_some_and(|it| it.knows_only(node));
+                self.require(
+                    Invariant::NoFalseDeaths,
+                    pair.may_be_dead(self.now, bounds),
+                    || format!("n{node:02} is dead to n{observer:02}, and {pair:?}"),
+                )?;
+
+                let is_alone = (0..nodes)
+                    .all(|other| other == observer || self.is_partitioned(observer, other));
+                // If a node was already unreachable before the partition, a third node may have
+                // confirmed its death by then.
+                let is_since =
+                    matches!(pair.truth, Truth::Silent { since } if since >= self.split_at);
+                let no_third_node = self.machines[observer]
+                    .process
+                    .as_ref()
+                    .is_some_and(|it| it.knows_only(node));
                 self.require(
                     Invariant::IsolatedNodeDeclaresNoDeaths,
                     no_third_node || !(is_alone && is_since),
                     || format!("n{node:02} is dead to n{observer:02}, which is alone"),
                 )?;
+
                 let pairs = &self.pairs[observer * nodes..(observer + 1) * nodes];
-                let gone = pairs.iter().filter(|pair| pair.may_be_dead(self.now, bounds)).count();
-                let deaths = self.machines[observer].process.as_ref().map_or(0, Process::deaths);
+                let gone = pairs
+                    .iter()
+                    .filter(|pair| pair.may_be_dead(self.now, bounds))
+                    .count();
+                let deaths = self.machines[observer]
+                    .process
+                    .as_ref()
+                    .map_or(0, Process::deaths);
                 let is_right = deaths * 2 <= nodes || deaths <= gone;
                 self.require(Invariant::HalfIsNeverDeadByMistake, is_right, || {
-                    format!("{deaths} of {nodes} are dead to n{observer:02}, and {gone} were silent")
+                    format!(
+                        "{deaths} of {nodes} are dead to n{observer:02}, and {gone} were silent"
+                    )
                 })?;
             }
         }
+
         Ok(())
     }
 
@@ -455,20 +533,40 @@ impl World {
         self.is_split && self.machines[one].side != self.machines[other].side
     }
 
-    fn require(&self, invariant: Invariant, holds: bool, what: impl FnOnce() -> String) -> Result<(), Violation> {
-        if holds { Ok(()) } else { Err(Violation { at: self.now, invariant, what: what() }) }
+    fn require(
+        &self,
+        invariant: Invariant,
+        holds: bool,
+        what: impl FnOnce() -> String,
+    ) -> Result<(), Violation> {
+        if holds {
+            Ok(())
+        } else {
+            Err(Violation {
+                at: self.now,
+                invariant,
+                what: what(),
+            })
+        }
     }
 
     fn check(&mut self) -> Result<(), Violation> {
         self.time();
         // A node that knew no peer may have joined since the last check.
         self.update_pairs();
-        let (now, nodes) = (self.now, self.names.len());
+        let now = self.now;
+        let nodes = self.names.len();
         for observer in 0..nodes {
             let machine = &self.machines[observer];
-            let Some(process) = machine.process.as_ref().filter(|_| !machine.stopped) else { continue };
-            let silent = (0..nodes).filter(|node| self.is_silent_to(observer, *node)).count();
+            let Some(process) = machine.process.as_ref().filter(|_| !machine.stopped) else {
+                continue;
+            };
+
+            let silent = (0..nodes)
+                .filter(|node| self.is_silent_to(observer, *node))
+                .count();
             let is_strained = silent > ((nodes - 1) / 4).max(2);
+
             // No third node is reachable to confirm a death.
             let is_alone = nodes > 2 && nodes - silent <= 2;
             for node in (0..nodes).filter(|node| *node != observer) {
@@ -483,34 +581,53 @@ impl World {
                 if is_alone {
                     bounds.confirmed = Micros::MAX / 2;
                 }
-                let calm_since = self.calm_since.max(machine.calm_since).max(other.calm_since);
+
+                let calm_since = self
+                    .calm_since
+                    .max(machine.calm_since)
+                    .max(other.calm_since);
                 let liveness = process.liveness[node];
                 if let Some(invariant) = pair.check(now, calm_since, liveness, bounds) {
-                    let what = format!("n{node:02} is {liveness:?} to n{observer:02}, and {pair:?}");
-                    return Err(Violation { at: now, invariant, what });
+                    let what =
+                        format!("n{node:02} is {liveness:?} to n{observer:02}, and {pair:?}");
+                    return Err(Violation {
+                        at: now,
+                        invariant,
+                        what,
+                    });
                 }
             }
         }
+
         Ok(())
     }
 
-    /// Returns whether three nodes all started early enough to have seen each other before `by`. They are `node`,
-    /// `observer`, and a third node that can confirm a death.
+    /// Returns whether three nodes all started early enough to have seen each other before `by`.
+    /// They are `node`, `observer`, and a third node that can confirm a death.
     fn was_seen(&self, observer: usize, node: usize, by: Micros) -> bool {
         let ran = |of: usize| self.machines[of].lives == 1 || self.machines[of].listens_since <= by;
-        let confirms =
-            |other: usize| other != observer && other != node && ran(other) && !self.is_silent_to(observer, other);
+        let confirms = |other: usize| {
+            other != observer && other != node && ran(other) && !self.is_silent_to(observer, other)
+        };
         let nodes = self.names.len();
         ran(observer) && ran(node) && (nodes == 2 || (0..nodes).any(confirms))
     }
 
     /// Measures the detection time of a crash that no other fault disturbs.
     fn time(&mut self) {
-        let Some((node, at, suspected)) = self.timed else { return };
-        let views = || {
-            let processes = self.machines.iter().filter_map(|machine| machine.process.as_ref());
-            processes.filter(move |process| process.me != node).map(move |process| process.liveness[node])
+        let Some((node, at, suspected)) = self.timed else {
+            return;
         };
+        let views = || {
+            let processes = self
+                .machines
+                .iter()
+                .filter_map(|machine| machine.process.as_ref());
+            processes
+                .filter(move |process| process.me != node)
+                .map(move |process| process.liveness[node])
+        };
+
         if self.machines[node].process.is_some() {
             self.timed = None;
         } else if views().all(|liveness| liveness == Some(Liveness::Dead)) {

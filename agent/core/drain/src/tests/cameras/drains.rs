@@ -12,26 +12,63 @@ fn workers_bridge_an_owner_change_without_being_disconnected() {
         .worker("cam1", Some("dist-2"), Some(9));
     let record = world.run();
     assert_eq!(world.disconnected, Vec::<String>::new());
+
     let to_owner = [MoveReason::OwnerChanges; 2];
-    assert_eq!(world.reasons(), [to_owner, [MoveReason::OwnerChanged; 2]].concat());
+    assert_eq!(
+        world.reasons(),
+        [to_owner, [MoveReason::OwnerChanged; 2]].concat()
+    );
+
     let at: Vec<_> = world.workers.iter().map(|worker| worker.at).collect();
-    assert_eq!(at, [Some("dist-1"), Some("dist-2")], "each worker is back on its original node");
-    let ways: BTreeSet<String> = record.legs.iter().map(|leg| format!("{:?}", leg.how)).collect();
-    assert_eq!(ways.len(), 3, "one move to the owner and two back to distribution nodes: {ways:?}");
+    assert_eq!(
+        at,
+        [Some("dist-1"), Some("dist-2")],
+        "each worker is back on its original node"
+    );
+
+    let ways: BTreeSet<String> = record
+        .legs
+        .iter()
+        .map(|leg| format!("{:?}", leg.how))
+        .collect();
+    assert_eq!(
+        ways.len(),
+        3,
+        "one move to the owner and two back to distribution nodes: {ways:?}"
+    );
     assert_eq!(record.cameras[0].how, CameraEnd::At(id(OWNER)));
-    assert!(record.phases.iter().all(|phase| !phase.timed_out), "{:#?}", record.phases);
+    assert!(
+        record.phases.iter().all(|phase| !phase.timed_out),
+        "{:#?}",
+        record.phases
+    );
 }
 
 #[test]
 fn held_camera_moves_like_a_pulled_camera() {
-    let mut world =
-        World::new(DrainSettings::default()).camera("cam1", Pushed, Some(2)).worker("cam1", Some("dist-1"), Some(30));
-    world.cameras.values_mut().for_each(|camera| camera.is_held = true);
+    let mut world = World::new(DrainSettings::default())
+        .camera("cam1", Pushed, Some(2))
+        .worker("cam1", Some("dist-1"), Some(30));
+    world
+        .cameras
+        .values_mut()
+        .for_each(|camera| camera.is_held = true);
+
     let record = world.run();
     assert_eq!(world.disconnected, Vec::<String>::new());
-    assert_eq!(world.reasons(), [MoveReason::OwnerChanges, MoveReason::OwnerChanged]);
-    assert_eq!((&record.cameras[0].how, record.cameras[0].away_ms), (&CameraEnd::At(id(OWNER)), None));
-    assert!(record.phases.iter().all(|phase| !phase.timed_out), "{:#?}", record.phases);
+    assert_eq!(
+        world.reasons(),
+        [MoveReason::OwnerChanges, MoveReason::OwnerChanged]
+    );
+    assert_eq!(
+        (&record.cameras[0].how, record.cameras[0].away_ms),
+        (&CameraEnd::At(id(OWNER)), None)
+    );
+    assert!(
+        record.phases.iter().all(|phase| !phase.timed_out),
+        "{:#?}",
+        record.phases
+    );
 }
 
 #[test]
@@ -41,24 +78,39 @@ fn relays_switch_owners_without_affecting_their_workers() {
         .worker("cam1", Some("dist-1"), Some(3))
         .worker("cam1", Some("dist-2"), Some(3));
     world.relays = Some(Some(100));
+
     let record = world.run();
-    let is_disruptive = |action: &&Action| matches!(action, Action::Move(_) | Action::Disconnect { .. });
+    let is_disruptive =
+        |action: &&Action| matches!(action, Action::Move(_) | Action::Disconnect { .. });
     assert_eq!(world.log.iter().find(is_disruptive), None);
     assert_eq!(world.disconnected, Vec::<String>::new());
     assert_eq!(record.cameras[0].how, CameraEnd::At(id(OWNER)));
-    assert!(world.now > POLL_INTERVAL * 120, "the drain waited for the relays");
-    assert!(record.phases.iter().all(|phase| !phase.timed_out), "{:#?}", record.phases);
+    assert!(
+        world.now > POLL_INTERVAL * 120,
+        "the drain waited for the relays"
+    );
+    assert!(
+        record.phases.iter().all(|phase| !phase.timed_out),
+        "{:#?}",
+        record.phases
+    );
 }
 
 #[test]
 fn relay_that_does_not_switch_is_disconnected_after_a_timeout() {
-    let mut world =
-        World::new(DrainSettings::default()).camera("cam1", Pulled, Some(0)).worker("cam1", Some("dist-1"), None);
+    let mut world = World::new(DrainSettings::default())
+        .camera("cam1", Pulled, Some(0))
+        .worker("cam1", Some("dist-1"), None);
     world.relays = Some(None);
+
     let record = world.run();
     assert_eq!(world.disconnected, ["w0"]);
     assert_eq!(record.cameras[0].how, CameraEnd::At(id(OWNER)));
-    assert!(record.phases.iter().all(|phase| !phase.timed_out), "{:#?}", record.phases);
+    assert!(
+        record.phases.iter().all(|phase| !phase.timed_out),
+        "{:#?}",
+        record.phases
+    );
 }
 
 #[test]
@@ -68,19 +120,36 @@ fn pulls_are_closed_only_after_all_workers_have_moved() {
         .worker("cam1", Some("dist-1"), Some(0))
         .worker("cam1", Some("dist-2"), Some(40));
     world.run();
-    let last_order = world.log.iter().position(|action| matches!(action, Action::Disconnect { .. })).expect("some");
-    let before: Vec<_> = world.log[..last_order].iter().filter(|action| matches!(action, Action::Move(_))).collect();
+
+    let last_order = world
+        .log
+        .iter()
+        .position(|action| matches!(action, Action::Disconnect { .. }))
+        .expect("some");
+    let before: Vec<_> = world.log[..last_order]
+        .iter()
+        .filter(|action| matches!(action, Action::Move(_)))
+        .collect();
     assert!(!before.is_empty());
     assert_eq!(world.disconnected, Vec::<String>::new());
 }
 
 #[test]
 fn camera_without_a_next_owner_blocks_until_the_deadline() {
-    let settings = DrainSettings { camera_deadline: Duration::from_secs(10), ..DrainSettings::default() };
-    let mut world = World::new(settings).camera("cam1", Pulled, None).worker("cam1", Some("dist-1"), Some(0));
+    let settings = DrainSettings {
+        camera_deadline: Duration::from_secs(10),
+        ..DrainSettings::default()
+    };
+    let mut world =
+        World::new(settings)
+            .camera("cam1", Pulled, None)
+            .worker("cam1", Some("dist-1"), Some(0));
     let record = world.run();
     let third = &record.phases[2];
-    assert!(third.timed_out || world.now > Duration::from_secs(10), "{third:?}");
+    assert!(
+        third.timed_out || world.now > Duration::from_secs(10),
+        "{third:?}"
+    );
     assert_eq!(world.reasons(), [], "workers have no destination");
     assert_eq!(world.disconnected, ["w0"]);
     assert_eq!(record.legs[0].how, LegEnd::Disconnected);
@@ -96,76 +165,120 @@ fn reach_phase_3(world: &mut World) {
 
 #[test]
 fn briefly_unavailable_camera_is_kept_until_another_node_has_it() {
-    let mut world =
-        World::new(DrainSettings::default()).camera("cam1", Pulled, None).worker("cam1", Some("dist-1"), Some(0));
+    let mut world = World::new(DrainSettings::default())
+        .camera("cam1", Pulled, None)
+        .worker("cam1", Some("dist-1"), Some(0));
     reach_phase_3(&mut world);
+
     // MediaMTX or the camera restarts, which takes a few seconds.
     world.cameras.get_mut("cam1").expect("known").available = false;
     for _ in 0..40 {
         world.poll();
         assert!(world.drain.released().is_empty());
     }
+
     let waits = world.drain.view(Mono(world.now)).waiting_for;
-    assert_eq!(waits, ["camera cam1 is sending no data; waiting briefly for it to recover"]);
+    assert_eq!(
+        waits,
+        ["camera cam1 is sending no data; waiting briefly for it to recover"]
+    );
+
     world.cameras.get_mut("cam1").expect("known").available = true;
     for _ in 0..40 {
         world.poll();
         assert!(world.cameras["cam1"].here && world.drain.claims(&id("cam1")));
     }
+
     // The next owner finally gets the camera.
-    world.cameras.get_mut("cam1").expect("known").elsewhere_after = Some(0);
+    world
+        .cameras
+        .get_mut("cam1")
+        .expect("known")
+        .elsewhere_after = Some(0);
+
     let record = world.run();
-    assert_eq!((world.disconnected.len(), &record.cameras[0].how), (0, &CameraEnd::At(id(OWNER))));
+    assert_eq!(
+        (world.disconnected.len(), &record.cameras[0].how),
+        (0, &CameraEnd::At(id(OWNER)))
+    );
 }
 
 #[test]
 fn dead_camera_does_not_block_the_drain_and_is_released_if_another_node_has_it() {
-    let mut world = World::new(DrainSettings::default()).camera("cam1", Pulled, None).camera("cam2", Pulled, Some(0));
+    let mut world = World::new(DrainSettings::default())
+        .camera("cam1", Pulled, None)
+        .camera("cam2", Pulled, Some(0));
     reach_phase_3(&mut world);
+
     let begun = world.now;
     for camera in world.cameras.values_mut() {
         camera.available = false;
     }
+
     world.poll();
     assert_eq!(world.drain.released(), [id::<StreamName>("cam2")]);
     let record = world.run();
     let third = &record.phases[2];
-    assert!(!third.timed_out && (12.0..14.0).contains(&third.seconds), "{third:?}");
+    assert!(
+        !third.timed_out && (12.0..14.0).contains(&third.seconds),
+        "{third:?}"
+    );
     assert!(world.now - begun < Duration::from_secs(60));
-    assert!(world.cameras["cam1"].here, "the path stays because no other node has the camera");
+    assert!(
+        world.cameras["cam1"].here,
+        "the path stays because no other node has the camera"
+    );
 }
 
 #[test]
 fn connected_camera_that_sends_nothing_does_not_block_the_drain() {
-    let mut world =
-        World::new(DrainSettings::default()).camera("cam1", Pulled, None).worker("cam1", Some("dist-1"), Some(0));
+    let mut world = World::new(DrainSettings::default())
+        .camera("cam1", Pulled, None)
+        .worker("cam1", Some("dist-1"), Some(0));
     reach_phase_3(&mut world);
     world.cameras.get_mut("cam1").expect("known").sending = false;
+
     let record = world.run();
     let third = &record.phases[2];
-    assert!(!third.timed_out && (25.0..27.0).contains(&third.seconds), "{third:?}");
+    assert!(
+        !third.timed_out && (25.0..27.0).contains(&third.seconds),
+        "{third:?}"
+    );
 }
 
 #[test]
 fn camera_that_sends_one_frame_every_20_seconds_keeps_the_drain_waiting_for_its_next_owner() {
-    let mut world =
-        World::new(DrainSettings::default()).camera("cam1", Pulled, None).worker("cam1", Some("dist-1"), Some(0));
+    let mut world = World::new(DrainSettings::default())
+        .camera("cam1", Pulled, None)
+        .worker("cam1", Some("dist-1"), Some(0));
     reach_phase_3(&mut world);
+
     while world.now < Duration::from_secs(120) {
         world.cameras.get_mut("cam1").expect("known").sending = world.now.as_secs() % 20 < 5;
         world.poll();
         assert_eq!(world.drain.phase(), Phase::WorkerMigration);
     }
-    world.cameras.get_mut("cam1").expect("known").elsewhere_after = Some(0);
+
+    world
+        .cameras
+        .get_mut("cam1")
+        .expect("known")
+        .elsewhere_after = Some(0);
+
     let record = world.run();
-    assert_eq!((world.disconnected.len(), &record.cameras[0].how), (0, &CameraEnd::At(id(OWNER))));
+    assert_eq!(
+        (world.disconnected.len(), &record.cameras[0].how),
+        (0, &CameraEnd::At(id(OWNER)))
+    );
 }
 
 #[test]
 fn worker_still_moves_after_its_node_misses_a_report() {
-    let mut world =
-        World::new(DrainSettings::default()).camera("cam1", Pulled, Some(20)).worker("cam1", Some("dist-1"), None);
+    let mut world = World::new(DrainSettings::default())
+        .camera("cam1", Pulled, Some(20))
+        .worker("cam1", Some("dist-1"), None);
     reach_phase_3(&mut world);
+
     let mut seen = world.observation();
     seen.ingestion.as_mut().expect("set").legs_elsewhere.clear();
     world.drain.observe(&seen);
@@ -178,10 +291,18 @@ fn worker_still_moves_after_its_node_misses_a_report() {
 
 #[test]
 fn unread_camera_stays_until_the_next_owner_has_recorded_a_keyframe() {
-    let settings = DrainSettings { release_after: Duration::from_secs(7), ..DrainSettings::default() };
+    let settings = DrainSettings {
+        release_after: Duration::from_secs(7),
+        ..DrainSettings::default()
+    };
     let mut world = World::new(settings).camera("cam1", Pulled, None);
     reach_phase_3(&mut world);
-    world.cameras.get_mut("cam1").expect("known").elsewhere_after = Some(0);
+    world
+        .cameras
+        .get_mut("cam1")
+        .expect("known")
+        .elsewhere_after = Some(0);
+
     let taken = world.now;
     while world.drain.released().is_empty() {
         world.poll();
@@ -198,16 +319,25 @@ fn camera_stays_if_the_next_owner_dies_before_the_release_completes() {
         world.poll();
         assert!(world.now < Duration::from_secs(60));
     }
+
     let camera = world.cameras.get_mut("cam1").expect("known");
-    (camera.here, camera.elsewhere_after, camera.elsewhere_since) = (true, None, None);
+    camera.here = true;
+    camera.elsewhere_after = None;
+    camera.elsewhere_since = None;
     world.poll();
     assert!(world.drain.released().is_empty());
-    assert!(world.drain.claims(&id("cam1")), "the node claims the stream again");
+    assert!(
+        world.drain.claims(&id("cam1")),
+        "the node claims the stream again"
+    );
 }
 
 #[test]
 fn stuck_worker_is_disconnected_and_gets_the_recording_grace_period() {
-    let settings = DrainSettings { camera_deadline: Duration::from_secs(10), ..DrainSettings::default() };
+    let settings = DrainSettings {
+        camera_deadline: Duration::from_secs(10),
+        ..DrainSettings::default()
+    };
     let mut world = World::new(settings)
         .camera("cam1", Pulled, Some(0))
         .camera("cam2", Pulled, Some(0))
@@ -215,26 +345,43 @@ fn stuck_worker_is_disconnected_and_gets_the_recording_grace_period() {
         .worker("cam2", Some("dist-1"), Some(2));
     let record = world.run();
     assert_eq!(world.disconnected, ["w0"]);
-    let cut: Vec<_> = record.legs.iter().filter(|leg| leg.how == LegEnd::Disconnected).collect();
+
+    let cut: Vec<_> = record
+        .legs
+        .iter()
+        .filter(|leg| leg.how == LegEnd::Disconnected)
+        .collect();
     assert_eq!(cut.len(), 1);
     assert_eq!(cut[0].worker.as_str(), "w0");
-    assert!(record.phases[4].seconds >= 30.0, "the recording grace period applies: {:?}", record.phases[4]);
+    assert!(
+        record.phases[4].seconds >= 30.0,
+        "the recording grace period applies: {:?}",
+        record.phases[4]
+    );
 }
 
 #[test]
 fn worker_on_the_draining_node_moves_permanently_to_the_new_owner() {
-    let mut world = World::new(DrainSettings::default()).camera("cam1", Pulled, Some(0)).worker("cam1", None, Some(2));
+    let mut world = World::new(DrainSettings::default())
+        .camera("cam1", Pulled, Some(0))
+        .worker("cam1", None, Some(2));
     world.run();
     assert_eq!(world.reasons(), [MoveReason::NodeLeaves]);
-    assert_eq!((world.workers[0].at, world.disconnected.len()), (Some(OWNER), 0));
+    assert_eq!(
+        (world.workers[0].at, world.disconnected.len()),
+        (Some(OWNER), 0)
+    );
 }
 
 #[test]
 fn publishers_move_after_the_first_reconnects_and_their_gaps_are_recorded() {
     let mut world = World::new(DrainSettings::default());
     for name in ["cam1", "cam2", "cam3"] {
-        world = world.camera(name, Pushed, Some(7)).worker(name, Some("dist-1"), Some(0));
+        world = world
+            .camera(name, Pushed, Some(7))
+            .worker(name, Some("dist-1"), Some(0));
     }
+
     let mut cuts = Vec::new();
     let record = loop {
         let actions = world.poll();
@@ -246,7 +393,11 @@ fn publishers_move_after_the_first_reconnects_and_their_gaps_are_recorded() {
                     .and_then(|rest| rest.strip_suffix(" 0"))
                     .expect("only publishers are disconnected");
                 let claimed = world.drain.claims(&id(stream));
-                assert!(!claimed, "{stream} is still claimed when it is disconnected");
+                assert!(
+                    !claimed,
+                    "{stream} is still claimed when it is disconnected"
+                );
+
                 let worker = world
                     .workers
                     .iter()
@@ -264,41 +415,82 @@ fn publishers_move_after_the_first_reconnects_and_their_gaps_are_recorded() {
                 });
             }
         }
-        if let Some(Action::Ended(record)) = actions.into_iter().find(|a| matches!(a, Action::Ended(_))) {
+
+        if let Some(Action::Ended(record)) =
+            actions.into_iter().find(|a| matches!(a, Action::Ended(_)))
+        {
             break record;
         }
-        assert!(world.now < Duration::from_secs(100), "{:?}", world.drain.view(Mono(world.now)).waiting_for);
+
+        assert!(
+            world.now < Duration::from_secs(100),
+            "{:?}",
+            world.drain.view(Mono(world.now)).waiting_for
+        );
     };
-    assert_eq!((world.most_away, world.too_many_away, cuts.len()), (2, false, 3));
+
+    assert_eq!(
+        (world.most_away, world.too_many_away, cuts.len()),
+        (2, false, 3)
+    );
     assert_eq!(world.reasons(), []);
+
     for camera in &record.cameras {
         assert_eq!(camera.how, CameraEnd::At(id(OWNER)));
-        // The camera was down for 7 polls of 200 ms. The worker waited another 600 ms for its first frame.
-        assert_eq!((camera.away_ms, camera.frames_not_sent, camera.frames_missed), (Some(1_400), Some(35), Some(15)));
+        // The camera was down for 7 polls of 200 ms. The worker waited another 600 ms for its first
+        // frame.
+        assert_eq!(
+            (camera.away_ms, camera.frames_not_sent, camera.frames_missed),
+            (Some(1_400), Some(35), Some(15))
+        );
     }
-    assert!(record.legs.iter().all(|leg| leg.how == LegEnd::CameraLeft), "{:?}", record.legs);
+
+    assert!(
+        record.legs.iter().all(|leg| leg.how == LegEnd::CameraLeft),
+        "{:?}",
+        record.legs
+    );
 }
 
 #[test]
 fn reconnects_time_out_and_disconnects_stop_after_three_failures() {
-    let mut world = World::new(DrainSettings::default()).camera("cam1", Pushed, None).camera("cam2", Pushed, Some(2));
+    let mut world = World::new(DrainSettings::default())
+        .camera("cam1", Pushed, None)
+        .camera("cam2", Pushed, Some(2));
     let record = world.run();
-    let ends: Vec<_> = record.cameras.iter().map(|camera| camera.how.clone()).collect();
-    assert_eq!(ends, [CameraEnd::NotSeenElsewhere, CameraEnd::At(id(OWNER))]);
+    let ends: Vec<_> = record
+        .cameras
+        .iter()
+        .map(|camera| camera.how.clone())
+        .collect();
+    assert_eq!(
+        ends,
+        [CameraEnd::NotSeenElsewhere, CameraEnd::At(id(OWNER))]
+    );
 
     let mut world = World::new(DrainSettings::default());
     for n in 0..6 {
         world = world.camera(&format!("cam{n}"), Pushed, None);
     }
+
     while world.now < Duration::from_secs(200) {
         world.poll();
     }
-    assert_eq!(world.cameras.values().filter(|camera| camera.here).count(), 3);
+    assert_eq!(
+        world.cameras.values().filter(|camera| camera.here).count(),
+        3
+    );
+
     let waits = world.drain.view(Mono(world.now)).waiting_for;
-    assert!(waits.iter().any(|why| why.contains("did not reconnect")), "{waits:?}");
+    assert!(
+        waits.iter().any(|why| why.contains("did not reconnect")),
+        "{waits:?}"
+    );
+
     let here = world.cameras.iter().filter(|(_, camera)| camera.here);
     assert!(
-        here.into_iter().all(|(name, _)| world.drain.claims(&id(name))),
+        here.into_iter()
+            .all(|(name, _)| world.drain.claims(&id(name))),
         "the node still claims the remaining cameras"
     );
 }
@@ -310,24 +502,41 @@ fn three_failed_reconnects_among_many_do_not_stop_the_drain() {
         let stays_away = (30..33).contains(&n);
         world = world.camera(&format!("cam{n:03}"), Pushed, (!stays_away).then_some(25));
     }
+
     let record = world.run();
     let third = &record.phases[2];
     assert!(third.seconds < 120.0 && !third.timed_out, "{third:?}");
-    assert_eq!(record.cameras.iter().filter(|camera| camera.how == CameraEnd::NotSeenElsewhere).count(), 3);
+    assert_eq!(
+        record
+            .cameras
+            .iter()
+            .filter(|camera| camera.how == CameraEnd::NotSeenElsewhere)
+            .count(),
+        3
+    );
 }
 
 #[test]
 fn deadline_restarts_whenever_a_camera_moves() {
-    let settings = DrainSettings { camera_deadline: Duration::from_secs(10), ..DrainSettings::default() };
+    let settings = DrainSettings {
+        camera_deadline: Duration::from_secs(10),
+        ..DrainSettings::default()
+    };
     let mut world = World::new(settings);
     for n in 0..200 {
         world = world.camera(&format!("cam{n}"), Pushed, Some(15));
     }
+
     let record = world.run();
     assert_eq!((world.most_away, world.too_many_away), (32, false));
     let third = &record.phases[2];
     assert!(third.seconds > 20.0 && !third.timed_out, "{third:?}");
-    assert!(record.cameras.iter().all(|camera| camera.how == CameraEnd::At(id(OWNER))));
+    assert!(
+        record
+            .cameras
+            .iter()
+            .all(|camera| camera.how == CameraEnd::At(id(OWNER)))
+    );
 }
 
 #[test]
@@ -336,11 +545,15 @@ fn hundred_publishers_move_within_twelve_seconds() {
     for n in 0..100 {
         world = world.camera(&format!("cam{n:02}"), Pushed, Some(4));
     }
+
     let record = world.run();
     let third = &record.phases[2];
     assert!(third.seconds < 12.0, "{third:?}");
     assert!(
-        record.cameras.iter().all(|camera| camera.away_ms == Some(800)),
+        record
+            .cameras
+            .iter()
+            .all(|camera| camera.away_ms == Some(800)),
         "each camera is down only for its own reconnect time"
     );
 }
@@ -348,23 +561,45 @@ fn hundred_publishers_move_within_twelve_seconds() {
 #[test]
 fn planned_drain_aborts_rather_than_drop_cameras() {
     let planned = |cameras: &[(&str, CameraSource, Delay)]| {
-        let settings = DrainSettings { camera_deadline: Duration::from_secs(100), ..DrainSettings::default() };
+        let settings = DrainSettings {
+            camera_deadline: Duration::from_secs(100),
+            ..DrainSettings::default()
+        };
         let mut world = World::new(settings);
-        world.drain.order.plan = Some(PlanId { epoch: 1, number: 1 });
+        world.drain.order.plan = Some(PlanId {
+            epoch: 1,
+            number: 1,
+        });
+
         for (name, source, elsewhere_after) in cameras {
-            world = world.camera(name, *source, *elsewhere_after).worker(name, Some("dist-1"), Some(2));
+            world =
+                world
+                    .camera(name, *source, *elsewhere_after)
+                    .worker(name, Some("dist-1"), Some(2));
         }
+
         let record = world.run();
         let why = world.log.iter().find_map(|action| match action {
             Action::Decline(why) => Some(why.clone()),
             _ => None,
         });
         let here = world.cameras.values().filter(|camera| camera.here).count();
-        (record.outcome, here, world.disconnected.len(), world.now.as_secs(), why.unwrap_or_default())
+        (
+            record.outcome,
+            here,
+            world.disconnected.len(),
+            world.now.as_secs(),
+            why.unwrap_or_default(),
+        )
     };
-    let (outcome, here, cut, _, why) = planned(&[("cam1", Pulled, Some(0)), ("cam2", Pulled, None)]);
+
+    let (outcome, here, cut, _, why) =
+        planned(&[("cam1", Pulled, Some(0)), ("cam2", Pulled, None)]);
     assert_eq!((outcome, here, cut), (DrainOutcome::Cancelled, 1, 0));
-    assert!(why.contains("no other ingestion node has cam2 yet"), "{why}");
+    assert!(
+        why.contains("no other ingestion node has cam2 yet"),
+        "{why}"
+    );
 
     let never = ["cam1", "cam2", "cam3", "cam4", "cam5"].map(|name| (name, Pushed, None));
     let (outcome, here, _, after, why) = planned(&never);
@@ -375,14 +610,24 @@ fn planned_drain_aborts_rather_than_drop_cameras() {
     );
 
     let (outcome, _, _, after, why) = planned(&[("cam1", Pushed, None), ("cam2", Pushed, Some(2))]);
-    assert_eq!(outcome, DrainOutcome::Cancelled, "one lost camera aborts the drain: {why}");
+    assert_eq!(
+        outcome,
+        DrainOutcome::Cancelled,
+        "one lost camera aborts the drain: {why}"
+    );
     assert!(after < 40, "{after} s");
 
-    let mut world = World::new(DrainSettings { camera_deadline: Duration::from_secs(40), ..DrainSettings::default() })
-        .camera("cam1", Pushed, None)
-        .camera("cam2", Pulled, Some(0))
-        .worker("cam2", Some("dist-1"), None);
-    world.drain.order.plan = Some(PlanId { epoch: 1, number: 1 });
+    let mut world = World::new(DrainSettings {
+        camera_deadline: Duration::from_secs(40),
+        ..DrainSettings::default()
+    })
+    .camera("cam1", Pushed, None)
+    .camera("cam2", Pulled, Some(0))
+    .worker("cam2", Some("dist-1"), None);
+    world.drain.order.plan = Some(PlanId {
+        epoch: 1,
+        number: 1,
+    });
     assert_eq!(
         (world.run().outcome, world.disconnected.len()),
         (DrainOutcome::Cancelled, 0),
@@ -392,38 +637,69 @@ fn planned_drain_aborts_rather_than_drop_cameras() {
 
 #[test]
 fn failed_move_is_retried() {
-    let mut world =
-        World::new(DrainSettings::default()).camera("cam1", Pulled, Some(0)).worker("cam1", Some("dist-1"), None);
+    let mut world = World::new(DrainSettings::default())
+        .camera("cam1", Pulled, Some(0))
+        .worker("cam1", Some("dist-1"), None);
     while world.workers[0].ordered.is_none() {
         world.poll();
         assert!(world.now < Duration::from_secs(60));
     }
+
     let worker = &mut world.workers[0];
-    (worker.ordered, worker.obeys_after) = (None, Some(2));
+    worker.ordered = None;
+    worker.obeys_after = Some(2);
     let (worker, leg) = (id(&worker.name), worker.leg.clone());
-    world.drain.worker_reported(WorkerReport::Failed { drain: id("d1"), worker, leg, why: "refused".into() });
+    world.drain.worker_reported(WorkerReport::Failed {
+        drain: id("d1"),
+        worker,
+        leg,
+        why: "refused".into(),
+    });
     world.poll();
-    assert!(world.drain.report().moving.is_empty(), "the report no longer lists the failed leg as moving");
+    assert!(
+        world.drain.report().moving.is_empty(),
+        "the report no longer lists the failed leg as moving"
+    );
+
     let record = world.run();
-    assert_eq!((record.outcome, world.disconnected.len()), (DrainOutcome::Completed, 0));
+    assert_eq!(
+        (record.outcome, world.disconnected.len()),
+        (DrainOutcome::Completed, 0)
+    );
     assert!(world.now < Duration::from_secs(60), "{:?}", world.now);
 }
 
 #[test]
 fn worker_that_cannot_return_from_the_next_owner_does_not_delay_the_drain() {
-    let mut world =
-        World::new(DrainSettings::default()).camera("cam1", Pulled, Some(0)).worker("cam1", Some("dist-1"), Some(2));
+    let mut world = World::new(DrainSettings::default())
+        .camera("cam1", Pulled, Some(0))
+        .worker("cam1", Some("dist-1"), Some(2));
     while !world.reasons().contains(&MoveReason::OwnerChanged) {
         world.poll();
         assert!(world.now < Duration::from_secs(60));
     }
+
     let worker = &mut world.workers[0];
-    (worker.ordered, worker.obeys_after) = (None, None);
+    worker.ordered = None;
+    worker.obeys_after = None;
     let (worker, leg) = (id(&worker.name), worker.leg.clone());
-    world.drain.worker_reported(WorkerReport::Failed { drain: id("d1"), worker, leg, why: "no video".into() });
+    world.drain.worker_reported(WorkerReport::Failed {
+        drain: id("d1"),
+        worker,
+        leg,
+        why: "no video".into(),
+    });
+
     let record = world.run();
-    assert_eq!((record.outcome, world.disconnected.len()), (DrainOutcome::Completed, 0));
-    assert!(world.workers[0].at == Some(OWNER) && world.now < Duration::from_secs(60), "{:?}", world.now);
+    assert_eq!(
+        (record.outcome, world.disconnected.len()),
+        (DrainOutcome::Completed, 0)
+    );
+    assert!(
+        world.workers[0].at == Some(OWNER) && world.now < Duration::from_secs(60),
+        "{:?}",
+        world.now
+    );
 }
 
 #[test]
@@ -436,9 +712,20 @@ fn cancelled_drain_releases_no_more_cameras() {
         world.poll();
         assert!(world.now < Duration::from_secs(60));
     }
-    let actions = world.drain.cancel(Mono(world.now), world.wall()).expect("the drain can still be cancelled");
-    let Some(Action::Cancelled(record)) = actions.into_iter().next() else { panic!("not cancelled") };
-    let cam2 = record.cameras.iter().find(|camera| camera.stream.as_str() == "cam2").expect("named");
+
+    let actions = world
+        .drain
+        .cancel(Mono(world.now), world.wall())
+        .expect("the drain can still be cancelled");
+    let Some(Action::Cancelled(record)) = actions.into_iter().next() else {
+        panic!("not cancelled")
+    };
+
+    let cam2 = record
+        .cameras
+        .iter()
+        .find(|camera| camera.stream.as_str() == "cam2")
+        .expect("named");
     assert_eq!(cam2.how, CameraEnd::Here);
     assert_eq!(world.disconnected, Vec::<String>::new());
 }
@@ -446,9 +733,9 @@ fn cancelled_drain_releases_no_more_cameras() {
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// In every scenario, the drain finishes in bounded time. Before the deadline, no cooperating worker is
-    /// disconnected, concurrent reconnects stay within their limit, and no pulled camera is released before its next
-    /// owner has it.
+    /// In every scenario, the drain finishes in bounded time. Before the deadline, no cooperating
+    /// worker is disconnected, concurrent reconnects stay within their limit, and no pulled camera
+    /// is released before its next owner has it.
     #[test]
     fn cooperating_workers_never_lose_their_stream(
         cameras in prop::collection::vec((any::<bool>(), any_delay()), 1..5),
@@ -499,22 +786,36 @@ proptest! {
 #[test]
 fn camera_that_reconnects_to_this_node_does_not_delay_others() {
     let mut world = World::new(DrainSettings::default()).camera("by-srt", Pushed, None);
-    world.cameras.values_mut().for_each(|camera| camera.comes_back_here = true);
+    world
+        .cameras
+        .values_mut()
+        .for_each(|camera| camera.comes_back_here = true);
+
     for name in ["cam1", "cam2", "cam3", "cam4"] {
         world = world.camera(name, Pushed, Some(5));
     }
     while world.now < Duration::from_secs(60) {
         world.poll();
     }
-    let here: Vec<&String> = world.cameras.iter().filter(|(_, camera)| camera.here).map(|(name, _)| name).collect();
+
+    let here: Vec<&String> = world
+        .cameras
+        .iter()
+        .filter(|(_, camera)| camera.here)
+        .map(|(name, _)| name)
+        .collect();
     assert_eq!(here, ["by-srt"]);
-    assert!((10..=20).contains(&world.cameras["by-srt"].returns), "the camera is recorded between disconnects");
+    assert!(
+        (10..=20).contains(&world.cameras["by-srt"].returns),
+        "the camera is recorded between disconnects"
+    );
 }
 
 #[test]
 fn viewers_dropped_with_their_camera_count_as_disconnected() {
-    let mut world =
-        World::new(DrainSettings::default()).camera("cam1", Pulled, Some(5)).camera("cam2", Pushed, Some(5));
+    let mut world = World::new(DrainSettings::default())
+        .camera("cam1", Pulled, Some(5))
+        .camera("cam2", Pushed, Some(5));
     world.is_watched = true;
     let record = world.run();
     assert_eq!((record.viewers_disconnected, record.viewers_left), (2, 0));

@@ -1,7 +1,9 @@
 //! Tests the problems of recordings, and that a node protects the recordings that only it has.
 
 use mediamtx_config::Retention;
-use mtxfleet_wire::{Bitrate, InstanceId, KeptRecordings, RecordingReport, RenewalCommand, RenewalStep};
+use mtxfleet_wire::{
+    Bitrate, InstanceId, KeptRecordings, RecordingReport, RenewalCommand, RenewalStep,
+};
 
 use super::*;
 use crate::server::retention::{Retentions, StoredStream};
@@ -14,7 +16,10 @@ fn gate() -> StreamName {
 }
 
 fn keeps(seconds: u64) -> Option<RecordingReport> {
-    Some(RecordingReport { retention_seconds: Some(seconds), ..RecordingReport::default() })
+    Some(RecordingReport {
+        retention_seconds: Some(seconds),
+        ..RecordingReport::default()
+    })
 }
 
 fn details(world: &World) -> Vec<String> {
@@ -25,36 +30,69 @@ fn details(world: &World) -> Vec<String> {
 /// Returns an ingestion instance that has 10 GB of recordings with this retention.
 fn recorder(seconds: u64, archives: bool) -> World {
     let mut world = World::serving(Role::Ingestion);
-    (world.node.settings.archives, world.node.settings.facts.instance) = (archives, InstanceId::new("i-1").ok());
-    let retentions =
-        Retentions { default: Some(Retention::For(Duration::from_secs(seconds))), ..Retentions::default() };
-    let own_file = Arc::new(OwnFile { retentions, ..OwnFile::default() });
-    world.apply(Event::Server(Ok(ServerSample { at: world.now.mono, own_file, ..ServerSample::default() })));
-    let stored = StoredStream { bytes: 10_000_000_000, oldest: UnixMillis(0), newest: UnixMillis(3_600_000) };
+    world.node.settings.archives = archives;
+    world.node.settings.facts.instance = InstanceId::new("i-1").ok();
+    let retentions = Retentions {
+        default: Some(Retention::For(Duration::from_secs(seconds))),
+        ..Retentions::default()
+    };
+    let own_file = Arc::new(OwnFile {
+        retentions,
+        ..OwnFile::default()
+    });
+    world.apply(Event::Server(Ok(ServerSample {
+        at: world.now.mono,
+        own_file,
+        ..ServerSample::default()
+    })));
+
+    let stored = StoredStream {
+        bytes: 10_000_000_000,
+        oldest: UnixMillis(0),
+        newest: UnixMillis(3_600_000),
+    };
     world.apply(Event::Stored(Some([(gate(), stored)].into())));
     world
 }
 
 #[test]
 fn shorter_retention_and_older_agent_are_reported() {
-    let (mut world, mut fleet) = (world(), fleet_with("b", |load| load.recording = keeps(WEEK)));
+    let mut world = world();
+    let mut fleet = fleet_with("b", |load| load.recording = keeps(WEEK));
     fleet[1].load.as_mut().expect("set").recording = keeps(300);
     advance(&mut world, 20, &fleet);
-    assert_eq!(details(&world), ["retention_differs: c (keeps recordings for 5m, but b keeps them for 7d)"]);
+    assert_eq!(
+        details(&world),
+        ["retention_differs: c (keeps recordings for 5m, but b keeps them for 7d)"]
+    );
+
     fleet[1].load.as_mut().expect("set").recording = None;
     advance(&mut world, 20, &fleet);
-    assert_eq!(details(&world), [] as [&str; 0], "an older agent may have the same own.yml");
+    assert_eq!(
+        details(&world),
+        [] as [&str; 0],
+        "an older agent may have the same own.yml"
+    );
+
     world.node.settings.has_retention = true;
     advance(&mut world, 20, &fleet);
-    assert_eq!(reported(&health(&world)), [("retention_differs", vec!["c"])]);
+    assert_eq!(
+        reported(&health(&world)),
+        [("retention_differs", vec!["c"])]
+    );
 }
 
 #[test]
 fn different_own_files_are_reported_within_a_role() {
-    let (mut world, mut fleet) = (world(), fleet());
-    for (hashes, expected) in
-        [(["1", "1", "2"], None), (["1", "", "2"], Some("own_settings_differ: c (has none, unlike b)"))]
-    {
+    let mut world = world();
+    let mut fleet = fleet();
+    for (hashes, expected) in [
+        (["1", "1", "2"], None),
+        (
+            ["1", "", "2"],
+            Some("own_settings_differ: c (has none, unlike b)"),
+        ),
+    ] {
         for (peer, hash) in fleet.iter_mut().zip(hashes) {
             peer.load.as_mut().expect("set").own_settings = Some(hash.to_owned());
         }
@@ -67,35 +105,56 @@ fn different_own_files_are_reported_within_a_role() {
 fn recordings_of_a_vanished_instance_are_reported_until_acknowledged() {
     let kept = recorder(WEEK, false).node.server.kept;
     let mut fleet = fleet_with("b", |load| {
-        (load.state, load.recording) =
-            (NodeState::Offline, Some(RecordingReport { kept: kept.clone(), ..Default::default() }));
+        load.state = NodeState::Offline;
+        load.recording = Some(RecordingReport {
+            kept: kept.clone(),
+            ..Default::default()
+        });
     });
     fleet[0].facts.as_mut().expect("set").instance = InstanceId::new("i-2").ok();
+
     let mut world = world();
     advance(&mut world, 10, &fleet);
     assert_eq!(details(&world), [] as [&str; 0]);
+
     advance(&mut world, 60, &fleet[1..]);
     assert_eq!(
         details(&world),
         ["recordings_lost: b (recordings of gate from 1970-01-01 00:00 to 1970-01-01 01:00 UTC)"]
     );
-    world.apply(Event::ForgetRequested { stream: StreamName::new("b").expect("valid") });
+
+    world.apply(Event::ForgetRequested {
+        stream: StreamName::new("b").expect("valid"),
+    });
     advance(&mut world, 5, &fleet[1..]);
     assert_eq!(details(&world), [] as [&str; 0]);
 }
 
 #[test]
 fn pinned_node_is_explained_only_with_autoscaling() {
-    let kept = KeptRecordings { streams: 1, first: vec![gate()], from: None, to: None };
+    let kept = KeptRecordings {
+        streams: 1,
+        first: vec![gate()],
+        from: None,
+        to: None,
+    };
     let mut fleet = fleet_with("b", |load| {
-        load.recording = Some(RecordingReport { kept: Some(kept.clone()), ..Default::default() })
+        load.recording = Some(RecordingReport {
+            kept: Some(kept.clone()),
+            ..Default::default()
+        })
     });
     let mut world = world();
-    let is_explained =
-        |world: &World| details(world).contains(&"recordings_pin_node: b (recordings of gate)".to_owned());
+    let is_explained = |world: &World| {
+        details(world).contains(&"recordings_pin_node: b (recordings of gate)".to_owned())
+    };
+
     advance(&mut world, 8, &fleet);
     assert!(!is_explained(&world));
-    fleet[0].terms = Some(TermsReport { candidate: true, ..TermsReport::default() });
+    fleet[0].terms = Some(TermsReport {
+        candidate: true,
+        ..TermsReport::default()
+    });
     advance(&mut world, 2, &fleet);
     assert!(is_explained(&world), "{:?}", details(&world));
 }
@@ -105,13 +164,22 @@ fn node_declines_plans_only_for_unarchived_long_term_recordings() {
     let declines = |world: &World| world.node.load(world.now).declines.is_some();
     assert!(!declines(&recorder(300, false)) && !declines(&recorder(WEEK, true)));
     let mut world = recorder(WEEK, false);
-    for (step, force, expected) in
-        [(RenewalStep::Begin, false, true), (RenewalStep::Begin, true, false), (RenewalStep::Stop, false, true)]
-    {
-        let order = RenewalCommand { role: Role::Ingestion, step, image: None, force, why: String::new() };
+    for (step, force, expected) in [
+        (RenewalStep::Begin, false, true),
+        (RenewalStep::Begin, true, false),
+        (RenewalStep::Stop, false, true),
+    ] {
+        let order = RenewalCommand {
+            role: Role::Ingestion,
+            step,
+            image: None,
+            force,
+            why: String::new(),
+        };
         world.apply(Event::RenewalRequested { order });
         assert_eq!(declines(&world), expected, "{step:?}, force: {force}");
     }
+
     world.apply(Event::Stored(Some([].into())));
     assert!(!declines(&world), "the recordings have expired");
 }
@@ -121,8 +189,14 @@ fn recordings_in_an_unknown_directory_are_kept_after_their_camera_has_left() {
     let mut world = recorder(WEEK, false);
     world.apply(Event::Stored(None));
     world.node.settings.records = true;
-    let (server, settings) = (&mut world.node.server, &world.node.settings);
-    server.streams = [StreamReport { ready: true, ..stream("gate", true, &[]) }].into();
+    let server = &mut world.node.server;
+    let settings = &world.node.settings;
+    server.streams = [StreamReport {
+        ready: true,
+        ..stream("gate", true, &[])
+    }]
+    .into();
+
     for (second, is_kept) in [(0, true), (WEEK - 1, true), (WEEK, false)] {
         server.remember_recorded(mtxfleet_wire::Mono(Duration::from_secs(second)), settings);
         server.update_kept(settings);
@@ -135,12 +209,24 @@ fn recordings_in_an_unknown_directory_are_kept_after_their_camera_has_left() {
 fn manual_drain_keeps_an_instance_with_recordings_unless_forced() {
     for force in [false, true] {
         let mut world = recorder(WEEK, false);
-        (world.node.settings.minimum, world.node.settings.has_registry) = (0, false);
+        world.node.settings.minimum = 0;
+        world.node.settings.has_registry = false;
         world.apply(Event::DrainRequested {
             ticket: Ticket(1),
-            order: DrainCommand { force, ..DrainCommand::default() },
+            order: DrainCommand {
+                force,
+                ..DrainCommand::default()
+            },
         });
-        assert_eq!(world.node.drain.drain.as_ref().map(|drain| drain.order().keep), Some(!force));
+        assert_eq!(
+            world
+                .node
+                .drain
+                .drain
+                .as_ref()
+                .map(|drain| drain.order().keep),
+            Some(!force)
+        );
     }
 }
 
@@ -148,10 +234,22 @@ fn manual_drain_keeps_an_instance_with_recordings_unless_forced() {
 fn disk_that_cannot_hold_the_retention_is_reported() {
     let mut world = recorder(WEEK, false);
     let server = &mut world.node.server;
-    server.streams = [StreamReport { bitrate: Some(Bitrate(4_000_000)), ..stream("gate", true, &[]) }].into();
-    let short = "at 4.0 Mbit/s, the retention needs 302 GB of the 110 GB available; full in about 2 days";
+    server.streams = [StreamReport {
+        bitrate: Some(Bitrate(4_000_000)),
+        ..stream("gate", true, &[])
+    }]
+    .into();
+
+    let short =
+        "at 4.0 Mbit/s, the retention needs 302 GB of the 110 GB available; full in about 2 days";
     for (free, expected) in [(100, Some(short)), (300, None)] {
-        server.machine = MachineSample { disk_free: Some(free * 1_000_000_000), ..MachineSample::default() };
-        assert_eq!(server.disk_shortage(&world.node.settings).as_deref(), expected);
+        server.machine = MachineSample {
+            disk_free: Some(free * 1_000_000_000),
+            ..MachineSample::default()
+        };
+        assert_eq!(
+            server.disk_shortage(&world.node.settings).as_deref(),
+            expected
+        );
     }
 }

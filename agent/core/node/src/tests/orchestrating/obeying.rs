@@ -25,7 +25,9 @@ fn plan(epoch: u64, number: u64, drains: &[&str]) -> Plan {
 
 /// Creates a fleet of four in which the node under test follows the plans of `b`.
 fn follower() -> Fleet {
-    let others = ["b", "c", "d"].map(|name| peer(name, Role::Distribution)).into();
+    let others = ["b", "c", "d"]
+        .map(|name| peer(name, Role::Distribution))
+        .into();
     let mut fleet = Fleet::with(settings(Role::Distribution), others);
     // Connect a worker, so that a drain of this node cannot finish.
     fleet.sessions = vec![worker_session("a")];
@@ -39,8 +41,13 @@ impl Fleet {
     }
 
     fn admission_requests(&mut self) -> Vec<Option<Token>> {
-        let admission_requests =
-            |effect: &Effect| if let Effect::Admit { plan, .. } = effect { Some(*plan) } else { None };
+        let admission_requests = |effect: &Effect| {
+            if let Effect::Admit { plan, .. } = effect {
+                Some(*plan)
+            } else {
+                None
+            }
+        };
         let admission_requests = self.seen.iter().filter_map(admission_requests).collect();
         self.seen.clear();
         admission_requests
@@ -52,8 +59,14 @@ fn plan_cannot_cancel_a_drain_with_an_operator_deadline() {
     for (within_seconds, state) in [(None, NodeState::Active), (Some(600), NodeState::Draining)] {
         let mut fleet = follower();
         fleet.receive_plan(plan(3, 1, &["me"]));
-        let order = DrainCommand { within_seconds, ..DrainCommand::default() };
-        fleet.world.apply(Event::DrainRequested { ticket: TICKET, order });
+        let order = DrainCommand {
+            within_seconds,
+            ..DrainCommand::default()
+        };
+        fleet.world.apply(Event::DrainRequested {
+            ticket: TICKET,
+            order,
+        });
         fleet.receive_plan(plan(3, 2, &[]));
         assert_eq!(fleet.state(), state, "{within_seconds:?}");
     }
@@ -63,8 +76,17 @@ fn plan_cannot_cancel_a_drain_with_an_operator_deadline() {
 fn a_standby_takes_over_the_drain_that_a_plan_began() {
     let mut fleet = follower();
     fleet.receive_plan(plan(3, 1, &["me"]));
-    let order = |fleet: &Fleet| fleet.world.node.drain.drain.as_ref().map(|it| (it.id().clone(), it.order().keep));
+    let order = |fleet: &Fleet| {
+        fleet
+            .world
+            .node
+            .drain
+            .drain
+            .as_ref()
+            .map(|it| (it.id().clone(), it.order().keep))
+    };
     let (drain, _) = order(&fleet).expect("the node is draining");
+
     fleet.apply(Event::Standby(true));
     fleet.receive_plan(plan(3, 2, &[]));
     assert_eq!(order(&fleet), Some((drain, true)));
@@ -78,13 +100,28 @@ fn planned_drain_is_not_aborted_on_a_terminating_instance() {
     for (by_group, gives_up) in [(true, false), (false, true)] {
         let mut settings = settings(role);
         settings.drain.camera_deadline = Duration::from_secs(5);
-        let mut fleet = Fleet::with(settings, ["b", "c", "d"].map(|name| peer(name, role)).into());
-        fleet.receive_plan(Plan { role, ..plan(3, 1, &["me"]) });
-        // A termination notice is only advisory if it has no deadline and does not come from the scaling group.
-        let notice = mtxfleet_leader::lifecycle::TerminationNotice { why: "it has to go".into(), by: None, by_group };
+        let mut fleet = Fleet::with(
+            settings,
+            ["b", "c", "d"].map(|name| peer(name, role)).into(),
+        );
+        fleet.receive_plan(Plan {
+            role,
+            ..plan(3, 1, &["me"])
+        });
+
+        // A termination notice is only advisory if it has no deadline and does not come from the
+        // scaling group.
+        let notice = mtxfleet_leader::lifecycle::TerminationNotice {
+            why: "it has to go".into(),
+            by: None,
+            by_group,
+        };
         fleet.apply(Event::TerminationNotice(Some(notice)));
         fleet.pass(10);
-        assert_eq!(announced(&fleet.seen).contains(&"drain.cancelled"), gives_up);
+        assert_eq!(
+            announced(&fleet.seen).contains(&"drain.cancelled"),
+            gives_up
+        );
     }
 }
 
@@ -92,16 +129,42 @@ fn planned_drain_is_not_aborted_on_a_terminating_instance() {
 fn node_drains_once_per_plan_and_returns_when_dropped() {
     let mut fleet = follower();
     fleet.receive_plan(plan(3, 1, &["me"]));
-    assert_eq!(fleet.admission_requests(), [Some(Token { epoch: 3, run: RUN })]);
+    assert_eq!(
+        fleet.admission_requests(),
+        [Some(Token { epoch: 3, run: RUN })]
+    );
     assert_eq!(fleet.state(), NodeState::Draining);
+
     fleet.receive_plan(plan(3, 1, &["me"]));
-    assert_eq!((fleet.admission_requests(), fleet.state()), (vec![], NodeState::Draining), "the same plan again");
+    assert_eq!(
+        (fleet.admission_requests(), fleet.state()),
+        (vec![], NodeState::Draining),
+        "the same plan again"
+    );
+
     fleet.receive_plan(plan(2, 9, &[]));
-    assert_eq!(fleet.state(), NodeState::Draining, "a plan of an older term");
-    fleet.receive_plan(Plan { run: RunId(1), ..plan(3, 2, &[]) });
-    assert_eq!(fleet.state(), NodeState::Draining, "a plan of another run of this term");
+    assert_eq!(
+        fleet.state(),
+        NodeState::Draining,
+        "a plan of an older term"
+    );
+
+    fleet.receive_plan(Plan {
+        run: RunId(1),
+        ..plan(3, 2, &[])
+    });
+    assert_eq!(
+        fleet.state(),
+        NodeState::Draining,
+        "a plan of another run of this term"
+    );
+
     fleet.receive_plan(plan(3, 2, &[]));
-    assert_eq!(fleet.state(), NodeState::Active, "the plan no longer names the node");
+    assert_eq!(
+        fleet.state(),
+        NodeState::Active,
+        "the plan no longer names the node"
+    );
 }
 
 #[test]
@@ -110,13 +173,25 @@ fn draining_node_gossips_its_plan_until_it_returns() {
     let passed_on = |fleet: &mut Fleet| -> Vec<Option<PlanId>> {
         let effects = std::mem::take(&mut fleet.seen).into_iter();
         let id = |effect| {
-            if let Effect::Publish(OwnReport::Obeyed(plan)) = effect { Some(plan.map(|plan| plan.id)) } else { None }
+            if let Effect::Publish(OwnReport::Obeyed(plan)) = effect {
+                Some(plan.map(|plan| plan.id))
+            } else {
+                None
+            }
         };
         effects.filter_map(id).collect()
     };
+
     fleet.receive_plan(plan(3, 1, &["me"]));
     fleet.pass(2);
-    assert_eq!(passed_on(&mut fleet), [Some(PlanId { epoch: 3, number: 1 })]);
+    assert_eq!(
+        passed_on(&mut fleet),
+        [Some(PlanId {
+            epoch: 3,
+            number: 1
+        })]
+    );
+
     fleet.receive_plan(plan(3, 2, &[]));
     fleet.pass(2);
     assert_eq!(passed_on(&mut fleet), [None]);
@@ -129,7 +204,16 @@ fn restarted_orchestrator_continues_its_earlier_drain() {
     others[0].plan = Some(Arc::new(plan(0, 7, &["b"])));
     let mut fleet = Fleet::with(orchestrating(quick()), others);
     let first = fleet.plans().remove(0);
-    assert_eq!((drained(&first), first.parent), (vec!["b"], Some(PlanId { epoch: 0, number: 7 })));
+    assert_eq!(
+        (drained(&first), first.parent),
+        (
+            vec!["b"],
+            Some(PlanId {
+                epoch: 0,
+                number: 7
+            })
+        )
+    );
 
     // If the drained node is in service again, the orchestrator does not adopt the old plan.
     let mut others: Vec<Peer> = ["b", "c", "d"].map(|name| with_readers(name, 5)).into();
@@ -143,8 +227,14 @@ fn a_plan_of_an_older_term_or_another_run_begins_nothing() {
     let mut fleet = follower();
     fleet.receive_plan(plan(3, 1, &[]));
     fleet.receive_plan(plan(2, 9, &["me"]));
-    fleet.receive_plan(Plan { run: RunId(1), ..plan(3, 9, &["me"]) });
-    assert_eq!((fleet.admission_requests(), fleet.state()), (vec![], NodeState::Active));
+    fleet.receive_plan(Plan {
+        run: RunId(1),
+        ..plan(3, 9, &["me"])
+    });
+    assert_eq!(
+        (fleet.admission_requests(), fleet.state()),
+        (vec![], NodeState::Active)
+    );
 }
 
 #[test]
@@ -152,10 +242,18 @@ fn missed_plans_are_harmless() {
     let mut fleet = follower();
     fleet.receive_plan(plan(3, 1, &["me"]));
     fleet.receive_plan(plan(5, 4, &["me", "c"]));
-    assert_eq!((fleet.admission_requests().len(), fleet.state()), (1, NodeState::Draining));
+    assert_eq!(
+        (fleet.admission_requests().len(), fleet.state()),
+        (1, NodeState::Draining)
+    );
+
     fleet.others[0].plan = None;
     fleet.pass(1);
-    assert_eq!(fleet.state(), NodeState::Draining, "the plan stays in effect after its orchestrator has gone");
+    assert_eq!(
+        fleet.state(),
+        NodeState::Draining,
+        "the plan stays in effect after its orchestrator has gone"
+    );
 }
 
 #[test]
@@ -184,11 +282,17 @@ fn protected_node_declines_and_reports_it() {
     let mut fleet = follower();
     fleet.apply(Event::ProtectRequested { protected: true });
     assert!(
-        fleet.seen.iter().any(|effect| matches!(effect, Effect::Publish(OwnReport::Load(load)) if load.protected)),
+        fleet.seen.iter().any(
+            |effect| matches!(effect, Effect::Publish(OwnReport::Load(load)) if load.protected)
+        ),
         "protection is gossiped immediately"
     );
+
     fleet.receive_plan(plan(3, 1, &["me"]));
-    assert_eq!((fleet.admission_requests(), fleet.state()), (vec![], NodeState::Active));
+    assert_eq!(
+        (fleet.admission_requests(), fleet.state()),
+        (vec![], NodeState::Active)
+    );
     let load = fleet.world.node.load(fleet.world.now);
     assert!(load.protected && load.declines.is_some());
 }
@@ -200,9 +304,19 @@ fn drain_below_minimum_is_retried_then_declined() {
     fleet.others[1].load.as_mut().expect("set").state = NodeState::Draining;
     fleet.receive_plan(plan(3, 1, &["me"]));
     fleet.pass(10);
-    assert_eq!(fleet.world.node.load(fleet.world.now).declines, None, "the refusal may be temporary");
+    assert_eq!(
+        fleet.world.node.load(fleet.world.now).declines,
+        None,
+        "the refusal may be temporary"
+    );
+
     fleet.pass(15);
-    let why = fleet.world.node.load(fleet.world.now).declines.expect("the plan is declined");
+    let why = fleet
+        .world
+        .node
+        .load(fleet.world.now)
+        .declines
+        .expect("the plan is declined");
     assert!(why.contains("would remain"), "{why}");
     assert_eq!(fleet.state(), NodeState::Active);
 }
@@ -212,40 +326,111 @@ fn planned_drain_is_aborted_if_cameras_cannot_move() {
     let role = Role::Ingestion;
     let mut settings = settings(role);
     settings.drain.camera_deadline = Duration::from_secs(5);
-    let mut fleet = Fleet::with(settings, ["b", "c", "d"].map(|name| peer(name, role)).into());
-    let plan = |number| Plan { role, ..plan(3, number, &["me"]) };
+    let mut fleet = Fleet::with(
+        settings,
+        ["b", "c", "d"].map(|name| peer(name, role)).into(),
+    );
+    let plan = |number| Plan {
+        role,
+        ..plan(3, number, &["me"])
+    };
     fleet.receive_plan(plan(1));
+
     assert_eq!(fleet.state(), NodeState::Draining);
     fleet.pass(10);
-    assert_eq!(fleet.state(), NodeState::Active, "no other node has the camera");
-    let why = fleet.world.node.load(fleet.world.now).declines.expect("the plan is declined");
+    assert_eq!(
+        fleet.state(),
+        NodeState::Active,
+        "no other node has the camera"
+    );
+
+    let why = fleet
+        .world
+        .node
+        .load(fleet.world.now)
+        .declines
+        .expect("the plan is declined");
     assert!(why.contains("no other ingestion node has cam1"), "{why}");
+
     fleet.receive_plan(plan(2));
     fleet.pass(600);
-    assert_eq!(fleet.state(), NodeState::Active, "the node keeps declining for a while");
+    assert_eq!(
+        fleet.state(),
+        NodeState::Active,
+        "the node keeps declining for a while"
+    );
 }
 
 fn control(version: u64, by: &str, paused: bool) -> Control {
-    let (role, why) = (Role::Distribution, String::new());
-    Control { role, paused, version, by: id(by), why, at: UnixMillis(1), renewal: None }
+    let role = Role::Distribution;
+    let why = String::new();
+    Control {
+        role,
+        paused,
+        version,
+        by: id(by),
+        why,
+        at: UnixMillis(1),
+        renewal: None,
+    }
 }
 
 #[test]
 fn newest_pause_control_wins_and_is_gossiped() {
-    let saved = SavedControls { controls: vec![control(4, "b", true)], protected: true, ..SavedControls::default() };
+    let saved = SavedControls {
+        controls: vec![control(4, "b", true)],
+        protected: true,
+        ..SavedControls::default()
+    };
     let others = vec![peer("b", Role::Distribution)];
-    let mut fleet = Fleet::with(NodeSettings { controls: saved, ..settings(Role::Distribution) }, others);
-    let paused = |fleet: &Fleet| fleet.world.node.sizing.controls.paused(Role::Distribution).is_some();
-    assert!(paused(&fleet) && fleet.world.node.sizing.controls.is_protected(), "the controls were restored from disk");
-    assert!(fleet.seen.contains(&Effect::Publish(OwnReport::Controls(vec![control(4, "b", true)]))));
+    let mut fleet = Fleet::with(
+        NodeSettings {
+            controls: saved,
+            ..settings(Role::Distribution)
+        },
+        others,
+    );
+
+    let paused = |fleet: &Fleet| {
+        fleet
+            .world
+            .node
+            .sizing
+            .controls
+            .paused(Role::Distribution)
+            .is_some()
+    };
+    assert!(
+        paused(&fleet) && fleet.world.node.sizing.controls.is_protected(),
+        "the controls were restored from disk"
+    );
+    assert!(
+        fleet
+            .seen
+            .contains(&Effect::Publish(OwnReport::Controls(vec![control(
+                4, "b", true
+            )])))
+    );
+
     fleet.others[0].controls = [control(3, "c", false)].into();
     fleet.pass(1);
     assert!(paused(&fleet), "an older version is ignored");
+
     fleet.others[0].controls = [control(4, "c", false)].into();
     fleet.pass(1);
-    assert!(!paused(&fleet), "all agents break a version tie the same way");
-    let order = ControlCommand { role: Role::Distribution, why: "x".repeat(2_000) };
-    fleet.apply(Event::ControlRequested { order, paused: true });
+    assert!(
+        !paused(&fleet),
+        "all agents break a version tie the same way"
+    );
+
+    let order = ControlCommand {
+        role: Role::Distribution,
+        why: "x".repeat(2_000),
+    };
+    fleet.apply(Event::ControlRequested {
+        order,
+        paused: true,
+    });
     let newest = fleet.world.node.control(Role::Distribution).expect("set");
     assert_eq!((newest.version, newest.why.len()), (5, 500));
 }
@@ -256,17 +441,24 @@ fn decision_report_size_is_bounded() {
     for turn in 0..40_u32 {
         // Changing the fleet size each time gives every decision its own entry.
         let count = 3 + turn as usize % 40;
-        fleet.others = (0..count).map(|at| with_readers(&format!("{}{at}", "n".repeat(120)), 5)).collect();
+        fleet.others = (0..count)
+            .map(|at| with_readers(&format!("{}{at}", "n".repeat(120)), 5))
+            .collect();
         fleet.pass(1);
     }
+
     let longest = fleet.seen.iter().filter_map(|effect| match effect {
-        Effect::Publish(OwnReport::Decisions(report)) => {
-            Some((report.decisions.len(), serde_json::to_string(report).expect("JSON").len()))
-        }
+        Effect::Publish(OwnReport::Decisions(report)) => Some((
+            report.decisions.len(),
+            serde_json::to_string(report).expect("JSON").len(),
+        )),
         _ => None,
     });
     let (entries, bytes) = longest.max().expect("reported");
-    assert!(entries == 10 && bytes < 30_000, "{entries} entries, {bytes} bytes");
+    assert!(
+        entries == 10 && bytes < 30_000,
+        "{entries} entries, {bytes} bytes"
+    );
     assert!(fleet.decisions().len() <= 200);
 }
 
@@ -275,19 +467,42 @@ fn load_step_is_evaluated_on_arrival_and_at_window_end() {
     let mut fleet = Fleet::elected(quick(), 5);
     fleet.pass(2);
     fleet.plans();
+
     // Change the load between two ticks, when no other event occurs.
     fleet.world.after(300);
     let begun = fleet.world.now.mono;
     fleet.others[0].load.as_mut().expect("set").workers = Some(60);
     fleet.apply(Event::Peers(fleet.others.clone()));
-    assert_eq!(fleet.last().rule, Rule::Window.to_string(), "{:#?}", fleet.last());
+    assert_eq!(
+        fleet.last().rule,
+        Rule::Window.to_string(),
+        "{:#?}",
+        fleet.last()
+    );
+
     while fleet.plans().is_empty() {
-        let wake = fleet.world.node.next_wake().expect("the node requests a wake-up");
-        assert!(wake > fleet.world.now.mono, "a wake-up that is not in the future would cause a busy loop");
+        let wake = fleet
+            .world
+            .node
+            .next_wake()
+            .expect("the node requests a wake-up");
+        assert!(
+            wake > fleet.world.now.mono,
+            "a wake-up that is not in the future would cause a busy loop"
+        );
+
         fleet.world.now.mono = wake;
         fleet.apply(Event::Tick);
-        assert!(fleet.world.now.mono.since(begun) < Duration::from_secs(3), "{:#?}", fleet.last());
+        assert!(
+            fleet.world.now.mono.since(begun) < Duration::from_secs(3),
+            "{:#?}",
+            fleet.last()
+        );
     }
+
     let decided = fleet.world.now.mono.since(begun);
-    assert!(decided <= Duration::from_millis(1_150), "window 1 s, decided after {decided:?}");
+    assert!(
+        decided <= Duration::from_millis(1_150),
+        "window 1 s, decided after {decided:?}"
+    );
 }

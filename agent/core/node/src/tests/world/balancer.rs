@@ -1,5 +1,5 @@
-//! Simulated load balancers. Each balancer polls the agents for their backend state and sends new clients only to nodes
-//! that accept them.
+//! Simulated load balancers. Each balancer polls the agents for their backend state and sends new
+//! clients only to nodes that accept them.
 
 use std::collections::BTreeMap;
 
@@ -17,8 +17,8 @@ pub(super) struct Balancer {
     servers: BTreeMap<NodeId, Backend>,
 }
 
-/// A balancer's view of one node. As in HAProxy, only the reply `ready` clears the drain state. The replies `up` and
-/// `down` change a separate flag.
+/// A balancer's view of one node. As in HAProxy, only the reply `ready` clears the drain state. The
+/// replies `up` and `down` change a separate flag.
 #[derive(Default, Clone, Copy)]
 struct Backend {
     up: bool,
@@ -29,7 +29,12 @@ impl Backend {
     const fn update(&mut self, state: BackendState) {
         match state {
             BackendState::Up { .. } => self.up = true,
-            BackendState::Ready { .. } => *self = Self { up: true, drained: false },
+            BackendState::Ready { .. } => {
+                *self = Self {
+                    up: true,
+                    drained: false,
+                }
+            }
             BackendState::Drain => self.drained = true,
             BackendState::Down => self.up = false,
         }
@@ -38,13 +43,18 @@ impl Backend {
 
 impl Balancer {
     pub(super) fn sends_to(&self, node: &NodeId) -> bool {
-        self.servers.get(node).is_some_and(|known| known.up && !known.drained)
+        self.servers
+            .get(node)
+            .is_some_and(|known| known.up && !known.drained)
     }
 }
 
 impl World {
     pub(super) fn add_balancer(&mut self, name: &str) {
-        self.balancers.push(Balancer { name: name.to_owned(), servers: BTreeMap::new() });
+        self.balancers.push(Balancer {
+            name: name.to_owned(),
+            servers: BTreeMap::new(),
+        });
         let number = self.balancers.len() - 1;
         self.after(1, move |world| world.poll_all(number));
     }
@@ -53,9 +63,14 @@ impl World {
     fn poll_all(&mut self, number: usize) {
         let nodes: Vec<NodeId> = self.machines.keys().cloned().collect();
         let name = self.balancers[number].name.clone();
-        self.balancers[number].servers.retain(|node, _| nodes.contains(node));
+        self.balancers[number]
+            .servers
+            .retain(|node, _| nodes.contains(node));
+
         for node in nodes {
-            let turn = self.random.between("poll", &format!("{name}/{node}"), 0, 0, POLL_INTERVAL - 100);
+            let turn =
+                self.random
+                    .between("poll", &format!("{name}/{node}"), 0, 0, POLL_INTERVAL - 100);
             self.after(turn, move |world| world.poll(number, &node));
         }
         self.after(POLL_INTERVAL, move |world| world.poll_all(number));
@@ -64,10 +79,15 @@ impl World {
     fn poll(&mut self, number: usize, node: &NodeId) {
         let who = self.balancers[number].name.clone();
         let state = self.agent_check_reply(&who, node);
-        let serves = self.machines.get(node).is_some_and(|machine| machine.server.is_up(self.now));
+        let serves = self
+            .machines
+            .get(node)
+            .is_some_and(|machine| machine.server.is_up(self.now));
         let balancer = &mut self.balancers[number];
         let known = balancer.servers.entry(node.clone()).or_default();
-        // If the agent does not respond, its last state is kept. If MediaMTX does not respond, the backend is down.
+
+        // If the agent does not respond, its last state is kept. If MediaMTX does not respond, the
+        // backend is down.
         if let Some(state) = state {
             known.update(state);
         }
@@ -77,8 +97,8 @@ impl World {
         }
     }
 
-    /// Returns the agent's reply to the agent check of the load balancer `who`. Which balancers have been sent `ready`
-    /// is remembered across an agent restart.
+    /// Returns the agent's reply to the agent check of the load balancer `who`. Which balancers
+    /// have been sent `ready` is remembered across an agent restart.
     fn agent_check_reply(&mut self, who: &str, node: &NodeId) -> Option<BackendState> {
         let machine = self.machines.get_mut(node)?;
         let agent = machine.agent.as_mut().filter(|agent| !agent.is_frozen)?;
@@ -89,10 +109,22 @@ impl World {
 
     /// Chooses the node for a new client. Clients with the same `key` are sent to the same node.
     pub(super) fn balance(&self, role: Role, key: &str) -> Option<NodeId> {
-        let balancer = self.balancers.get(self.draw("balancer", key, 0, self.balancers.len() as u64 - 1) as usize)?;
-        let of_role = |node: &NodeId| self.machines.get(node).is_some_and(|m| m.settings.facts.role == role);
-        let eligible = balancer.servers.keys().filter(|node| balancer.sends_to(node) && of_role(node));
+        let balancer =
+            self.balancers
+                .get(self.draw("balancer", key, 0, self.balancers.len() as u64 - 1) as usize)?;
+        let of_role = |node: &NodeId| {
+            self.machines
+                .get(node)
+                .is_some_and(|m| m.settings.facts.role == role)
+        };
+        let eligible = balancer
+            .servers
+            .keys()
+            .filter(|node| balancer.sends_to(node) && of_role(node));
         let score = |node: &NodeId| rendezvous_score(key, node.as_str(), 1.0);
-        eligible.max_by(|a, b| score(a).total_cmp(&score(b))).cloned()
+
+        eligible
+            .max_by(|a, b| score(a).total_cmp(&score(b)))
+            .cloned()
     }
 }

@@ -1,4 +1,5 @@
-//! A simulated cloud with one autoscaling group for each role. Tests can inject faults into its API calls and launches.
+//! A simulated cloud with one autoscaling group for each role. Tests can inject faults into its API
+//! calls and launches.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,8 +24,8 @@ pub(super) struct Group {
     pub(super) desired: u32,
     pub(super) instances: BTreeMap<InstanceId, LaunchedInstance>,
     pub(super) launched: u32,
-    /// The number of accepted calls that set the group's desired size. The next field counts the successful calls that
-    /// list its instances.
+    /// The number of accepted calls that set the group's desired size. The next field counts the
+    /// successful calls that list its instances.
     pub(super) set_desired_calls: u32,
     pub(super) describe_calls: u32,
     pub(super) faults: Faults,
@@ -41,7 +42,8 @@ pub(super) struct Faults {
     pub(super) listing_incomplete: bool,
     pub(super) launches_nothing: bool,
     pub(super) launches_twice: bool,
-    /// The number of upcoming cloud calls that fail. After those, the next `calls_to_throttle` calls are throttled.
+    /// The number of upcoming cloud calls that fail. After those, the next `calls_to_throttle`
+    /// calls are throttled.
     pub(super) calls_to_fail: u32,
     pub(super) calls_to_throttle: u32,
     /// An instance that the cloud refuses to terminate.
@@ -68,13 +70,18 @@ impl Faults {
     fn refuse(&mut self, call: &CloudCall) -> Option<CloudError> {
         match call {
             CloudCall::Describe if self.listing_incomplete => {
-                return Some(CloudError::Incomplete("the listing is not marked as complete".to_owned()));
+                return Some(CloudError::Incomplete(
+                    "the listing is not marked as complete".to_owned(),
+                ));
             }
-            CloudCall::End { instance, .. } if self.refuses_to_terminate.as_ref() == Some(instance) => {
+            CloudCall::End { instance, .. }
+                if self.refuses_to_terminate.as_ref() == Some(instance) =>
+            {
                 return Some(CloudError::Refused("it is needed".to_owned()));
             }
             _ => {}
         }
+
         if self.calls_to_fail > 0 {
             self.calls_to_fail -= 1;
             return Some(CloudError::Failed("injected failure".to_owned()));
@@ -89,7 +96,8 @@ impl Faults {
 
 impl Group {
     fn new(role: Role, min: u32, max: u32, desired: u32) -> Self {
-        let (instances, faults) = (BTreeMap::new(), Faults::default());
+        let instances = BTreeMap::new();
+        let faults = Faults::default();
         Self {
             role,
             min,
@@ -105,7 +113,10 @@ impl Group {
     }
 
     pub(super) fn present(&self) -> usize {
-        self.instances.values().filter(|instance| instance.counts()).count()
+        self.instances
+            .values()
+            .filter(|instance| instance.counts())
+            .count()
     }
 
     fn launch(&mut self, now: Millis, state: InstanceState) -> (InstanceId, NodeId) {
@@ -114,9 +125,19 @@ impl Group {
             Role::Ingestion => format!("ing-{}", self.launched),
             Role::Distribution => format!("dist-{}", self.launched),
         };
-        let (instance, node) = (InstanceId::new(format!("i-{name}")), NodeId::new(name));
-        let (instance, node) = (instance.expect("valid"), node.expect("valid"));
-        self.instances.insert(instance.clone(), LaunchedInstance { node: node.clone(), state, at: now });
+        let instance = InstanceId::new(format!("i-{name}"));
+        let node = NodeId::new(name);
+        let instance = instance.expect("valid");
+        let node = node.expect("valid");
+        self.instances.insert(
+            instance.clone(),
+            LaunchedInstance {
+                node: node.clone(),
+                state,
+                at: now,
+            },
+        );
+
         (instance, node)
     }
 
@@ -130,8 +151,22 @@ impl Group {
             protected: false,
         };
         let instances = self.instances.iter().map(instance).collect();
-        let Self { role, desired, min, max, .. } = *self;
-        mtxfleet_leader::cloud::Group { role, desired, min, max, instances, termination_blocker: None }
+        let Self {
+            role,
+            desired,
+            min,
+            max,
+            ..
+        } = *self;
+
+        mtxfleet_leader::cloud::Group {
+            role,
+            desired,
+            min,
+            max,
+            instances,
+            termination_blocker: None,
+        }
     }
 }
 
@@ -139,7 +174,9 @@ impl World {
     /// Adds an autoscaling group and boots its initial machines immediately.
     pub(super) fn add_group(&mut self, role: Role, min: u32, max: u32, desired: u32) {
         let mut group = Group::new(role, min, max, desired);
-        let first: Vec<_> = (0..desired).map(|_| group.launch(self.now, InstanceState::InService)).collect();
+        let first: Vec<_> = (0..desired)
+            .map(|_| group.launch(self.now, InstanceState::InService))
+            .collect();
         self.groups.insert(role, group);
         for (instance, node) in first {
             self.boot(role, instance, &node);
@@ -156,7 +193,10 @@ impl World {
     /// Launches instances until the group has its desired size. Runs once per second.
     fn keep_size(&mut self, role: Role) {
         let now = self.now;
-        let Some(group) = self.groups.get_mut(&role) else { return };
+        let Some(group) = self.groups.get_mut(&role) else {
+            return;
+        };
+
         let mut missing = (group.desired as usize).saturating_sub(group.present());
         if group.faults.launches_nothing {
             missing = 0;
@@ -164,40 +204,84 @@ impl World {
             group.has_overlaunched |= missing > 0;
             missing *= 2;
         }
-        let launched: Vec<_> = (0..missing).map(|_| group.launch(now, InstanceState::Launching)).collect();
+
+        let launched: Vec<_> = (0..missing)
+            .map(|_| group.launch(now, InstanceState::Launching))
+            .collect();
         for (instance, node) in launched {
-            self.transcript.external_event(now, format_args!("the cloud launches {node}"));
+            self.transcript
+                .external_event(now, format_args!("the cloud launches {node}"));
             let boots_in = self.draw("boot", node.as_str(), BOOT_TIME.0, BOOT_TIME.1);
             self.after(boots_in, move |world| {
-                let Some(group) = world.groups.get_mut(&role) else { return };
-                let Some(launched) = group.instances.get_mut(&instance).filter(|launched| launched.counts()) else {
+                let Some(group) = world.groups.get_mut(&role) else {
                     return;
                 };
+                let Some(launched) = group
+                    .instances
+                    .get_mut(&instance)
+                    .filter(|launched| launched.counts())
+                else {
+                    return;
+                };
+
                 launched.state = InstanceState::InService;
                 let is_mute = group.faults.agentless_launches > 0;
                 group.faults.agentless_launches -= u32::from(is_mute);
-                let how = if is_mute { ", and its agent does not speak" } else { "" };
-                world.transcript.external_event(world.now, format_args!("{node} boots{how}"));
+                let how = if is_mute {
+                    ", and its agent does not speak"
+                } else {
+                    ""
+                };
+                world
+                    .transcript
+                    .external_event(world.now, format_args!("{node} boots{how}"));
                 if !is_mute {
                     world.boot(role, instance, &node);
                 }
             });
         }
+
         self.after(1_000, move |world| world.keep_size(role));
     }
 
     pub(super) fn ask_cloud(&mut self, node: &NodeId, ask: CloudRequest) {
-        let CloudRequest { number, role, call, not_after } = ask;
-        let Some(time) = self.agent(node).map(|agent| agent.time(self.now, self.wall()).mono) else { return };
+        let CloudRequest {
+            number,
+            role,
+            call,
+            not_after,
+        } = ask;
+        let Some(time) = self
+            .agent(node)
+            .map(|agent| agent.time(self.now, self.wall()).mono)
+        else {
+            return;
+        };
+
         let is_late = |limit: Mono| time + CALL_TIMEOUT > limit;
         if not_after.is_some_and(is_late) {
-            return self.deliver_after(1, node, Event::CloudAnswered { number, answer: Err(CloudError::TooLate) });
+            return self.deliver_after(
+                1,
+                node,
+                Event::CloudAnswered {
+                    number,
+                    answer: Err(CloudError::TooLate),
+                },
+            );
         }
+
         let delay = self.draw("cloud", node.as_str(), 50, 400);
         let node = node.clone();
         self.after(delay, move |world| {
-            let is_flaky = world.groups.get(&role).is_some_and(|group| group.faults.is_flaky);
-            let failure = if is_flaky { world.draw("trouble", node.as_str(), 0, 4) } else { 4 };
+            let is_flaky = world
+                .groups
+                .get(&role)
+                .is_some_and(|group| group.faults.is_flaky);
+            let failure = if is_flaky {
+                world.draw("trouble", node.as_str(), 0, 4)
+            } else {
+                4
+            };
             let (delay, answer) = match failure {
                 0 => (5, Err(CloudError::Throttled("rate exceeded".to_owned()))),
                 1 => (5, Err(CloudError::Failed("503".to_owned()))),
@@ -208,6 +292,7 @@ impl World {
                 }
                 _ => (5, world.call(role, &call)),
             };
+
             world.deliver_after(delay, &node, Event::CloudAnswered { number, answer });
         });
     }
@@ -220,31 +305,47 @@ impl World {
         if let Some(refusal) = group.faults.refuse(call) {
             return Err(refusal);
         }
+
         match call {
             CloudCall::Describe => {
                 group.describe_calls += 1;
                 return Ok(CloudResponse::Group(group.listing(now)));
             }
             CloudCall::SetDesired { desired } if !(group.min..=group.max).contains(desired) => {
-                return Err(CloudError::Refused(format!("{desired} is not from {} to {}", group.min, group.max)));
+                return Err(CloudError::Refused(format!(
+                    "{desired} is not from {} to {}",
+                    group.min, group.max
+                )));
             }
             CloudCall::SetDesired { desired } => {
                 group.desired = *desired;
                 group.set_desired_calls += 1;
-                self.transcript.external_event(now, format_args!("the cloud keeps {desired} of {role}"));
+                self.transcript
+                    .external_event(now, format_args!("the cloud keeps {desired} of {role}"));
             }
-            CloudCall::End { instance, decrement } => {
-                let Some(launched) = group.instances.get_mut(instance) else { return Ok(CloudResponse::Done) };
+            CloudCall::End {
+                instance,
+                decrement,
+            } => {
+                let Some(launched) = group.instances.get_mut(instance) else {
+                    return Ok(CloudResponse::Done);
+                };
                 if launched.state == InstanceState::Terminating {
                     return Ok(CloudResponse::Done);
                 }
                 if *decrement && group.desired <= group.min {
-                    return Err(CloudError::Refused(format!("{} is the least of this group", group.min)));
+                    return Err(CloudError::Refused(format!(
+                        "{} is the least of this group",
+                        group.min
+                    )));
                 }
+
                 group.desired -= u32::from(*decrement);
                 launched.state = InstanceState::Terminating;
-                let (node, instance) = (launched.node.clone(), instance.clone());
-                self.transcript.external_event(now, format_args!("the cloud ends {node}"));
+                let node = launched.node.clone();
+                let instance = instance.clone();
+                self.transcript
+                    .external_event(now, format_args!("the cloud ends {node}"));
                 self.after(TERMINATION_TIME, move |world| {
                     world.remove_machine(&node);
                     if let Some(group) = world.groups.get_mut(&role) {
@@ -253,6 +354,7 @@ impl World {
                 });
             }
         }
+
         Ok(CloudResponse::Done)
     }
 
@@ -261,7 +363,11 @@ impl World {
     }
 
     pub(super) fn set_cloud_flaky(&mut self, role: Role, is_flaky: bool) {
-        let what = if is_flaky { "the cloud has its troubles" } else { "the cloud is well again" };
+        let what = if is_flaky {
+            "the cloud has its troubles"
+        } else {
+            "the cloud is well again"
+        };
         self.transcript.external_event(self.now, what);
         if let Some(group) = self.groups.get_mut(&role) {
             group.faults.is_flaky = is_flaky;
@@ -271,8 +377,12 @@ impl World {
     /// Returns the settings for a node whose orchestrator may use the simulated cloud.
     pub(super) fn cloud_settings(name: &str, role: Role) -> NodeSettings {
         let mut settings = Self::settings(name, role);
-        let (poll_every, boot_deadline) = (Duration::from_secs(2), Duration::from_secs(60));
-        settings.cloud = Some(crate::sizing::cloud::CloudSettings { poll_interval: poll_every, boot_deadline });
+        let poll_every = Duration::from_secs(2);
+        let boot_deadline = Duration::from_secs(60);
+        settings.cloud = Some(crate::sizing::cloud::CloudSettings {
+            poll_interval: poll_every,
+            boot_deadline,
+        });
         settings.replace.boot_deadline = boot_deadline;
         settings.exit_when_drained = true;
         settings

@@ -1,5 +1,5 @@
-//! A simulated machine: its MediaMTX, its persisted state and its agent, if one is running. This module also drives
-//! each agent's ticks and MediaMTX polls.
+//! A simulated machine: its MediaMTX, its persisted state and its agent, if one is running. This
+//! module also drives each agent's ticks and MediaMTX polls.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,7 +16,11 @@ use crate::server::sample::MachineSample;
 use crate::sizing::controls::SavedControls;
 use crate::{Node, NodeSettings, Now};
 
-const IDLE: MachineSample = MachineSample { cpu: Some(0.2), memory: Some(0.3), disk_free: Some(1_000_000_000) };
+const IDLE: MachineSample = MachineSample {
+    cpu: Some(0.2),
+    memory: Some(0.3),
+    disk_free: Some(1_000_000_000),
+};
 
 pub(super) struct Machine {
     pub(super) settings: NodeSettings,
@@ -26,7 +30,8 @@ pub(super) struct Machine {
     pub(super) terms: Terms,
     pub(super) controls: SavedControls,
     pub(super) ready_sent_to: BTreeSet<String>,
-    /// The cameras that the agent wants MediaMTX to pull, or `None` until the agent has sent a list.
+    /// The cameras that the agent wants MediaMTX to pull, or `None` until the agent has sent a
+    /// list.
     pub(super) pulls: Option<BTreeSet<StreamName>>,
     pub(super) dead_since: Option<Millis>,
     /// The number of times that an agent has started on this machine.
@@ -38,17 +43,19 @@ pub(super) struct Agent {
     start: u64,
     booted: Millis,
     pub(super) pace: Pace,
-    /// Identifies the current loop that polls MediaMTX. It is incremented when the polling interval changes, which
-    /// cancels the previous loop.
+    /// Identifies the current loop that polls MediaMTX. It is incremented when the polling interval
+    /// changes, which cancels the previous loop.
     poll_generation: u64,
     wake: Option<Millis>,
     /// The reply to load balancers' agent checks, or `None` before the first poll of MediaMTX.
     pub(super) backend_state: Option<BackendState>,
     pub(super) ready_tracker: ReadyTracker,
-    /// The ingestion node that has each stream. The agent directs MediaMTX there when a reader requests the stream.
+    /// The ingestion node that has each stream. The agent directs MediaMTX there when a reader
+    /// requests the stream.
     pub(super) owners: BTreeMap<StreamName, NodeId>,
     pub(super) sent_to_owner: bool,
-    /// The streams that the agent reads itself, so that MediaMTX keeps them open without other readers.
+    /// The streams that the agent reads itself, so that MediaMTX keeps them open without other
+    /// readers.
     pub(super) warm: Vec<StreamName>,
     /// Whether the process is suspended. Events wait in `backlog` until it resumes.
     pub(super) is_frozen: bool,
@@ -58,7 +65,8 @@ pub(super) struct Agent {
 impl Machine {
     pub(super) fn new(settings: NodeSettings, now: Millis) -> Self {
         let server = Server::starting(now);
-        let (terms, controls) = (settings.leadership.terms, settings.controls.clone());
+        let terms = settings.leadership.terms;
+        let controls = settings.controls.clone();
         Self {
             settings,
             server,
@@ -84,12 +92,16 @@ impl Machine {
 impl Agent {
     /// Returns the agent's current time. Its monotonic clock starts at zero when the agent starts.
     pub(super) fn time(&self, now: Millis, wall: UnixMillis) -> Now {
-        Now { mono: Mono(Duration::from_millis(now - self.booted)), wall }
+        Now {
+            mono: Mono(Duration::from_millis(now - self.booted)),
+            wall,
+        }
     }
 
     fn enqueue(&mut self, event: Event) {
         // Only the most recent peer list is kept.
-        self.backlog.retain(|waiting| !matches!((waiting, &event), (Event::Peers(_), Event::Peers(_))));
+        self.backlog
+            .retain(|waiting| !matches!((waiting, &event), (Event::Peers(_), Event::Peers(_))));
         if !matches!(event, Event::Tick) {
             self.backlog.push(event);
         }
@@ -121,8 +133,12 @@ impl World {
 
     /// Starts an agent with the state that the previous agent left on disk.
     pub(super) fn start_agent(&mut self, node: &NodeId) {
-        let (now, wall) = (self.now, self.wall());
-        let Some(machine) = self.machines.get_mut(node) else { return };
+        let now = self.now;
+        let wall = self.wall();
+        let Some(machine) = self.machines.get_mut(node) else {
+            return;
+        };
+
         machine.starts += 1;
         let start = machine.starts;
         let mut settings = machine.settings.clone();
@@ -130,8 +146,16 @@ impl World {
         settings.leadership.run = RunId(fnv1a(node.as_str().as_bytes()) ^ start);
         settings.leadership.terms = machine.terms;
         settings.controls = machine.controls.clone();
+
         let facts = settings.facts.clone();
-        let (started, effects) = Node::start(settings, machine.saved.clone(), Now { mono: Mono::default(), wall });
+        let (started, effects) = Node::start(
+            settings,
+            machine.saved.clone(),
+            Now {
+                mono: Mono::default(),
+                wall,
+            },
+        );
         machine.agent = Some(Agent {
             node: started,
             start,
@@ -147,6 +171,7 @@ impl World {
             is_frozen: false,
             backlog: Vec::new(),
         });
+
         self.join_gossip(node, facts);
         self.execute(node, effects);
         self.deliver(node, Event::Machine(IDLE));
@@ -160,11 +185,15 @@ impl World {
 
     /// Delivers one event to the node and executes the resulting effects.
     pub(super) fn deliver(&mut self, node: &NodeId, event: Event) {
-        let (now, wall) = (self.now, self.wall());
-        let Some(agent) = self.agent_mut(node) else { return };
+        let now = self.now;
+        let wall = self.wall();
+        let Some(agent) = self.agent_mut(node) else {
+            return;
+        };
         if agent.is_frozen {
             return agent.enqueue(event);
         }
+
         let effects = agent.node.apply(agent.time(now, wall), event);
         self.execute(node, effects);
         self.schedule_wake(node);
@@ -172,7 +201,9 @@ impl World {
 
     /// Delivers an event after a delay. The event is dropped if the agent restarts in the meantime.
     pub(super) fn deliver_after(&mut self, delay: Millis, node: &NodeId, event: Event) {
-        let Some(start) = self.agent(node).map(|agent| agent.start) else { return };
+        let Some(start) = self.agent(node).map(|agent| agent.start) else {
+            return;
+        };
         let node = node.clone();
         self.after(delay, move |world| {
             if world.agent(&node).is_some_and(|agent| agent.start == start) {
@@ -182,12 +213,17 @@ impl World {
     }
 
     fn tick(&mut self, node: &NodeId, start: u64) {
-        let Some(agent) = self.agent_mut(node).filter(|agent| agent.start == start) else { return };
+        let Some(agent) = self.agent_mut(node).filter(|agent| agent.start == start) else {
+            return;
+        };
         if std::mem::take(&mut agent.sent_to_owner) {
             self.deliver(node, Event::SentToOwner);
         }
+
         self.deliver(node, Event::Tick);
-        let Some(every) = self.agent(node).map(Agent::tick_interval) else { return };
+        let Some(every) = self.agent(node).map(Agent::tick_interval) else {
+            return;
+        };
         let node = node.clone();
         self.after(every, move |world| world.tick(&node, start));
     }
@@ -195,15 +231,27 @@ impl World {
     /// Schedules an extra tick if the node has asked to be woken before its next regular tick.
     fn schedule_wake(&mut self, node: &NodeId) {
         let now = self.now;
-        let Some(agent) = self.agent_mut(node) else { return };
-        let wake = agent.node.next_wake().map(|wake| (agent.booted + millis(wake.0) + 1).max(now + 1));
-        let Some(wake) = wake.filter(|wake| *wake < now + agent.tick_interval() && agent.wake != Some(*wake)) else {
+        let Some(agent) = self.agent_mut(node) else {
             return;
         };
+
+        let wake = agent
+            .node
+            .next_wake()
+            .map(|wake| (agent.booted + millis(wake.0) + 1).max(now + 1));
+        let Some(wake) =
+            wake.filter(|wake| *wake < now + agent.tick_interval() && agent.wake != Some(*wake))
+        else {
+            return;
+        };
+
         agent.wake = Some(wake);
-        let (node, start) = (node.clone(), agent.start);
+        let node = node.clone();
+        let start = agent.start;
         self.after(wake - now, move |world| {
-            let Some(agent) = world.agent_mut(&node).filter(|agent| agent.start == start) else { return };
+            let Some(agent) = world.agent_mut(&node).filter(|agent| agent.start == start) else {
+                return;
+            };
             if agent.wake.take_if(|wanted| *wanted == wake).is_some() {
                 world.deliver(&node, Event::Tick);
             }
@@ -211,25 +259,38 @@ impl World {
     }
 
     pub(super) fn restart_polling(&mut self, node: &NodeId) {
-        let Some(agent) = self.agent_mut(node) else { return };
+        let Some(agent) = self.agent_mut(node) else {
+            return;
+        };
         agent.poll_generation += 1;
-        let (start, generation) = (agent.start, agent.poll_generation);
+        let start = agent.start;
+        let generation = agent.poll_generation;
         let node = node.clone();
         self.after(1, move |world| world.poll_server(&node, start, generation));
     }
 
     fn poll_server(&mut self, node: &NodeId, start: u64, generation: u64) {
-        let (now, wall) = (self.now, self.wall());
-        let Some(machine) = self.machines.get(node) else { return };
+        let now = self.now;
+        let wall = self.wall();
+        let Some(machine) = self.machines.get(node) else {
+            return;
+        };
+
         let is_this = |agent: &&Agent| agent.start == start && agent.poll_generation == generation;
-        let Some(agent) = machine.agent.as_ref().filter(is_this) else { return };
+        let Some(agent) = machine.agent.as_ref().filter(is_this) else {
+            return;
+        };
+
         let sample = machine.server.sample(now, agent.time(now, wall).mono);
         let every = agent.poll_interval();
         if !agent.is_frozen {
             let took = self.draw("look", node.as_str(), 2, 9);
             self.deliver_after(took, node, Event::Server(sample));
         }
+
         let node = node.clone();
-        self.after(every, move |world| world.poll_server(&node, start, generation));
+        self.after(every, move |world| {
+            world.poll_server(&node, start, generation)
+        });
     }
 }

@@ -1,5 +1,5 @@
-//! A deterministic simulation of a fleet. Several [`Node`]s run in one process on virtual time, and the effects of one
-//! node become events for the others.
+//! A deterministic simulation of a fleet. Several [`Node`]s run in one process on virtual time, and
+//! the effects of one node become events for the others.
 //!
 //! ```text
 //!            +---------------- gossip (node state, delayed by a round or two) ----------------+
@@ -10,12 +10,13 @@
 //!            |                       +-> readers    workers that move, viewers that reconnect
 //!            +--- samples, polls, reports, replies <+
 //! ```
-//! A run consists of a fleet, a script and a seed. Each delay is derived from the seed, its purpose and the current
-//! time, so adding an event does not change the delays of other events.
+//! A run consists of a fleet, a script and a seed. Each delay is derived from the seed, its purpose
+//! and the current time, so adding an event does not change the delays of other events.
 //!
-//! Every effect is written to a transcript ([`text`]). The transcripts of five scenarios ([`runs`]) are compared with
-//! the files in `recorded/` ([`recorded`]). Set `MTXFLEET_RECORD=1` to regenerate those files. The [`invariants`] are
-//! checked after every step of every run, including the randomized runs ([`seeds`]) and the scenario tests ([`fleet`]).
+//! Every effect is written to a transcript ([`text`]). The transcripts of five scenarios ([`runs`])
+//! are compared with the files in `recorded/` ([`recorded`]). Set `MTXFLEET_RECORD=1` to regenerate
+//! those files. The [`invariants`] are checked after every step of every run, including the
+//! randomized runs ([`seeds`]) and the scenario tests ([`fleet`]).
 //!
 //! Like the real adapters, the models drive a node only through events and effects.
 
@@ -132,8 +133,8 @@ impl World {
         UnixMillis(WALL_CLOCK_START + self.now)
     }
 
-    /// Returns a pseudo-random number in `min..=max`. The same seed, purpose, subject and time always give the same
-    /// number.
+    /// Returns a pseudo-random number in `min..=max`. The same seed, purpose, subject and time
+    /// always give the same number.
     fn draw(&self, purpose: &str, subject: &str, min: u64, max: u64) -> u64 {
         self.random.between(purpose, subject, self.now, min, max)
     }
@@ -141,7 +142,8 @@ impl World {
     /// Schedules `step` to run after `delay`.
     fn after(&mut self, delay: Millis, step: impl FnOnce(&mut Self) + 'static) {
         self.planned += 1;
-        self.steps.insert((self.now + delay, self.planned), Box::new(step));
+        self.steps
+            .insert((self.now + delay, self.planned), Box::new(step));
     }
 
     /// Schedules `step` to run at the given second of the run.
@@ -171,21 +173,26 @@ impl World {
 
     fn add_with(&mut self, settings: NodeSettings) {
         let node = settings.id.clone();
-        self.machines.insert(node.clone(), Machine::new(settings, self.now));
+        self.machines
+            .insert(node.clone(), Machine::new(settings, self.now));
         self.start_agent(&node);
     }
 
-    /// Returns the default test settings for a node with this name. The node may be elected orchestrator of its role.
+    /// Returns the default test settings for a node with this name. The node may be elected
+    /// orchestrator of its role.
     fn settings(name: &str, role: Role) -> NodeSettings {
         let mut settings = settings(role);
         settings.id = id(name);
-        (settings.facts.rtsp, settings.facts.http) = (format!("{name}:8554"), format!("http://{name}:8780"));
+        settings.facts.rtsp = format!("{name}:8554");
+        settings.facts.http = format!("http://{name}:8780");
         settings.leadership.candidate = true;
+
         let policy = match role {
             Role::Ingestion => mtxfleet_leader::ingestion_orchestrator::policy(),
             Role::Distribution => mtxfleet_leader::distribution_orchestrator::policy(),
         };
-        settings.orchestrator = Some(mtxfleet_leader::Orchestrator::new(role, policy).expect("a good policy"));
+        settings.orchestrator =
+            Some(mtxfleet_leader::Orchestrator::new(role, policy).expect("a good policy"));
         settings
     }
 }

@@ -1,5 +1,5 @@
-//! Stateless pseudo-random numbers for the simulation. Each number is a hash of the seed and its context, so an extra
-//! draw does not change any other draw.
+//! Stateless pseudo-random numbers for the simulation. Each number is a hash of the seed and its
+//! context, so an extra draw does not change any other draw.
 
 use mtxfleet_wire::{fnv1a, rendezvous_hash};
 
@@ -13,7 +13,10 @@ impl Random {
 
     pub(super) fn between(self, purpose: &str, subject: &str, now: u64, min: u64, max: u64) -> u64 {
         let purpose = rendezvous_hash(self.0, fnv1a(purpose.as_bytes()));
-        let drawn = rendezvous_hash(rendezvous_hash(purpose, fnv1a(subject.as_bytes())), now.wrapping_mul(0x9e37_79b9));
+        let drawn = rendezvous_hash(
+            rendezvous_hash(purpose, fnv1a(subject.as_bytes())),
+            now.wrapping_mul(0x9e37_79b9),
+        );
         min + drawn % (max - min + 1)
     }
 }

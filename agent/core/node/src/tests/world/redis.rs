@@ -1,5 +1,5 @@
-//! A model of Redis that covers what the `mtxfleet-registry` scripts use. It is a single server that can go down and
-//! keeps its data during an outage.
+//! A model of Redis that covers what the `mtxfleet-registry` scripts use. It is a single server
+//! that can go down and keeps its data during an outage.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,7 +24,8 @@ pub(super) struct Redis {
     roles: BTreeMap<Role, RoleState>,
     /// The drains in progress that Redis has allowed to start, by node.
     admitted: BTreeMap<NodeId, (DrainId, Role)>,
-    /// The nodes whose drains ended while Redis was down. Their entries in `admitted` are removed when Redis returns.
+    /// The nodes whose drains ended while Redis was down. Their entries in `admitted` are removed
+    /// when Redis returns.
     to_release: BTreeSet<NodeId>,
     nodes: BTreeMap<NodeId, NodeState>,
     /// The role, election term and node of every orchestrator write that Redis has accepted.
@@ -54,12 +55,18 @@ impl Redis {
         self.roles.entry(role).or_default()
     }
 
-    /// Models `lease.lua`, the Redis script that grants, renews and releases an orchestrator's lease.
+    /// Models `lease.lua`, the Redis script that grants, renews and releases an orchestrator's
+    /// lease.
     fn lease(&mut self, now: Millis, order: &LeaseRequest) -> LeaseResponse {
         let state = self.role_state(order.role);
         state.lease.take_if(|(_, ends)| *ends <= now);
-        let (ttl, latest) = (millis(order.ttl), state.term.map_or(0, |term| term.epoch));
-        let own = state.lease.as_ref().map(|(by, _)| by.token).filter(|token| token.run == order.run);
+        let ttl = millis(order.ttl);
+        let latest = state.term.map_or(0, |term| term.epoch);
+        let own = state
+            .lease
+            .as_ref()
+            .map(|(by, _)| by.token)
+            .filter(|token| token.run == order.run);
         let own = own.map(|token| token.epoch);
         match order.operation {
             LeaseOperation::Release { epoch } => {
@@ -67,21 +74,51 @@ impl Redis {
                 LeaseResponse::Released
             }
             LeaseOperation::Renew { epoch } if own == Some(epoch) => {
-                state.lease.iter_mut().for_each(|(_, ends)| *ends = now + ttl);
-                LeaseResponse::Granted { epoch, wait: Duration::ZERO }
+                state
+                    .lease
+                    .iter_mut()
+                    .for_each(|(_, ends)| *ends = now + ttl);
+                LeaseResponse::Granted {
+                    epoch,
+                    wait: Duration::ZERO,
+                }
             }
             LeaseOperation::Renew { .. } => LeaseResponse::Lost,
             LeaseOperation::Take { floor } => {
                 let history_lost = latest == 0 || floor > latest;
                 if let (Some((by, ends)), None, false) = (&state.lease, own, history_lost) {
-                    return LeaseResponse::Held { by: by.clone(), left: Duration::from_millis(ends - now) };
+                    return LeaseResponse::Held {
+                        by: by.clone(),
+                        left: Duration::from_millis(ends - now),
+                    };
                 }
-                let wait = if history_lost { ttl } else { state.quiet_until.saturating_sub(now).min(ttl) };
-                let epoch = own.filter(|own| *own > floor && !history_lost).unwrap_or(latest.max(floor) + 1);
-                let token = Token { epoch, run: order.run };
-                (state.term, state.quiet_until) = (Some(token), now + wait);
-                state.lease = Some((LeaseHolder { node: order.node.clone(), token }, now + ttl));
-                LeaseResponse::Granted { epoch, wait: Duration::from_millis(wait) }
+
+                let wait = if history_lost {
+                    ttl
+                } else {
+                    state.quiet_until.saturating_sub(now).min(ttl)
+                };
+                let epoch = own
+                    .filter(|own| *own > floor && !history_lost)
+                    .unwrap_or(latest.max(floor) + 1);
+                let token = Token {
+                    epoch,
+                    run: order.run,
+                };
+
+                state.term = Some(token);
+                state.quiet_until = now + wait;
+                state.lease = Some((
+                    LeaseHolder {
+                        node: order.node.clone(),
+                        token,
+                    },
+                    now + ttl,
+                ));
+                LeaseResponse::Granted {
+                    epoch,
+                    wait: Duration::from_millis(wait),
+                }
             }
         }
     }
@@ -93,39 +130,57 @@ impl Redis {
             let epoch = term.map_or(0, |term| term.epoch);
             return Admission::Refused(DrainRefusal::PlanSuperseded { epoch });
         }
-        if self.admitted.get(&ask.node).is_some_and(|(drain, _)| *drain == ask.drain) {
+        if self
+            .admitted
+            .get(&ask.node)
+            .is_some_and(|(drain, _)| *drain == ask.drain)
+        {
             return Admission::Admitted;
         }
-        let leaves =
-            |node: &NodeId| *node == ask.node || self.admitted.get(node).is_some_and(|(_, role)| *role == ask.role);
+
+        let leaves = |node: &NodeId| {
+            *node == ask.node
+                || self
+                    .admitted
+                    .get(node)
+                    .is_some_and(|(_, role)| *role == ask.role)
+        };
         let serving = ask.serving.iter().filter(|node| !leaves(node)).count() as u32;
         if serving < ask.minimum {
             self.admitted.remove(&ask.node);
-            return Admission::Refused(DrainRefusal::BelowMinimum { role: ask.role, serving, minimum: ask.minimum });
+            return Admission::Refused(DrainRefusal::BelowMinimum {
+                role: ask.role,
+                serving,
+                minimum: ask.minimum,
+            });
         }
+
         self.admitted.insert(ask.node, (ask.drain, ask.role));
         Admission::Admitted
     }
 
-    /// Models `fenced.lua`, the Redis script that accepts a write only from the latest orchestrator. The scaling
-    /// decision is not stored, because no test reads it.
+    /// Models `fenced.lua`, the Redis script that accepts a write only from the latest
+    /// orchestrator. The scaling decision is not stored, because no test reads it.
     fn fenced(&mut self, by: NodeId, writes: &FencedWrites) -> FencedResponse {
         match self.role_state(writes.role).term {
             Some(term) if term == writes.token => {
                 self.writers.push((writes.role, term.epoch, by));
                 FencedResponse::Written
             }
-            term => FencedResponse::Superseded { epoch: term.map_or(0, |term| term.epoch) },
+            term => FencedResponse::Superseded {
+                epoch: term.map_or(0, |term| term.epoch),
+            },
         }
     }
 
-    /// Models `project.lua`, the Redis script that stores a node's records. Only node states are stored, because the
-    /// tests read nothing else.
+    /// Models `project.lua`, the Redis script that stores a node's records. Only node states are
+    /// stored, because the tests read nothing else.
     pub(super) fn project(&mut self, projection: &Projection) {
         if self.is_down {
             return;
         }
-        self.nodes.insert(projection.node.node.clone(), projection.node.state);
+        self.nodes
+            .insert(projection.node.node.clone(), projection.node.state);
         for dead in &projection.offline {
             self.nodes.insert(dead.node.clone(), NodeState::Offline);
         }
@@ -151,8 +206,8 @@ impl Redis {
 }
 
 impl World {
-    /// Runs a script after a short delay and delivers its result. If Redis is down, `on_timeout` builds the event
-    /// instead.
+    /// Runs a script after a short delay and delivers its result. If Redis is down, `on_timeout`
+    /// builds the event instead.
     fn ask_redis(
         &mut self,
         node: &NodeId,
@@ -165,7 +220,9 @@ impl World {
         let delay = self.draw("redis", node.as_str(), 1, 5);
         let node = node.clone();
         self.after(delay, move |world| match world.redis.is_down {
-            true => world.deliver_after(TIMEOUT, &node, on_timeout("it does not answer".to_owned())),
+            true => {
+                world.deliver_after(TIMEOUT, &node, on_timeout("it does not answer".to_owned()))
+            }
             false => {
                 let answer = ask(&mut world.redis, world.now);
                 world.deliver_after(1, &node, answer);
@@ -174,33 +231,57 @@ impl World {
     }
 
     pub(super) fn ask_lease(&mut self, node: &NodeId, order: LeaseRequest) {
-        let (role, number) = (order.role, order.number);
+        let role = order.role;
+        let number = order.number;
         self.ask_redis(
             node,
-            move |redis, now| Event::LeaseAnswered { role, number, answer: redis.lease(now, &order) },
-            move |why| Event::LeaseAnswered { role, number, answer: LeaseResponse::Unreachable(why) },
+            move |redis, now| Event::LeaseAnswered {
+                role,
+                number,
+                answer: redis.lease(now, &order),
+            },
+            move |why| Event::LeaseAnswered {
+                role,
+                number,
+                answer: LeaseResponse::Unreachable(why),
+            },
         );
     }
 
     pub(super) fn ask_admission(&mut self, node: &NodeId, ask: AdmissionRequest) {
-        let (drain, same) = (ask.drain.clone(), ask.drain.clone());
+        let drain = ask.drain.clone();
+        let same = ask.drain.clone();
         self.ask_redis(
             node,
-            move |redis, _| Event::Admission { drain, answer: redis.admit(ask) },
-            move |why| Event::Admission { drain: same, answer: Admission::Unreachable(why) },
+            move |redis, _| Event::Admission {
+                drain,
+                answer: redis.admit(ask),
+            },
+            move |why| Event::Admission {
+                drain: same,
+                answer: Admission::Unreachable(why),
+            },
         );
     }
 
     pub(super) fn write_fenced(&mut self, node: &NodeId, writes: FencedWrites) {
-        let (number, by) = (writes.number, node.clone());
+        let number = writes.number;
+        let by = node.clone();
         self.ask_redis(
             node,
-            move |redis, _| Event::FencedWritten { number, answer: redis.fenced(by, &writes) },
-            move |why| Event::FencedWritten { number, answer: FencedResponse::Unreachable(why) },
+            move |redis, _| Event::FencedWritten {
+                number,
+                answer: redis.fenced(by, &writes),
+            },
+            move |why| Event::FencedWritten {
+                number,
+                answer: FencedResponse::Unreachable(why),
+            },
         );
     }
 
-    /// Notifies an agent whether Redis is reachable. Called when the agent starts and when reachability changes.
+    /// Notifies an agent whether Redis is reachable. Called when the agent starts and when
+    /// reachability changes.
     pub(super) fn notify_redis_status(&mut self, node: &NodeId) {
         let reachable = !self.redis.is_down;
         let delay = self.draw("reach", node.as_str(), 20, 900);
@@ -215,7 +296,11 @@ impl World {
         if self.redis.is_down || self.agent(node).is_none() {
             return;
         }
-        let others = self.redis.nodes.iter().filter(|(other, state)| *other != node && **state != NodeState::Offline);
+        let others = self
+            .redis
+            .nodes
+            .iter()
+            .filter(|(other, state)| *other != node && **state != NodeState::Offline);
         let others = others.map(|(other, _)| other.clone()).collect();
         self.deliver(node, Event::Registered(others));
         let node = node.clone();
@@ -224,18 +309,29 @@ impl World {
 
     /// Discards all data, as a Redis restart without persistence does.
     pub(super) fn flush_redis(&mut self) {
-        self.redis = Redis { is_down: self.redis.is_down, ..Redis::default() };
+        self.redis = Redis {
+            is_down: self.redis.is_down,
+            ..Redis::default()
+        };
     }
 
     /// Takes Redis down, or brings it back with its data intact.
     pub(super) fn set_redis_down(&mut self, is_down: bool) {
-        self.transcript.external_event(self.now, if is_down { "Redis is away" } else { "Redis is back" });
+        self.transcript.external_event(
+            self.now,
+            if is_down {
+                "Redis is away"
+            } else {
+                "Redis is back"
+            },
+        );
         self.redis.is_down = is_down;
         if !is_down {
             for node in std::mem::take(&mut self.redis.to_release) {
                 self.redis.admitted.remove(&node);
             }
         }
+
         let nodes: Vec<NodeId> = self.machines.keys().cloned().collect();
         for node in nodes {
             self.notify_redis_status(&node);

@@ -1,25 +1,36 @@
-//! Randomized runs in which the seed chooses the load and the faults. These runs have no golden files and only check
-//! the invariants.
+//! Randomized runs in which the seed chooses the load and the faults. These runs have no golden
+//! files and only check the invariants.
 
 use mtxfleet_wire::Role;
 
 use super::World;
 use super::runs::{crowd, small_fleet};
 
-/// The length of each run in seconds. The first seconds are spent electing an orchestrator and connecting the readers.
+/// The length of each run in seconds. The first seconds are spent electing an orchestrator and
+/// connecting the readers.
 const RUN_SECONDS: u64 = 42;
 
 fn random_scenario(seed: u64) -> World {
     let mut world = small_fleet(seed, &["ing-1"], 6, (2, 6, 3));
-    let draw = |what: &str, least: u64, most: u64| world.random.between("fate", what, 0, least, most);
-    let (first, second, third) = (draw("first", 12, 20), draw("second", 16, 28), draw("third", 18, 34));
-    let (node, other) = (draw("node", 1, 3), draw("other", 1, 3));
-    let (viewers, stay, away) = (draw("viewers", 0, 20) as u32, draw("stay", 10, 40), draw("away", 2, 25));
-    let (event, also) = (draw("event", 0, 4), draw("also", 0, 4));
+    let draw =
+        |what: &str, least: u64, most: u64| world.random.between("fate", what, 0, least, most);
+    let first = draw("first", 12, 20);
+    let second = draw("second", 16, 28);
+    let third = draw("third", 18, 34);
+    let node = draw("node", 1, 3);
+    let other = draw("other", 1, 3);
+    let viewers = draw("viewers", 0, 20) as u32;
+    let stay = draw("stay", 10, 40);
+    let away = draw("away", 2, 25);
+    let event = draw("event", 0, 4);
+    let also = draw("also", 0, 4);
     let from = draw("from", 8, 30);
+
     crowd(&mut world, from, 0..viewers, stay);
-    let (node, other) = (format!("dist-{node}"), format!("dist-{other}"));
+    let node = format!("dist-{node}");
+    let other = format!("dist-{other}");
     world.at(first, move |world| world.drain(&node));
+
     for (at, event) in [(second, event), (third, also)] {
         let other = other.clone();
         world.at(at, move |world| match event {
@@ -34,11 +45,14 @@ fn random_scenario(seed: u64) -> World {
             }
             3 => {
                 world.set_cloud_flaky(Role::Distribution, true);
-                world.after(1_000 * away, |world| world.set_cloud_flaky(Role::Distribution, false));
+                world.after(1_000 * away, |world| {
+                    world.set_cloud_flaky(Role::Distribution, false)
+                });
             }
             _ => world.drain(&other),
         });
     }
+
     world
 }
 

@@ -1,12 +1,14 @@
-//! A model of MediaMTX on one machine, with its paths and sessions. [`super::readers`] models how clients react to a
-//! disconnect.
+//! A model of MediaMTX on one machine, with its paths and sessions. [`super::readers`] models how
+//! clients react to a disconnect.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use mtxfleet_wire::{LegId, Mono, NodeId, Role, StreamName, UnixMillis, WorkerId};
 
 use super::{Millis, WALL_CLOCK_START, World};
-use crate::server::sample::{PathSample, Protocol, ServerProblem, ServerSample, SessionSample, SessionState};
+use crate::server::sample::{
+    PathSample, Protocol, ServerProblem, ServerSample, SessionSample, SessionState,
+};
 
 /// Every camera sends a constant 4 Mbit/s.
 const BYTES_PER_MS: u64 = 500;
@@ -59,8 +61,8 @@ pub(super) enum Cause {
 }
 
 impl Cause {
-    /// Returns the cause of disconnection that a stream's readers see when the stream's source ends with the cause
-    /// `self`.
+    /// Returns the cause of disconnection that a stream's readers see when the stream's source ends
+    /// with the cause `self`.
     const fn downstream(self) -> Self {
         match self {
             Self::Kicked => Self::SourceKicked,
@@ -73,7 +75,8 @@ impl Cause {
 pub(super) struct Path {
     source: Source,
     since: Millis,
-    /// The time at which data stopped arriving, if the path is stalled and MediaMTX has not noticed yet.
+    /// The time at which data stopped arriving, if the path is stalled and MediaMTX has not noticed
+    /// yet.
     stalled_since: Option<Millis>,
     /// The total bytes sent to the path's readers, as of the time in the `counted` field.
     sent: u64,
@@ -94,7 +97,10 @@ pub(super) enum Source {
 
 impl Server {
     pub(super) fn starting(up_at: Millis) -> Self {
-        Self { up_at: Some(up_at), ..Self::default() }
+        Self {
+            up_at: Some(up_at),
+            ..Self::default()
+        }
     }
 
     pub(super) fn stopped() -> Self {
@@ -114,19 +120,28 @@ impl Server {
     }
 
     pub(super) fn delivers(&self, now: Millis, stream: &StreamName) -> bool {
-        self.is_up(now) && self.paths.get(stream).is_some_and(|path| path.stalled_since.is_none())
+        self.is_up(now)
+            && self
+                .paths
+                .get(stream)
+                .is_some_and(|path| path.stalled_since.is_none())
     }
 
     fn readers(&self, stream: &StreamName) -> u64 {
-        self.sessions.values().filter(|session| session.stream == *stream && session.client != Client::Camera).count()
-            as u64
+        self.sessions
+            .values()
+            .filter(|session| session.stream == *stream && session.client != Client::Camera)
+            .count() as u64
     }
 
-    /// Brings the path's count of sent bytes up to date. Call this before the number of readers changes.
+    /// Brings the path's count of sent bytes up to date. Call this before the number of readers
+    /// changes.
     fn count(&mut self, now: Millis, stream: &StreamName) {
         let readers = self.readers(stream);
         if let Some(path) = self.paths.get_mut(stream) {
-            path.sent += readers * BYTES_PER_MS * (path.stalled_since.unwrap_or(now).max(path.counted) - path.counted);
+            path.sent += readers
+                * BYTES_PER_MS
+                * (path.stalled_since.unwrap_or(now).max(path.counted) - path.counted);
             path.counted = now;
         }
     }
@@ -145,22 +160,34 @@ impl Server {
                 available_since: Some(UnixMillis(WALL_CLOCK_START + path.since)),
                 source: path.source.kind().to_owned(),
                 inbound_bytes: (until - path.since) * BYTES_PER_MS,
-                outbound_bytes: path.sent + readers * BYTES_PER_MS * until.saturating_sub(path.counted),
+                outbound_bytes: path.sent
+                    + readers * BYTES_PER_MS * until.saturating_sub(path.counted),
                 readers: readers as u32,
                 ..PathSample::default()
             }
         };
+
         let is_open = |stream: &&StreamName| self.paths.contains_key(*stream);
         let awaited = |stream: &StreamName| PathSample {
             name: stream.to_string(),
             source: Source::Camera.kind().to_owned(),
             ..PathSample::default()
         };
-        let awaited = self.configured.iter().filter(|stream| !is_open(stream)).map(awaited);
+        let awaited = self
+            .configured
+            .iter()
+            .filter(|stream| !is_open(stream))
+            .map(awaited);
         let mut paths: Vec<PathSample> = self.paths.iter().map(path).chain(awaited).collect();
+
         paths.sort_by(|a, b| a.name.cmp(&b.name));
         let sessions = self.sessions.iter().map(|(id, session)| session.sample(id));
-        Ok(ServerSample { at, paths, sessions: sessions.collect(), ..ServerSample::default() })
+        Ok(ServerSample {
+            at,
+            paths,
+            sessions: sessions.collect(),
+            ..ServerSample::default()
+        })
     }
 }
 
@@ -182,9 +209,17 @@ impl Session {
             Client::Worker(worker, leg) => format!("worker={worker}&leg={leg}"),
         };
         SessionSample {
-            protocol: if matches!(self.client, Client::Viewer(_)) { Protocol::WebRtc } else { Protocol::Rtsp },
+            protocol: if matches!(self.client, Client::Viewer(_)) {
+                Protocol::WebRtc
+            } else {
+                Protocol::Rtsp
+            },
             id: id.to_owned(),
-            state: if self.client == Client::Camera { SessionState::Publish } else { SessionState::Read },
+            state: if self.client == Client::Camera {
+                SessionState::Publish
+            } else {
+                SessionState::Read
+            },
             path: self.stream.to_string(),
             query,
             remote: String::new(),
@@ -199,78 +234,152 @@ impl World {
     /// Opens a path with a connected source. Does nothing if the path is already open.
     pub(super) fn open_path(&mut self, node: &NodeId, stream: &StreamName, source: Source) {
         let now = self.now;
-        let Some(machine) = self.machines.get_mut(node) else { return };
+        let Some(machine) = self.machines.get_mut(node) else {
+            return;
+        };
+
         let still_since = machine.server.is_stalled.then_some(now);
-        let path = Path { source, since: now, stalled_since: still_since, sent: 0, counted: now, idle_since: None };
+        let path = Path {
+            source,
+            since: now,
+            stalled_since: still_since,
+            sent: 0,
+            counted: now,
+            idle_since: None,
+        };
         machine.server.paths.entry(stream.clone()).or_insert(path);
     }
 
     /// Adds a session to a path. Returns false if the server is not delivering that stream.
-    pub(super) fn open_session(&mut self, node: &NodeId, id: &str, stream: &StreamName, who: Client) -> bool {
+    pub(super) fn open_session(
+        &mut self,
+        node: &NodeId,
+        id: &str,
+        stream: &StreamName,
+        who: Client,
+    ) -> bool {
         let now = self.now;
-        let Some(machine) = self.machines.get_mut(node).filter(|machine| machine.server.delivers(now, stream)) else {
+        let Some(machine) = self
+            .machines
+            .get_mut(node)
+            .filter(|machine| machine.server.delivers(now, stream))
+        else {
             return false;
         };
+
         machine.server.count(now, stream);
-        machine.server.sessions.insert(id.to_owned(), Session { stream: stream.clone(), client: who });
+        machine.server.sessions.insert(
+            id.to_owned(),
+            Session {
+                stream: stream.clone(),
+                client: who,
+            },
+        );
         if let Some(path) = machine.server.paths.get_mut(stream) {
             path.idle_since = None;
         }
         true
     }
 
-    /// Ends a session. If it was the last reader of an on-demand path, the path is scheduled to close.
+    /// Ends a session. If it was the last reader of an on-demand path, the path is scheduled to
+    /// close.
     pub(super) fn close_session(&mut self, node: &NodeId, id: &str, cause: Cause) {
         let now = self.now;
-        let Some(machine) = self.machines.get_mut(node) else { return };
-        let Some(stream) = machine.server.sessions.get(id).map(|session| session.stream.clone()) else { return };
+        let Some(machine) = self.machines.get_mut(node) else {
+            return;
+        };
+        let Some(stream) = machine
+            .server
+            .sessions
+            .get(id)
+            .map(|session| session.stream.clone())
+        else {
+            return;
+        };
+
         machine.server.count(now, &stream);
-        let Some(session) = machine.server.sessions.remove(id) else { return };
+        let Some(session) = machine.server.sessions.remove(id) else {
+            return;
+        };
+
         let idle = machine.server.readers(&stream) == 0;
         let path = machine.server.paths.get_mut(&stream);
         if let Some(path) = path.filter(|path| idle && matches!(path.source, Source::Owner(_))) {
             path.idle_since = Some(now);
-            let (node, stream) = (node.clone(), stream);
+            let node = node.clone();
+            let stream = stream;
             self.after(CLOSES_AFTER, move |world| {
-                let path = world.machines.get(&node).and_then(|machine| machine.server.paths.get(&stream));
+                let path = world
+                    .machines
+                    .get(&node)
+                    .and_then(|machine| machine.server.paths.get(&stream));
                 if path.is_some_and(|path| path.idle_since == Some(now)) {
                     world.close_path(&node, &stream, Cause::Left);
                 }
             });
         }
+
         self.session_ended(node, id, session, cause);
     }
 
     /// Closes a path whose source has ended, and disconnects all of its readers.
     pub(super) fn close_path(&mut self, node: &NodeId, stream: &StreamName, cause: Cause) {
-        let Some(machine) = self.machines.get_mut(node) else { return };
-        let Some(path) = machine.server.paths.remove(stream) else { return };
-        let of_stream = machine.server.sessions.iter().filter(|(_, session)| session.stream == *stream);
+        let Some(machine) = self.machines.get_mut(node) else {
+            return;
+        };
+        let Some(path) = machine.server.paths.remove(stream) else {
+            return;
+        };
+
+        let of_stream = machine
+            .server
+            .sessions
+            .iter()
+            .filter(|(_, session)| session.stream == *stream);
         let sessions: Vec<String> = of_stream.map(|(id, _)| id.clone()).collect();
         for session in sessions {
             self.close_session(node, &session, cause.downstream());
         }
+
         if let Source::Owner(owner) = path.source {
             self.close_session(&owner, &pull_id(node, stream), Cause::Left);
         }
     }
 
-    /// Starts pulling a stream from its owner, as a distribution node does when a reader requests a stream that is not
-    /// open.
+    /// Starts pulling a stream from its owner, as a distribution node does when a reader requests a
+    /// stream that is not open.
     pub(super) fn pull_from_owner(&mut self, node: &NodeId, stream: &StreamName) {
         let now = self.now;
-        let Some(machine) = self.machines.get_mut(node) else { return };
+        let Some(machine) = self.machines.get_mut(node) else {
+            return;
+        };
         if machine.settings.facts.role != Role::Distribution || !machine.server.is_up(now) {
             return;
         }
-        let Some(agent) = &mut machine.agent else { return };
-        let Some(owner) = agent.owners.get(stream).cloned() else { return };
+        let Some(agent) = &mut machine.agent else {
+            return;
+        };
+        let Some(owner) = agent.owners.get(stream).cloned() else {
+            return;
+        };
+
         agent.sent_to_owner = true;
-        let (node, stream) = (node.clone(), stream.clone());
+        let node = node.clone();
+        let stream = stream.clone();
         let took = self.draw("pull", &format!("{node}/{stream}"), 100, 400);
         self.after(took, move |world| {
-            let is_open = world.machines.get(&node).is_some_and(|machine| machine.server.paths.contains_key(&stream));
-            if !is_open && world.open_session(&owner, &pull_id(&node, &stream), &stream, Client::Pull(node.clone())) {
+            let is_open = world
+                .machines
+                .get(&node)
+                .is_some_and(|machine| machine.server.paths.contains_key(&stream));
+            if !is_open
+                && world.open_session(
+                    &owner,
+                    &pull_id(&node, &stream),
+                    &stream,
+                    Client::Pull(node.clone()),
+                )
+            {
                 world.open_path(&node, &stream, Source::Owner(owner));
             }
         });

@@ -1,12 +1,13 @@
-//! Builds the transcript of a run. Each effect of each node becomes one line, unless the effect repeats earlier
-//! information.
+//! Builds the transcript of a run. Each effect of each node becomes one line, unless the effect
+//! repeats earlier information.
 //!
 //! ```text
 //!   12.400 dist-2  Announce drain.phase worker migration
 //!   13.000 ======  Redis is away                              an external event
 //! ```
-//! The transcript omits request numbers, drain IDs (a node and a time) and event IDs. Repeated effects
-//! ([`Entry::OnChange`], [`Entry::CountOnly`]) are counted, and the counts are listed at the end.
+//! The transcript omits request numbers, drain IDs (a node and a time) and event IDs. Repeated
+//! effects ([`Entry::OnChange`], [`Entry::CountOnly`]) are counted, and the counts are listed at
+//! the end.
 
 mod events;
 mod words;
@@ -40,28 +41,37 @@ impl Transcript {
         if matches!(effect, Effect::Announce(event) if event.what.name().starts_with("problem.")) {
             return;
         }
+
         let (name, words) = words(effect);
         let line = match words {
             Entry::Line(line) => line,
-            Entry::OnChange { key: of, line } => match self.last.insert((node.clone(), name), of.clone()) {
-                Some(last) if last == of => return self.leave_out(node, name),
-                _ => line,
-            },
+            Entry::OnChange { key: of, line } => {
+                match self.last.insert((node.clone(), name), of.clone()) {
+                    Some(last) if last == of => return self.leave_out(node, name),
+                    _ => line,
+                }
+            }
             Entry::Streams(now) => match self.changed_streams(node, now) {
                 changed if changed.is_empty() => return self.leave_out(node, name),
                 changed => changed,
             },
             Entry::CountOnly => return self.leave_out(node, name),
         };
+
         self.line(now, node.as_str(), format_args!("{name} {line}"));
     }
 
     /// Returns the whole transcript, followed by the counts of omitted effects.
     pub(super) fn finish(mut self) -> String {
-        self.text.push_str("\nleft out, since it said nothing new\n");
+        self.text
+            .push_str("\nleft out, since it said nothing new\n");
         for (node, counts) in &self.left_out {
-            let counts: Vec<String> = counts.iter().map(|(name, count)| format!("{name} {count}")).collect();
-            writeln!(self.text, "{node}: {}", counts.join(", ")).expect("writing to a String cannot fail");
+            let counts: Vec<String> = counts
+                .iter()
+                .map(|(name, count)| format!("{name} {count}"))
+                .collect();
+            writeln!(self.text, "{node}: {}", counts.join(", "))
+                .expect("writing to a String cannot fail");
         }
         self.text
     }
@@ -78,17 +88,32 @@ impl Transcript {
     }
 
     fn leave_out(&mut self, node: &NodeId, name: &'static str) {
-        *self.left_out.entry(node.clone()).or_default().entry(name).or_default() += 1;
+        *self
+            .left_out
+            .entry(node.clone())
+            .or_default()
+            .entry(name)
+            .or_default() += 1;
     }
 
     /// Describes the streams that have changed or disappeared since the node's previous report.
     fn changed_streams(&mut self, node: &NodeId, now: Streams) -> String {
-        let before = self.streams.insert(node.clone(), now.clone()).unwrap_or_default();
+        let before = self
+            .streams
+            .insert(node.clone(), now.clone())
+            .unwrap_or_default();
         let has_changed = |(stream, (words, _)): &(&StreamName, &(String, String))| {
             before.get(*stream).is_none_or(|(last, _)| last != words)
         };
-        let changed = now.iter().filter(has_changed).map(|(stream, (words, more))| format!("{stream}: {words}{more}"));
-        let gone = before.keys().filter(|stream| !now.contains_key(*stream)).map(|stream| format!("{stream}: gone"));
+        let changed = now
+            .iter()
+            .filter(has_changed)
+            .map(|(stream, (words, more))| format!("{stream}: {words}{more}"));
+        let gone = before
+            .keys()
+            .filter(|stream| !now.contains_key(*stream))
+            .map(|stream| format!("{stream}: gone"));
+
         changed.chain(gone).collect::<Vec<_>>().join("; ")
     }
 }

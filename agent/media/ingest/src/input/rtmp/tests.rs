@@ -22,7 +22,11 @@ struct Publisher {
 impl Publisher {
     fn with(input: RtmpInput, time: u32) -> Self {
         let buffers = Buffers::new(BytesMut::new(), Default::default(), Mono::default());
-        Self { input: Input::Rtmp(input), buffers, time }
+        Self {
+            input: Input::Rtmp(input),
+            buffers,
+            time,
+        }
     }
 
     fn new() -> Self {
@@ -38,14 +42,27 @@ impl Publisher {
     }
 
     fn send(&mut self, kind: u8, body: &[u8]) {
-        let (message, now) = (Message { kind, timestamp: self.time, stream: 1, body: body.to_vec() }, self.now());
+        let message = Message {
+            kind,
+            timestamp: self.time,
+            stream: 1,
+            body: body.to_vec(),
+        };
+        let now = self.now();
         self.buffers.read.extend_from_slice(&message.encode());
         assert!(!self.input.process(&mut self.buffers, now));
     }
 
     fn send_video_until(&mut self, end: u32, keyframe_interval: u32) {
         while self.time < end {
-            self.send(9, if self.time.is_multiple_of(keyframe_interval) { KEYFRAME } else { FRAME });
+            self.send(
+                9,
+                if self.time.is_multiple_of(keyframe_interval) {
+                    KEYFRAME
+                } else {
+                    FRAME
+                },
+            );
             self.time += 100;
         }
     }
@@ -54,7 +71,9 @@ impl Publisher {
     fn replay(&self) -> Vec<(u32, Vec<u8>)> {
         let StartPoint { at, first } = self.input.start(&self.buffers.ring, self.now(), self.now());
         let bytes = [&first[..], &self.buffers.ring.copy(at)].concat();
-        Message::decode_all(&bytes).map(|message| (message.timestamp, message.body)).collect()
+        Message::decode_all(&bytes)
+            .map(|message| (message.timestamp, message.body))
+            .collect()
     }
 }
 
@@ -67,7 +86,10 @@ fn new_node_gets_the_headers_and_over_two_seconds_from_a_keyframe() {
     let mut publisher = Publisher::new();
     publisher.send_video_until(30_100, 2000);
     let replay = publisher.replay();
-    assert_eq!(replay[..4], at(26_000, &[METADATA, VIDEO_HEADER, AUDIO_HEADER, KEYFRAME]));
+    assert_eq!(
+        replay[..4],
+        at(26_000, &[METADATA, VIDEO_HEADER, AUDIO_HEADER, KEYFRAME])
+    );
     assert_eq!(
         Vec::from_iter(replay[4..].iter().map(|(time, _)| *time)),
         Vec::from_iter((26_100..30_100).step_by(100))
@@ -78,7 +100,10 @@ fn new_node_gets_the_headers_and_over_two_seconds_from_a_keyframe() {
 fn keyframe_is_repeated_if_the_last_one_is_too_old() {
     let mut publisher = Publisher::new();
     publisher.send_video_until(30_000, 60_000);
-    let expected = [at(27_600, &[METADATA, VIDEO_HEADER, AUDIO_HEADER, KEYFRAME]), at(27_700, &[FRAME])];
+    let expected = [
+        at(27_600, &[METADATA, VIDEO_HEADER, AUDIO_HEADER, KEYFRAME]),
+        at(27_700, &[FRAME]),
+    ];
     assert_eq!(publisher.replay()[..5], expected.concat());
 }
 
@@ -87,7 +112,10 @@ fn muted_audio_track_is_announced_by_its_last_frame() {
     let mut publisher = Publisher::new();
     publisher.send(8, AUDIO_FRAME);
     publisher.send_video_until(20_000, 1000);
-    assert_eq!(publisher.replay()[3..5], at(17_000, &[AUDIO_FRAME, KEYFRAME]));
+    assert_eq!(
+        publisher.replay()[3..5],
+        at(17_000, &[AUDIO_FRAME, KEYFRAME])
+    );
     publisher.send(8, AUDIO_FRAME);
     assert_eq!(publisher.replay()[3..4], at(17_000, &[KEYFRAME]));
 }
@@ -95,14 +123,25 @@ fn muted_audio_track_is_announced_by_its_last_frame() {
 #[test]
 fn new_node_gets_each_enhanced_header_once() {
     let headers = |publisher: &Publisher| {
-        Vec::from_iter(publisher.replay().into_iter().filter(|(_, body)| body.starts_with(b"\x90")))
+        Vec::from_iter(
+            publisher
+                .replay()
+                .into_iter()
+                .filter(|(_, body)| body.starts_with(b"\x90")),
+        )
     };
     let mut publisher = Publisher::new();
     publisher.send_video_until(1000, 1000);
-    assert_eq!(headers(&publisher), at(0, &[VIDEO_HEADER]), "the ring still has the original");
+    assert_eq!(
+        headers(&publisher),
+        at(0, &[VIDEO_HEADER]),
+        "the ring still has the original"
+    );
+
     publisher.send_video_until(9000, 1000);
     publisher.send(9, VIDEO_HEADER);
     assert_eq!(headers(&publisher), at(6000, &[VIDEO_HEADER]));
+
     publisher.send(9, b"\x90av01 changed");
     publisher.send_video_until(9500, 1000);
     assert_eq!(headers(&publisher), at(9000, &[b"\x90av01 changed"]));
@@ -113,10 +152,19 @@ fn next_process_builds_the_same_replay() {
     let mut old = Publisher::new();
     old.send(8, AUDIO_FRAME);
     old.send_video_until(30_000, 2000);
-    let Input::Rtmp(input) = &old.input else { unreachable!() };
-    let kept = input.kept_messages(old.buffers.ring.begin()).cloned().collect();
+    let Input::Rtmp(input) = &old.input else {
+        unreachable!()
+    };
+
+    let kept = input
+        .kept_messages(old.buffers.ring.begin())
+        .cloned()
+        .collect();
     let mut new = Publisher::with(RtmpInput::new(input.chunks.clone(), kept), old.time);
-    old.buffers.ring.chunks().for_each(|(arrived, chunk)| new.input.restore(&mut new.buffers, arrived, chunk));
+    old.buffers
+        .ring
+        .chunks()
+        .for_each(|(arrived, chunk)| new.input.restore(&mut new.buffers, arrived, chunk));
     assert_eq!(new.replay(), old.replay());
 }
 
@@ -125,8 +173,16 @@ fn control_messages_are_answered_and_not_forwarded() {
     let mut publisher = Publisher::with(RtmpInput::default(), 0);
     publisher.send(4, &[0, 6, 1, 2, 3, 4]);
     publisher.send(5, &100_u32.to_be_bytes());
-    let answers =
-        Vec::from_iter(Message::decode_all(&publisher.buffers.answers).map(|answer| (answer.kind, answer.body)));
-    assert_eq!(answers, [(4, vec![0, 7, 1, 2, 3, 4]), (3, (3073_u32 + 18 + 16).to_be_bytes().to_vec())]);
+    let answers = Vec::from_iter(
+        Message::decode_all(&publisher.buffers.answers).map(|answer| (answer.kind, answer.body)),
+    );
+    assert_eq!(
+        answers,
+        [
+            (4, vec![0, 7, 1, 2, 3, 4]),
+            (3, (3073_u32 + 18 + 16).to_be_bytes().to_vec())
+        ]
+    );
+
     assert_eq!(publisher.buffers.ring.end(), 0);
 }

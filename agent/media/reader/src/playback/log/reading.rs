@@ -7,8 +7,8 @@ use crate::playback::piece::Cursor;
 use crate::resume::Entry;
 use crate::resume::alignment::FrameSignature;
 
-/// If a response contains less video than this, the reader has probably caught up with the recorder and is reading
-/// frames as they are written.
+/// If a response contains less video than this, the reader has probably caught up with the recorder
+/// and is reading frames as they are written.
 const SHORT: Duration = Duration::from_secs(3);
 
 #[derive(Debug)]
@@ -16,7 +16,8 @@ pub(super) struct Reading {
     pub cursor: Cursor,
     pub entry: Entry,
     pub entry_reported: bool,
-    /// The last frame read: its timestamp on the recording's timeline, and its capture time by the node's clock.
+    /// The last frame read: its timestamp on the recording's timeline, and its capture time by the
+    /// node's clock.
     pub last: Option<(i64, Duration)>,
     /// True if the recording has no more data or no agent can serve it.
     pub has_ended: bool,
@@ -24,36 +25,56 @@ pub(super) struct Reading {
     pub hangs: bool,
     /// True if a frame has arrived since the last request started.
     has_frames: bool,
-    /// `got_to` is the capture time of the last frame in the previous response. `short` counts consecutive responses
-    /// that added less than `SHORT` of video.
+    /// `got_to` is the capture time of the last frame in the previous response. `short` counts
+    /// consecutive responses that added less than `SHORT` of video.
     got_to: Duration,
     short: u32,
-    /// The number of consecutive failures to serve the recording. A response that the recording no longer exists counts
-    /// twice.
+    /// The number of consecutive failures to serve the recording. A response that the recording no
+    /// longer exists counts twice.
     broken: usize,
 }
 
 impl Reading {
     pub fn new(cursor: Cursor, entry: Entry, last: Option<(i64, Duration)>) -> Self {
-        let (entry_reported, has_ended, hangs, has_frames, got_to, short, broken) = Default::default();
-        Self { cursor, entry, entry_reported, last, has_ended, hangs, has_frames, got_to, short, broken }
+        let (entry_reported, has_ended, hangs, has_frames, got_to, short, broken) =
+            Default::default();
+        Self {
+            cursor,
+            entry,
+            entry_reported,
+            last,
+            has_ended,
+            hangs,
+            has_frames,
+            got_to,
+            short,
+            broken,
+        }
     }
 
     pub fn passed(&mut self, mark: FrameSignature, wall: Duration) {
-        (self.has_frames, self.last) = (true, Some((mark.time, wall)));
+        self.has_frames = true;
+        self.last = Some((mark.time, wall));
     }
 
     /// Records a complete or partial response, and returns whether it contained frames.
     pub fn answered(&mut self, cursor: Cursor, is_whole: bool) -> bool {
         let is_same = self.cursor.piece.segment == cursor.piece.segment;
-        (self.cursor, self.hangs) = (cursor, false);
+        self.cursor = cursor;
+        self.hangs = false;
         let has_frames = std::mem::take(&mut self.has_frames);
         let got_to = self.last.map_or(Duration::ZERO, |(_, wall)| wall);
         let is_short = got_to.saturating_sub(std::mem::replace(&mut self.got_to, got_to)) < SHORT;
-        self.short = if is_short && is_same && is_whole { self.short + 1 } else { 0 };
+        self.short = if is_short && is_same && is_whole {
+            self.short + 1
+        } else {
+            0
+        };
         if is_whole || has_frames {
-            (self.has_ended, self.broken) = (!has_frames, 0);
+            self.has_ended = !has_frames;
+            self.broken = 0;
         }
+
         has_frames
     }
 

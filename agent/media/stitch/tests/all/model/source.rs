@@ -17,8 +17,8 @@ pub enum Kind {
     Audio,
     /// Audio without marker bits, like G.711 and Opus.
     UnmarkedAudio,
-    /// Access units that span several packets, with nothing that identifies the first packet. MJPEG and metadata tracks
-    /// look like this to the stitch.
+    /// Access units that span several packets, with nothing that identifies the first packet. MJPEG
+    /// and metadata tracks look like this to the stitch.
     Opaque,
 }
 
@@ -36,7 +36,10 @@ impl Kind {
     }
 
     pub fn track(self) -> TrackConfig {
-        TrackConfig { codec: self.codec(), clock_rate: self.clock_rate() }
+        TrackConfig {
+            codec: self.codec(),
+            clock_rate: self.clock_rate(),
+        }
     }
 
     fn clock_rate(self) -> u32 {
@@ -58,10 +61,11 @@ pub struct SourceConfig {
     pub first_timestamp: u32,
     /// Decode order differs from display order: timestamps run backwards.
     pub b_frames: bool,
-    /// The percentage of frames that are followed by up to eight identical copies, as in a still scene.
+    /// The percentage of frames that are followed by up to eight identical copies, as in a still
+    /// scene.
     pub stills_percent: u64,
-    /// If true, a keyframe's access unit delimiter and parameter sets share one STAP-A. Otherwise each parameter set
-    /// has its own packet.
+    /// If true, a keyframe's access unit delimiter and parameter sets share one STAP-A. Otherwise
+    /// each parameter set has its own packet.
     pub aggregate: bool,
     /// Largest NAL unit, in bytes.
     pub max_nal: usize,
@@ -102,7 +106,10 @@ impl Source {
             .tracks
             .iter()
             .enumerate()
-            .map(|(index, kind)| SourceTrack { kind: *kind, units: units(&config, *kind, index as u64) })
+            .map(|(index, kind)| SourceTrack {
+                kind: *kind,
+                units: units(&config, *kind, index as u64),
+            })
             .collect();
         Self { config, tracks }
     }
@@ -113,8 +120,11 @@ impl Source {
 }
 
 fn units(config: &SourceConfig, kind: Kind, track: u64) -> Vec<SourceUnit> {
-    // The cases in `holes.rs` depend on the exact bytes that their seeds generate, so this formula must not change.
-    let seed = (config.seed ^ (track << 56)).wrapping_mul(2).wrapping_add(0x9e37_79b9_7f4a_7c15);
+    // The cases in `holes.rs` depend on the exact bytes that their seeds generate, so this formula
+    // must not change.
+    let seed = (config.seed ^ (track << 56))
+        .wrapping_mul(2)
+        .wrapping_add(0x9e37_79b9_7f4a_7c15);
     let mut random = Random::new(seed);
     let count = (config.length.as_millis() / kind.interval().as_millis()) as u64;
     let ticks = i64::from(kind.clock_rate()) * kind.interval().as_millis() as i64 / 1000;
@@ -122,6 +132,7 @@ fn units(config: &SourceConfig, kind: Kind, track: u64) -> Vec<SourceUnit> {
     let mut repeats = 0;
     let mut nals = Vec::new();
     let mut units = Vec::new();
+
     for index in 0..count {
         let video = kind.codec() != Codec::Other;
         let key = video && index % 25 == 0;
@@ -133,6 +144,7 @@ fn units(config: &SourceConfig, kind: Kind, track: u64) -> Vec<SourceUnit> {
                 repeats = 1 + random.below(8);
             }
         }
+
         // Each P-frame is sent before the two B-frames that are displayed before it.
         let display = match (config.b_frames && video, index % 3) {
             (false, _) => index,
@@ -143,8 +155,15 @@ fn units(config: &SourceConfig, kind: Kind, track: u64) -> Vec<SourceUnit> {
         let packets = packetise(kind, &nals, seq, time, CAMERA_MTU);
         let first_seq = seq;
         seq += packets.len() as i64;
-        units.push(SourceUnit { time, sent: kind.interval() * index as u32, nals: nals.clone(), packets, first_seq });
+        units.push(SourceUnit {
+            time,
+            sent: kind.interval() * index as u32,
+            nals: nals.clone(),
+            packets,
+            first_seq,
+        });
     }
+
     units
 }
 
@@ -168,7 +187,11 @@ fn frame_nals(config: &SourceConfig, kind: Kind, key: bool, random: &mut Random)
         }
         Kind::H265 => {
             if key {
-                nals.extend([vec![32 << 1, 1, 9], vec![33 << 1, 1, 8, 7], vec![34 << 1, 1, 6]]);
+                nals.extend([
+                    vec![32 << 1, 1, 9],
+                    vec![33 << 1, 1, 8, 7],
+                    vec![34 << 1, 1, 6],
+                ]);
             }
             nals.push(slice(&[if key { 19 << 1 } else { 1 << 1 }, 1], true));
         }
@@ -181,17 +204,24 @@ fn frame_nals(config: &SourceConfig, kind: Kind, key: bool, random: &mut Random)
             nals.push(bytes(random, length));
         }
     }
+
     if !config.aggregate && key && kind.codec() != Codec::Other {
-        // Remove the access unit delimiter. Without it, an access unit that has lost its first packet still looks
-        // complete.
+        // Remove the access unit delimiter. Without it, an access unit that has lost its first
+        // packet still looks complete.
         nals.remove(0);
     }
     nals
 }
 
-/// Packetizes NAL units according to RFC 6184 and RFC 7798. Consecutive parameter sets are aggregated, and large NAL
-/// units are fragmented.
-pub fn packetise(kind: Kind, nals: &[Vec<u8>], first_seq: i64, time: i64, mtu: usize) -> Vec<RtpPacket> {
+/// Packetizes NAL units according to RFC 6184 and RFC 7798. Consecutive parameter sets are
+/// aggregated, and large NAL units are fragmented.
+pub fn packetise(
+    kind: Kind,
+    nals: &[Vec<u8>],
+    first_seq: i64,
+    time: i64,
+    mtu: usize,
+) -> Vec<RtpPacket> {
     let codec = kind.codec();
     let header = if codec == Codec::H264 { 1 } else { 2 };
     let is_small = |nal: &Vec<u8>| nal.len() < 10;
@@ -199,15 +229,25 @@ pub fn packetise(kind: Kind, nals: &[Vec<u8>], first_seq: i64, time: i64, mtu: u
     let small = nals.iter().take_while(|nal| is_small(nal)).count();
     let first_type = if codec == Codec::H264 { 9 } else { 32 << 1 };
     let delimited = nals.first().is_some_and(|nal| nal[0] == first_type);
-    let aggregated = if codec != Codec::Other && small > 1 && delimited && mtu < 1000 { small } else { 0 };
+    let aggregated = if codec != Codec::Other && small > 1 && delimited && mtu < 1000 {
+        small
+    } else {
+        0
+    };
+
     if aggregated > 0 {
-        let mut payload = if codec == Codec::H264 { vec![24] } else { vec![48 << 1, 1] };
+        let mut payload = if codec == Codec::H264 {
+            vec![24]
+        } else {
+            vec![48 << 1, 1]
+        };
         for nal in &nals[..aggregated] {
             payload.extend((nal.len() as u16).to_be_bytes());
             payload.extend(nal);
         }
         payloads.push(payload);
     }
+
     for nal in &nals[aggregated..] {
         if kind == Kind::Opaque {
             payloads.extend(nal.chunks(mtu).map(<[u8]>::to_vec));
@@ -217,17 +257,24 @@ pub fn packetise(kind: Kind, nals: &[Vec<u8>], first_seq: i64, time: i64, mtu: u
             payloads.push(nal.clone());
             continue;
         }
+
         let pieces: Vec<&[u8]> = nal[header..].chunks(mtu - 3).collect();
         for (index, piece) in pieces.iter().enumerate() {
-            let flags = if index == 0 { 0x80 } else { 0 } | if index + 1 == pieces.len() { 0x40 } else { 0 };
+            let flags = if index == 0 { 0x80 } else { 0 }
+                | if index + 1 == pieces.len() { 0x40 } else { 0 };
             let mut payload = match codec {
                 Codec::H264 => vec![(nal[0] & 0xe0) | 28, flags | (nal[0] & 0x1f)],
-                _ => vec![(nal[0] & 0x81) | (49 << 1), nal[1], flags | ((nal[0] >> 1) & 0x3f)],
+                _ => vec![
+                    (nal[0] & 0x81) | (49 << 1),
+                    nal[1],
+                    flags | ((nal[0] >> 1) & 0x3f),
+                ],
             };
             payload.extend(*piece);
             payloads.push(payload);
         }
     }
+
     let count = payloads.len();
     payloads
         .into_iter()

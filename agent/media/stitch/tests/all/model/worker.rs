@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
-use mtxfleet_stitch::{AccessUnit, Counters, Discontinuity, LegKey, Output, RtpPacket, Stitch, StitchConfig, TrackId};
+use mtxfleet_stitch::{
+    AccessUnit, Counters, Discontinuity, LegKey, Output, RtpPacket, Stitch, StitchConfig, TrackId,
+};
 
 use super::source::{CAMERA_MTU, Source, packetise};
 
@@ -28,7 +30,8 @@ pub struct Leg {
     pub dies: Option<Duration>,
 }
 
-/// A loss of `count` consecutive packets on one track of one leg. It starts at packet `packet` of access unit `unit`.
+/// A loss of `count` consecutive packets on one track of one leg. It starts at packet `packet` of
+/// access unit `unit`.
 #[derive(Clone, Copy, Debug)]
 pub struct Loss {
     pub leg: usize,
@@ -42,7 +45,8 @@ pub struct Loss {
 pub struct Run {
     pub outputs: Vec<(Duration, Output)>,
     pub counters: Counters,
-    /// The number of packets that were pushed into the stitch, indexed by leg, track and access unit.
+    /// The number of packets that were pushed into the stitch, indexed by leg, track and access
+    /// unit.
     pub pushed: Vec<Vec<BTreeMap<usize, usize>>>,
     /// The total number of packets in each access unit, indexed by leg and track.
     pub packets: Vec<Vec<Vec<usize>>>,
@@ -54,10 +58,12 @@ pub struct Run {
 
 impl Run {
     pub fn units(&self, track: usize) -> impl Iterator<Item = (Duration, &AccessUnit)> {
-        self.outputs.iter().filter_map(move |(at, output)| match output {
-            Output::Unit(unit) if unit.track == TrackId(track) => Some((*at, unit)),
-            _ => None,
-        })
+        self.outputs
+            .iter()
+            .filter_map(move |(at, output)| match output {
+                Output::Unit(unit) if unit.track == TrackId(track) => Some((*at, unit)),
+                _ => None,
+            })
     }
 
     pub fn discontinuities(&self) -> impl Iterator<Item = &Discontinuity> {
@@ -80,14 +86,21 @@ struct Delivery {
     packet: RtpPacket,
 }
 
-/// Simulates a worker that reads all of `source` over `legs`. Once the stitch reports that a newer leg can take over,
-/// the worker waits for `close_after` and closes the older leg.
-pub fn run(source: &Source, legs: &[Leg], losses: &[Loss], config: StitchConfig, close_after: Duration) -> Run {
+/// Simulates a worker that reads all of `source` over `legs`. Once the stitch reports that a newer
+/// leg can take over, the worker waits for `close_after` and closes the older leg.
+pub fn run(
+    source: &Source,
+    legs: &[Leg],
+    losses: &[Loss],
+    config: StitchConfig,
+    close_after: Duration,
+) -> Run {
     let mut packets = Vec::new();
     let mut deliveries = Vec::new();
     for (index, leg) in legs.iter().enumerate() {
         packets.push(deliver(source, index, leg, losses, &mut deliveries));
     }
+
     deliveries.sort_by_key(|delivery| delivery.at); // stable: order within a leg is kept
     let mut worker = Worker {
         stitch: Stitch::new(source.track_configs(), config),
@@ -103,22 +116,30 @@ pub fn run(source: &Source, legs: &[Leg], losses: &[Loss], config: StitchConfig,
             closed: vec![None; legs.len()],
         },
     };
+
     let mut tick = Duration::ZERO;
     for delivery in deliveries {
         while tick <= delivery.at {
             worker.housekeeping(tick, legs, close_after);
             tick += TICK;
         }
+
         worker.open_due(delivery.at, legs);
         worker.close_due(delivery.at, legs, close_after);
         if worker.run.closed[delivery.leg].is_some() || delivery.leg >= worker.opened {
             continue;
         }
-        *worker.run.pushed[delivery.leg][delivery.track].entry(delivery.unit).or_default() += 1;
+
+        *worker.run.pushed[delivery.leg][delivery.track]
+            .entry(delivery.unit)
+            .or_default() += 1;
         let key = worker.run.keys[delivery.leg];
-        worker.stitch.push(delivery.at, key, TrackId(delivery.track), delivery.packet);
+        worker
+            .stitch
+            .push(delivery.at, key, TrackId(delivery.track), delivery.packet);
         worker.collect(delivery.at);
     }
+
     for _ in 0..120 {
         worker.housekeeping(tick, legs, close_after);
         tick += TICK;
@@ -151,7 +172,11 @@ impl Worker {
 
     fn close_due(&mut self, now: Duration, legs: &[Leg], close_after: Duration) {
         for (index, leg) in legs.iter().enumerate().take(self.opened) {
-            let replaced = self.run.covered.iter().any(|(leg, (at, _))| *leg > index && *at + close_after <= now);
+            let replaced = self
+                .run
+                .covered
+                .iter()
+                .any(|(leg, (at, _))| *leg > index && *at + close_after <= now);
             let died = leg.dies.is_some_and(|at| at <= now);
             if self.run.closed[index].is_none() && (replaced || died) {
                 self.run.closed[index] = Some(now);
@@ -164,7 +189,12 @@ impl Worker {
     fn collect(&mut self, now: Duration) {
         while let Some(output) = self.stitch.poll() {
             if let Output::Covered { leg, lossless } = &output {
-                let index = self.run.keys.iter().position(|key| key == leg).expect("the key belongs to an opened leg");
+                let index = self
+                    .run
+                    .keys
+                    .iter()
+                    .position(|key| key == leg)
+                    .expect("the key belongs to an opened leg");
                 self.run.covered.insert(index, (now, *lossless));
             }
             self.run.outputs.push((now, output));
@@ -172,8 +202,8 @@ impl Worker {
     }
 }
 
-/// Schedules the delivery of every packet that a leg carries after it opens. Returns the packet count of each access
-/// unit on each track.
+/// Schedules the delivery of every packet that a leg carries after it opens. Returns the packet
+/// count of each access unit on each track.
 fn deliver(
     source: &Source,
     index: usize,
@@ -189,9 +219,13 @@ fn deliver(
             .flat_map(|loss| following(source, loss))
             .collect();
         let (add_seq, add_time) = match leg.spaces {
-            Numbering::Other { sequence, timestamp } => (sequence, timestamp),
+            Numbering::Other {
+                sequence,
+                timestamp,
+            } => (sequence, timestamp),
             _ => (0, 0),
         };
+
         let mut split_seq = i64::from(source.config.first_sequence);
         let mut track_counts = Vec::new();
         for (unit_index, unit) in track.units.iter().enumerate() {
@@ -205,37 +239,50 @@ fn deliver(
                 _ => &unit.packets,
             };
             track_counts.push(packets.len());
+
             for (position, packet) in packets.iter().enumerate() {
                 let at = unit.sent + leg.delay + SPREAD * position as u32 / packets.len() as u32;
                 if at < leg.opened || lost.contains(&(unit_index, position)) {
                     continue;
                 }
+
                 let packet = RtpPacket {
                     sequence: packet.sequence.wrapping_add(add_seq),
                     timestamp: packet.timestamp.wrapping_add(add_time),
                     ..packet.clone()
                 };
-                deliveries.push(Delivery { at, leg: index, track: track_index, unit: unit_index, packet });
+                deliveries.push(Delivery {
+                    at,
+                    leg: index,
+                    track: track_index,
+                    unit: unit_index,
+                    packet,
+                });
             }
         }
+
         counts.push(track_counts);
     }
+
     counts
 }
 
-/// Lists the packets that `loss` affects, as pairs of access unit index and packet index. The indexes refer to the
-/// packets as the camera sent them.
+/// Lists the packets that `loss` affects, as pairs of access unit index and packet index. The
+/// indexes refer to the packets as the camera sent them.
 fn following(source: &Source, loss: &Loss) -> Vec<(usize, usize)> {
     let units = &source.tracks[loss.track].units;
     let mut lost = Vec::new();
-    let (mut unit, mut packet) = (loss.unit, loss.packet);
+    let mut unit = loss.unit;
+    let mut packet = loss.packet;
     while lost.len() < loss.count && unit < units.len() {
         if packet >= units[unit].packets.len() {
-            (unit, packet) = (unit + 1, 0);
+            unit = unit + 1;
+            packet = 0;
             continue;
         }
         lost.push((unit, packet));
         packet += 1;
     }
+
     lost
 }

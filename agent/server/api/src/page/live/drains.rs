@@ -1,5 +1,6 @@
-//! Remembers recently finished drains for the status page. Every agent sees in gossip that a drain has ended, and then
-//! asks the drained node for the drain's record. If that request fails, the page lists the drain without details.
+//! Remembers recently finished drains for the status page. Every agent sees in gossip that a drain
+//! has ended, and then asks the drained node for the drain's record. If that request fails, the
+//! page lists the drain without details.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -7,7 +8,8 @@ use std::time::Duration;
 
 use mtxfleet_node::drain::summary;
 use mtxfleet_wire::{
-    BalancerRecord, DrainOutcome, DrainRecord, DrainView, Liveness, MemberView, NodeId, NodeState, UnixMillis,
+    BalancerRecord, DrainOutcome, DrainRecord, DrainView, Liveness, MemberView, NodeId, NodeState,
+    UnixMillis,
 };
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -55,41 +57,54 @@ impl FinishedDrain {
 pub struct FinishedDrains(Arc<Mutex<Vec<FinishedDrain>>>);
 
 impl FinishedDrains {
-    /// Watches the snapshots and records each drain that ends, whether or not a status page is open. Runs until the
-    /// event loop ends.
+    /// Watches the snapshots and records each drain that ends, whether or not a status page is
+    /// open. Runs until the event loop ends.
     pub async fn record(
         self,
         mut snapshots: watch::Receiver<Arc<Snapshot>>,
         workers: WorkerRecords,
         http: reqwest::Client,
     ) {
-        let (mut states, mut requests) = (BTreeMap::new(), JoinSet::new());
+        let mut states = BTreeMap::new();
+        let mut requests = JoinSet::new();
         while snapshots.changed().await.is_ok() {
             let now = Arc::clone(&snapshots.borrow_and_update());
             while requests.try_join_next().is_some() {}
             for (member, drain) in detect(&mut states, &now) {
                 self.add([drain.clone()]);
                 let own = now.drain.clone().filter(|_| member.node == now.node.node);
-                let request = member.facts.as_ref().map(|facts| http.get(format!("{}/v1/drain", facts.agent_url())));
-                let (drains, workers) = (self.clone(), workers.clone());
+                let request = member
+                    .facts
+                    .as_ref()
+                    .map(|facts| http.get(format!("{}/v1/drain", facts.agent_url())));
+                let drains = self.clone();
+                let workers = workers.clone();
                 requests.spawn(async move {
                     let record = match own {
                         Some(view) => view.record?,
                         None => fetch_record(request?).await?,
                     };
                     let found = workers.read().await.unwrap_or_default();
-                    drains.lock().iter_mut().find(|known| **known == drain)?.describe(&record, &found.balancers);
+                    drains
+                        .lock()
+                        .iter_mut()
+                        .find(|known| **known == drain)?
+                        .describe(&record, &found.balancers);
                     Some(())
                 });
             }
         }
     }
 
-    /// Imports finished drains from another agent. Only drains that ended before the oldest drain known to this agent
-    /// are added.
+    /// Imports finished drains from another agent. Only drains that ended before the oldest drain
+    /// known to this agent are added.
     pub(super) fn import(&self, others: Vec<FinishedDrain>) {
         let first = self.lock().last().map(|drain| drain.at);
-        self.add(others.into_iter().filter(|drain| first.is_none_or(|first| first.since(drain.at) > REQUEST_TIMEOUT)));
+        self.add(
+            others
+                .into_iter()
+                .filter(|drain| first.is_none_or(|first| first.since(drain.at) > REQUEST_TIMEOUT)),
+        );
     }
 
     fn add(&self, drains: impl IntoIterator<Item = FinishedDrain>) {
@@ -105,16 +120,27 @@ impl FinishedDrains {
 }
 
 async fn fetch_record(request: reqwest::RequestBuilder) -> Option<DrainRecord> {
-    let body = fetch(request.timeout(REQUEST_TIMEOUT), MAX_RESPONSE_BYTES).await.ok()?;
+    let body = fetch(request.timeout(REQUEST_TIMEOUT), MAX_RESPONSE_BYTES)
+        .await
+        .ok()?;
     serde_json::from_slice::<DrainView>(&body).ok()?.record
 }
 
-/// Returns the drains that have ended since the nodes had the given `states`, and updates those states.
-fn detect<'a>(states: &mut BTreeMap<NodeId, NodeState>, now: &'a Snapshot) -> Vec<(&'a MemberView, FinishedDrain)> {
+/// Returns the drains that have ended since the nodes had the given `states`, and updates those
+/// states.
+fn detect<'a>(
+    states: &mut BTreeMap<NodeId, NodeState>,
+    now: &'a Snapshot,
+) -> Vec<(&'a MemberView, FinishedDrain)> {
     states.retain(|node, _| now.fleet.members.iter().any(|member| member.node == *node));
     let mut ended = Vec::new();
     // A dead node is also marked offline, but it was not drained.
-    for member in now.fleet.members.iter().filter(|member| member.liveness != Liveness::Dead) {
+    for member in now
+        .fleet
+        .members
+        .iter()
+        .filter(|member| member.liveness != Liveness::Dead)
+    {
         let Some(load) = &member.load else { continue };
         let completed = match (states.insert(member.node.clone(), load.state), load.state) {
             // A short drain can begin and end between two gossip rounds.
@@ -122,8 +148,17 @@ fn detect<'a>(states: &mut BTreeMap<NodeId, NodeState>, now: &'a Snapshot) -> Ve
             (Some(NodeState::Draining), NodeState::Active) => false,
             _ => continue,
         };
-        ended.push((member, FinishedDrain { node: member.node.clone(), at: now.fleet.at, completed, details: None }));
+        ended.push((
+            member,
+            FinishedDrain {
+                node: member.node.clone(),
+                at: now.fleet.at,
+                completed,
+                details: None,
+            },
+        ));
     }
+
     ended
 }
 
@@ -139,19 +174,28 @@ mod tests {
             "viewers_disconnected": 0,
         });
         let record: DrainRecord = serde_json::from_value(record).expect("valid");
-        let mut drain = FinishedDrain { node: record.node.clone(), at: record.ended, completed: false, details: None };
+        let mut drain = FinishedDrain {
+            node: record.node.clone(),
+            at: record.ended,
+            completed: false,
+            details: None,
+        };
+
         drain.describe(&record, &[]);
         assert!(drain.completed);
     }
 
     #[test]
     fn completed_and_cancelled_drains_are_detected_but_a_crash_is_not() {
-        let (mut states, mut now) = (BTreeMap::new(), crate::example::full_snapshot());
+        let mut states = BTreeMap::new();
+        let mut now = crate::example::full_snapshot();
         now.fleet.members.truncate(1);
         let mut ends = |liveness, state| {
             now.fleet.members[0].liveness = liveness;
             now.fleet.members[0].load.as_mut().expect("a report").state = state;
-            detect(&mut states, &now).first().map(|(_, drain)| drain.completed)
+            detect(&mut states, &now)
+                .first()
+                .map(|(_, drain)| drain.completed)
         };
         for (liveness, state, expected) in [
             (Liveness::Alive, NodeState::Offline, None),

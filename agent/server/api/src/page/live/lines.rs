@@ -1,12 +1,13 @@
-//! Converts a snapshot into the status page's data: one keyed JSON value, called a line, per displayed item. Numbers
-//! are rounded so that the values rarely change.
+//! Converts a snapshot into the status page's data: one keyed JSON value, called a line, per
+//! displayed item. Numbers are rounded so that the values rarely change.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use mtxfleet_node::problems::kinds::FRAMES_LOST;
 use mtxfleet_wire::{
-    BalancerClients, BalancerRecord, CameraFault, DecisionView, DrainReport, HealthView, LoadReport, MemberView,
-    MetricView, NodeId, OrchestratorView, Problem, StreamName, StreamView, UnixMillis, WorkerRecord,
+    BalancerClients, BalancerRecord, CameraFault, DecisionView, DrainReport, HealthView,
+    LoadReport, MemberView, MetricView, NodeId, OrchestratorView, Problem, StreamName, StreamView,
+    UnixMillis, WorkerRecord,
 };
 use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};
@@ -17,17 +18,19 @@ use super::day::Days;
 use super::moves::Moves;
 use crate::Snapshot;
 
-/// Streams and workers are all sent to the page as long as there are no more than this many. In a longer list, healthy
-/// ones are sent only when the page asks for all of them.
+/// Streams and workers are all sent to the page as long as there are no more than this many. In a
+/// longer list, healthy ones are sent only when the page asks for all of them.
 const MAX_ALWAYS_SENT: usize = 200;
 
-/// The maximum number of names listed, both for the streams in a drain and for the nodes that serve a stream.
+/// The maximum number of names listed, both for the streams in a drain and for the nodes that serve
+/// a stream.
 const MAX_NAMES: usize = 5;
 
-/// The age in milliseconds from which a node's report is shown as stale. Nodes report every second. The displayed age
-/// is rounded down to a multiple of this value.
+/// The age in milliseconds from which a node's report is shown as stale. Nodes report every second.
+/// The displayed age is rounded down to a multiple of this value.
 const STALE_REPORT_MS: u64 = 5_000;
-/// Workers publish a record every 3 s. A worker whose record is older than this is shown as not responding.
+/// Workers publish a record every 3 s. A worker whose record is older than this is shown as not
+/// responding.
 const STALE_WORKER_MS: u64 = 10_000;
 
 #[derive(Debug)]
@@ -38,36 +41,84 @@ pub struct Line {
 }
 
 /// Builds the status page's data as one JSON value per displayed item, by key.
-pub fn build(now: &Snapshot, found: &WorkersResult, days: &Days, moves: &mut Moves) -> BTreeMap<String, Line> {
+pub fn build(
+    now: &Snapshot,
+    found: &WorkersResult,
+    days: &Days,
+    moves: &mut Moves,
+) -> BTreeMap<String, Line> {
     let mut lines = Lines::default();
-    let HealthView { healthy: well, summary, problems, .. } = &now.health;
-    lines.add("health", &json!({ "well": well, "summary": summary, "problems": problems }));
+    let HealthView {
+        healthy: well,
+        summary,
+        problems,
+        ..
+    } = &now.health;
+    lines.add(
+        "health",
+        &json!({ "well": well, "summary": summary, "problems": problems }),
+    );
+
     let fleet = &now.fleet;
-    let loads = fleet.members.iter().filter_map(|member| member.load.as_ref());
+    let loads = fleet
+        .members
+        .iter()
+        .filter_map(|member| member.load.as_ref());
+
     // The URL prefix at which streams can be watched, or empty if there is none.
-    let watch = loads.map(|load| load.watch.as_str()).max().unwrap_or_default();
+    let watch = loads
+        .map(|load| load.watch.as_str())
+        .max()
+        .unwrap_or_default();
+
     // The page reloads itself when the agent's version changes.
     let agent = env!("CARGO_PKG_VERSION");
     lines.add("fleet", &json!({ "cluster": fleet.cluster, "seen_by": fleet.seen_by, "agent": agent, "watch": watch }));
     for view in &now.orchestrators {
-        // Leave the scaling decisions out here, because the loop below adds each one under its own key.
-        lines.add(&format!("role/{}", view.role), &OrchestratorView { decisions: Vec::new(), ..view.clone() });
+        // Leave the scaling decisions out here, because the loop below adds each one under its own
+        // key.
+        lines.add(
+            &format!("role/{}", view.role),
+            &OrchestratorView {
+                decisions: Vec::new(),
+                ..view.clone()
+            },
+        );
+
         for view in &view.decisions {
-            let key = format!("decision/{}/{:020}.{}", view.role, view.first.0, view.number);
+            let key = format!(
+                "decision/{}/{:020}.{}",
+                view.role, view.first.0, view.number
+            );
             lines.add(&key, &decision(view, fleet.at));
         }
     }
-    days.lock().iter().for_each(|(role, day)| lines.add(&format!("day/{role}"), day));
+
+    days.lock()
+        .iter()
+        .for_each(|(role, day)| lines.add(&format!("day/{role}"), day));
     lines.add("drains", &*days.drains.lock());
+
     for member in &fleet.members {
         lines.add(&format!("node/{}", member.node), &node(member, fleet.at));
-        lines.add(&format!("figures/{}", member.node), &member.load.as_ref().map(metrics));
+        lines.add(
+            &format!("figures/{}", member.node),
+            &member.load.as_ref().map(metrics),
+        );
     }
-    let balancers = found.as_ref().and_then(|found| found.as_ref().ok()).map_or(&[][..], |found| &found.balancers);
+
+    let balancers = found
+        .as_ref()
+        .and_then(|found| found.as_ref().ok())
+        .map_or(&[][..], |found| &found.balancers);
     let BalancerClients { viewers, cameras } = BalancerClients::of(balancers, None);
     for (balancer, viewers) in viewers {
-        lines.add(&format!("balancer/{balancer}"), &(cameras.get(balancer), viewers));
+        lines.add(
+            &format!("balancer/{balancer}"),
+            &(cameras.get(balancer), viewers),
+        );
     }
+
     lines.add_streams(now.streams_with_silent(true), balancers, moves);
     lines.add_workers(found, balancers, fleet.at, problems);
     lines.0
@@ -87,22 +138,53 @@ impl Lines {
         }
     }
 
-    fn add_streams(&mut self, views: Vec<StreamView>, balancers: &[BalancerRecord], moves: &mut Moves) {
+    fn add_streams(
+        &mut self,
+        views: Vec<StreamView>,
+        balancers: &[BalancerRecord],
+        moves: &mut Moves,
+    ) {
         let mut by_name: BTreeMap<&StreamName, Vec<&StreamView>> = BTreeMap::new();
-        views.iter().for_each(|view| by_name.entry(&view.stream.name).or_default().push(view));
-        let streams: Vec<(&StreamName, Stream<'_>)> =
-            by_name.into_iter().map(|(name, views)| (name, Stream::of(name, &views, balancers))).collect();
+        views
+            .iter()
+            .for_each(|view| by_name.entry(&view.stream.name).or_default().push(view));
+
+        let streams: Vec<(&StreamName, Stream<'_>)> = by_name
+            .into_iter()
+            .map(|(name, views)| (name, Stream::of(name, &views, balancers)))
+            .collect();
+
         // A node that is still trying to connect to a camera does not count as its owner.
         let ready_streams = streams.iter().filter(|(_, stream)| stream.ready);
-        moves.observe(ready_streams.filter_map(|(name, stream)| Some((*name, stream.owner?, stream.since))));
+        moves.observe(
+            ready_streams.filter_map(|(name, stream)| Some((*name, stream.owner?, stream.since))),
+        );
         self.add("moves", moves.last());
+
         let stalled = streams.iter().filter(|(_, stream)| !stream.flowing).count();
-        self.add("streams", &Counts { count: streams.len(), ailing: stalled, few: MAX_ALWAYS_SENT, why: "" });
-        let viewers = streams.iter().map(|(_, stream)| stream.readers).fold(0, u32::saturating_add);
+        self.add(
+            "streams",
+            &Counts {
+                count: streams.len(),
+                ailing: stalled,
+                few: MAX_ALWAYS_SENT,
+                why: "",
+            },
+        );
+
+        let viewers = streams
+            .iter()
+            .map(|(_, stream)| stream.readers)
+            .fold(0, u32::saturating_add);
         let workers: usize = streams.iter().map(|(_, stream)| stream.workers).sum();
         self.add("totals", &json!({ "viewers": viewers, "workers": workers }));
+
         for (name, stream) in &streams {
-            self.add_item(&format!("stream/{name}"), stream, streams.len() > MAX_ALWAYS_SENT && stream.flowing);
+            self.add_item(
+                &format!("stream/{name}"),
+                stream,
+                streams.len() > MAX_ALWAYS_SENT && stream.flowing,
+            );
         }
     }
 
@@ -119,10 +201,18 @@ impl Lines {
             Some(Err(why)) => (&[], 0, why),
             None => return,
         };
-        let lost = || problems.iter().filter(|problem| problem.problem == FRAMES_LOST.id);
-        let named: BTreeSet<&str> = lost().flat_map(|problem| &problem.concerns).map(|who| who.name.as_str()).collect();
-        // The health summary names only the first few workers that lose frames. If its list is truncated, any worker
-        // that has ever lost frames may be among the omitted ones.
+        let lost = || {
+            problems
+                .iter()
+                .filter(|problem| problem.problem == FRAMES_LOST.id)
+        };
+        let named: BTreeSet<&str> = lost()
+            .flat_map(|problem| &problem.concerns)
+            .map(|who| who.name.as_str())
+            .collect();
+
+        // The health summary names only the first few workers that lose frames. If its list is
+        // truncated, any worker that has ever lost frames may be among the omitted ones.
         let has_more = lost().any(|problem| problem.more > 0);
         let to_entry = |record: &WorkerRecord| {
             let name = format!("{}/{}", record.worker, record.stream);
@@ -130,10 +220,26 @@ impl Lines {
             worker.loses = named.contains(&*name) || has_more && worker.lost + worker.missed > 0;
             (name, worker)
         };
-        let workers: Vec<(String, Worker)> =
-            records.iter().filter(|record| record.worker.balancer_among(balancers).is_none()).map(to_entry).collect();
-        let ailing = workers.iter().filter(|(_, worker)| worker.is_unhealthy()).count();
-        self.add("workers", &Counts { count: workers.len() + left_out, ailing, few: MAX_ALWAYS_SENT, why });
+        let workers: Vec<(String, Worker)> = records
+            .iter()
+            .filter(|record| record.worker.balancer_among(balancers).is_none())
+            .map(to_entry)
+            .collect();
+        let ailing = workers
+            .iter()
+            .filter(|(_, worker)| worker.is_unhealthy())
+            .count();
+
+        self.add(
+            "workers",
+            &Counts {
+                count: workers.len() + left_out,
+                ailing,
+                few: MAX_ALWAYS_SENT,
+                why,
+            },
+        );
+
         for (name, worker) in &workers {
             let is_detail = workers.len() > MAX_ALWAYS_SENT && !worker.is_unhealthy();
             self.add_item(&format!("worker/{name}"), worker, is_detail);
@@ -145,11 +251,11 @@ impl Lines {
 struct Counts<'a> {
     count: usize,
     ailing: usize,
-    /// The largest list that is always sent in full. If `count` exceeds it, healthy items are sent only when the page
-    /// asks for them.
+    /// The largest list that is always sent in full. If `count` exceeds it, healthy items are sent
+    /// only when the page asks for them.
     few: usize,
-    /// The error that currently prevents the worker records from being read, for display on the status page. It is
-    /// empty if there is none.
+    /// The error that currently prevents the worker records from being read, for display on the
+    /// status page. It is empty if there is none.
     #[serde(skip_serializing_if = "str::is_empty")]
     why: &'a str,
 }
@@ -204,11 +310,11 @@ fn load(load: &LoadReport, at: UnixMillis) -> Value {
     })
 }
 
-/// Returns the node's metrics that change every second. They are sent to the status page under their own key, so that
-/// the node's other data is not sent again.
+/// Returns the node's metrics that change every second. They are sent to the status page under
+/// their own key, so that the node's other data is not sent again.
 ///
-/// The order is: cameras, workers, viewers, inbound bit/s, outbound bit/s, CPU percent, memory percent, free disk
-/// bytes, discarded packets.
+/// The order is: cameras, workers, viewers, inbound bit/s, outbound bit/s, CPU percent, memory
+/// percent, free disk bytes, discarded packets.
 fn metrics(load: &LoadReport) -> [Option<u64>; 9] {
     let percent = |share: f32| (share * 100.0).round() as u64;
     [
@@ -227,7 +333,12 @@ fn metrics(load: &LoadReport) -> [Option<u64>; 9] {
 fn drain(report: &DrainReport) -> Value {
     let first = |order: &[u8]| report.nodes.get(usize::from(*order.first()?));
     // List the first few streams that the drain moves, each with its preferred target node.
-    let streams: Vec<_> = report.streams.iter().take(MAX_NAMES).map(|(name, order)| (name, first(order))).collect();
+    let streams: Vec<_> = report
+        .streams
+        .iter()
+        .take(MAX_NAMES)
+        .map(|(name, order)| (name, first(order)))
+        .collect();
     json!({
         "id": report.id,
         "phase": report.phase,
@@ -263,18 +374,37 @@ impl<'a> Stream<'a> {
     /// Merges all nodes' reports on one stream.
     fn of(name: &StreamName, views: &[&'a StreamView], balancers: &[BalancerRecord]) -> Self {
         let through = BalancerClients::of(balancers, Some(name));
-        let rank = |view: &&&StreamView| (view.stream.flowing, view.stream.ready, view.stream.claim);
-        let owner = views.iter().filter(|view| view.stream.owned).max_by_key(rank);
+        let rank =
+            |view: &&&StreamView| (view.stream.flowing, view.stream.ready, view.stream.claim);
+        let owner = views
+            .iter()
+            .filter(|view| view.stream.owned)
+            .max_by_key(rank);
+
         // If the stream has no owner, use the best report from a distribution node.
-        let best = owner.or_else(|| views.iter().max_by_key(rank)).map(|view| &view.stream);
-        let read_at: Vec<&NodeId> = views.iter().filter(|view| !view.stream.owned).map(|view| &view.node).collect();
+        let best = owner
+            .or_else(|| views.iter().max_by_key(rank))
+            .map(|view| &view.stream);
+        let read_at: Vec<&NodeId> = views
+            .iter()
+            .filter(|view| !view.stream.owned)
+            .map(|view| &view.node)
+            .collect();
         let at: Vec<&NodeId> = read_at.iter().copied().take(MAX_NAMES).collect();
         let readers = views.iter().map(|view| view.stream.readers);
+
         // Count distinct workers, because one worker may have legs on two nodes.
-        let legs = views.iter().flat_map(|view| &view.stream.legs).map(|leg| &leg.worker);
-        let workers: BTreeSet<_> = legs.clone().filter(|worker| worker.balancer_among(balancers).is_none()).collect();
-        // Find the balancers that read the stream but send no records of their clients. Each has at least one viewer,
-        // because a balancer reads a stream only while a viewer watches it.
+        let legs = views
+            .iter()
+            .flat_map(|view| &view.stream.legs)
+            .map(|leg| &leg.worker);
+        let workers: BTreeSet<_> = legs
+            .clone()
+            .filter(|worker| worker.balancer_among(balancers).is_none())
+            .collect();
+
+        // Find the balancers that read the stream but send no records of their clients. Each has at
+        // least one viewer, because a balancer reads a stream only while a viewer watches it.
         let unreported: BTreeSet<_> = legs
             .filter_map(|worker| worker.balancer())
             .filter(|name| balancers.iter().all(|record| record.balancer != *name))
@@ -286,7 +416,9 @@ impl<'a> Stream<'a> {
             flowing: owner.is_some() && best.is_some_and(|stream| stream.ready && stream.flowing),
             pushed: best.is_some_and(|stream| stream.pushed),
             why: views.iter().find_map(|view| view.why),
-            bitrate: best.and_then(|stream| stream.bitrate).map(|bits| rounded(bits.0)),
+            bitrate: best
+                .and_then(|stream| stream.bitrate)
+                .map(|bits| rounded(bits.0)),
             workers: workers.len(),
             readers: readers
                 .chain(through.viewers.values().copied())
@@ -310,15 +442,16 @@ struct Worker {
     behind_ms: Option<u64>,
     /// The time in milliseconds since the worker's last record, if that record is stale.
     silent: Option<u64>,
-    /// True if the health summary lists this worker as losing frames, or may have omitted it from a truncated list. The
-    /// worker's lifetime loss counters alone do not indicate a current problem.
+    /// True if the health summary lists this worker as losing frames, or may have omitted it from a
+    /// truncated list. The worker's lifetime loss counters alone do not indicate a current problem.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     loses: bool,
 }
 
 impl Worker {
     fn of(record: &WorkerRecord, at: UnixMillis) -> Self {
-        let silent = at.since(record.updated).as_millis() as u64 / STALE_WORKER_MS * STALE_WORKER_MS;
+        let silent =
+            at.since(record.updated).as_millis() as u64 / STALE_WORKER_MS * STALE_WORKER_MS;
         let counters = &record.counters;
         Self {
             legs: record.legs,

@@ -12,13 +12,19 @@ fn name(file: u64) -> OsString {
     format!("{:012}.mp4", file * LENGTH).into()
 }
 
-/// Returns a synthetic segment header for a file name. Each continuous recording has 1,000 segments, and one file in
-/// 100 is corrupt.
+/// Returns a synthetic segment header for a file name. Each continuous recording has 1,000
+/// segments, and one file in 100 is corrupt.
 fn synthetic_head(name: &OsStr) -> Option<Head> {
     let start: u64 = name.to_str()?.strip_suffix(".mp4")?.parse().ok()?;
     let file = start / LENGTH;
-    let (run, number) = (format!("run {}", file / 1_000), file % 1_000);
-    (file % 100 != 50).then_some(Head { run, number, start: UnixMillis(start), length: 700 })
+    let run = format!("run {}", file / 1_000);
+    let number = file % 1_000;
+    (file % 100 != 50).then_some(Head {
+        run,
+        number,
+        start: UnixMillis(start),
+        length: 700,
+    })
 }
 
 #[test]
@@ -32,8 +38,15 @@ fn only_files_near_the_time_are_opened_and_only_once() {
             synthetic_head(name)
         };
         let found = Files::new(names.clone(), &mut heads, &mut read).segments(asked);
-        (found.into_iter().map(|head| head.start.0 / LENGTH).collect::<Vec<u64>>(), opened)
+        (
+            found
+                .into_iter()
+                .map(|head| head.start.0 / LENGTH)
+                .collect::<Vec<u64>>(),
+            opened,
+        )
     };
+
     for file in [0, 17, FILES / 2, FILES - 1] {
         let near = Selection::Near(UnixMillis(file * LENGTH + LENGTH / 2));
         // Corrupt files are not cached, so the second request opens them again.
@@ -46,14 +59,22 @@ fn only_files_near_the_time_are_opened_and_only_once() {
             assert!(opened <= max_opened, "{file}: {opened} files were opened");
         }
     }
+
     let (all, opened) = ask(Selection::Between(UnixMillis(0), UnixMillis(u64::MAX)));
     assert_eq!(
         (all.len(), all.last()),
         (MAX_NEWEST_SEGMENTS, Some(&(FILES - 1))),
         "the newest segments should be returned"
     );
-    assert!(opened <= MAX_NEWEST_SEGMENTS + 100, "{opened} files were opened");
-    let (some, _) = ask(Selection::Between(UnixMillis(5_000 * LENGTH + 1), UnixMillis(5_003 * LENGTH)));
+    assert!(
+        opened <= MAX_NEWEST_SEGMENTS + 100,
+        "{opened} files were opened"
+    );
+
+    let (some, _) = ask(Selection::Between(
+        UnixMillis(5_000 * LENGTH + 1),
+        UnixMillis(5_003 * LENGTH),
+    ));
     assert_eq!(some, [5_000, 5_001, 5_002, 5_003]);
 }
 
@@ -64,30 +85,45 @@ fn new_segments_are_found_and_deleted_ones_forgotten() {
     // Backdate the directory, so that the next change is certain to alter its modification time.
     let changed_long_ago = |days: u64| {
         let time = SystemTime::UNIX_EPOCH + Duration::from_secs(days * 86_400);
-        File::open(path).and_then(|directory| directory.set_modified(time)).expect("set the modification time");
+        File::open(path)
+            .and_then(|directory| directory.set_modified(time))
+            .expect("set the modification time");
     };
-    let (began, mut known) = (Instant::now(), Directory::default());
-    // The closure returns the segment numbers from `number` onwards, and how many segments are cached as being the last
-    // of their recording.
+    let began = Instant::now();
+    let mut known = Directory::default();
+
+    // The closure returns the segment numbers from `number` onwards, and how many segments are
+    // cached as being the last of their recording.
     let mut follow = |number: u64, after: u64| -> (Vec<u64>, usize) {
         let now = began + Duration::from_millis(after);
         let found = known.of_run(path, ("run 0", number), now, &mut synthetic_head);
-        (found.into_iter().map(|(_, head)| head.number).collect(), known.last.len())
+        (
+            found.into_iter().map(|(_, head)| head.number).collect(),
+            known.last.len(),
+        )
     };
     let make = |number: u64| drop(File::create(path.join(name(number))).expect("a file"));
     make(1);
     changed_long_ago(1);
-    assert_eq!(follow(1, 0), (vec![1], 0), "a new file could still get the same modification time");
+
+    assert_eq!(
+        follow(1, 0),
+        (vec![1], 0),
+        "a new file could still get the same modification time"
+    );
     assert_eq!(follow(1, 200), (vec![1], 1));
+
     make(2);
     assert_eq!(follow(1, 210), (vec![1, 2], 0));
     changed_long_ago(2);
     assert_eq!(follow(1, 220), (vec![1, 2], 0));
+
     fs::remove_file(path.join(name(1))).expect("remove the file");
     assert_eq!(follow(1, 230), (vec![2], 0));
     changed_long_ago(3);
     assert_eq!(follow(2, 240), (vec![2], 0));
     assert_eq!(follow(2, 440), (vec![2], 1));
+
     // Simulate a file system that does not update directory modification times.
     make(3);
     changed_long_ago(3);

@@ -1,4 +1,5 @@
-//! Recorded scenario: pulled cameras are handed over when an ingestion node joins and when it drains.
+//! Recorded scenario: pulled cameras are handed over when an ingestion node joins and when it
+//! drains.
 
 use mtxfleet_wire::Role;
 
@@ -19,9 +20,13 @@ fn pulled_cameras_are_handed_over_when_an_ingestion_node_joins_and_when_it_drain
     world.add("dist-2", Role::Distribution);
     world.add_balancer("lb-1");
     world.at(3, |world| world.set_inventory(&CAMERAS));
+
     for camera in CAMERAS {
-        world.at(20, move |world| world.add_worker(&format!("anpr-{camera}"), camera));
+        world.at(20, move |world| {
+            world.add_worker(&format!("anpr-{camera}"), camera)
+        });
     }
+
     world.at(30, |world| add_ingestion(world, "ing-3"));
     world.at(75, |world| world.drain("ing-3"));
     world.run_until(95);

@@ -2,8 +2,8 @@
 
 use super::{Role, World, compare};
 
-/// Creates two ingestion nodes with six publishing cameras, three distribution nodes with workers and viewers, and two
-/// load balancers.
+/// Creates two ingestion nodes with six publishing cameras, three distribution nodes with workers
+/// and viewers, and two load balancers.
 pub(super) fn fleet(seed: u64) -> World {
     let mut world = World::new(seed);
     for (name, role) in [
@@ -15,15 +15,22 @@ pub(super) fn fleet(seed: u64) -> World {
     ] {
         world.add(name, role);
     }
+
     world.add_balancer("lb-1");
     world.add_balancer("lb-2");
     for camera in 1..=6 {
         world.at(4, move |world| world.add_camera(&format!("cam{camera}")));
-        world.at(7, move |world| world.add_worker(&format!("anpr-{camera}"), &format!("cam{camera}")));
+        world.at(7, move |world| {
+            world.add_worker(&format!("anpr-{camera}"), &format!("cam{camera}"))
+        });
     }
+
     for viewer in 1..=8_u32 {
-        let (camera, stays) = (viewer % 6 + 1, 30_000 + u64::from(viewer) * 9_000);
-        world.at(8, move |world| world.add_viewer(viewer, &format!("cam{camera}"), stays));
+        let camera = viewer % 6 + 1;
+        let stays = 30_000 + u64::from(viewer) * 9_000;
+        world.at(8, move |world| {
+            world.add_viewer(viewer, &format!("cam{camera}"), stays)
+        });
     }
     world
 }

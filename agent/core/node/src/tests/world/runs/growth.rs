@@ -1,5 +1,5 @@
-//! Recorded scenario: the distribution cluster scales out and in while the cloud intermittently throttles and fails
-//! calls.
+//! Recorded scenario: the distribution cluster scales out and in while the cloud intermittently
+//! throttles and fails calls.
 
 use mtxfleet_wire::Role;
 
@@ -12,7 +12,9 @@ fn a_cluster_grows_and_shrinks_with_a_cloud_that_throttles_and_fails() {
     crowd(&mut world, 20, 0..18, 50);
     world.at(45, |world| world.set_cloud_flaky(Role::Distribution, false));
     world.at(90, |world| world.set_cloud_flaky(Role::Distribution, true));
-    world.at(110, |world| world.set_cloud_flaky(Role::Distribution, false));
+    world.at(110, |world| {
+        world.set_cloud_flaky(Role::Distribution, false)
+    });
     world.run_until(130);
     compare("growth", &world.transcript.finish());
 }
