@@ -8,16 +8,17 @@ use std::process::ExitCode;
 
 use anyhow::Context as _;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser};
+use mtxfleet_config::ConfigErrors;
+use mtxfleet_sys::tls;
 
-use crate::adapter::{cloud, http, tls};
 use crate::command::api::{Listing, NodeArgs};
 use crate::command::exit::{self, ExitError};
 use crate::command::{
-    agent, apply, auth_fallback, availability, backup, balancer, camera, check_config, clip, close,
+    agent, apply, auth_fallback, availability, backup, balancer, camera, check_config, clip,
     control, decisions, drain, forget, import, init, local_cloud, man, node_relay, recordings,
-    relay, reload, render, restore, settings, simulate, status, streams, undrain, user, workers,
+    relay, reload, render, require_auth, restore, settings, simulate, status, streams, undrain,
+    user, workers,
 };
-use crate::config::ConfigErrors;
 use crate::terminal::output::{print_json, print_text};
 
 mod help;
@@ -124,7 +125,7 @@ pub(crate) enum Command {
     Camera(camera::Camera),
     /// Require authentication for all new connections.
     #[command(alias = "close")]
-    RequireAuth(close::Close),
+    RequireAuth(require_auth::RequireAuth),
     /// Reload an agent's configuration.
     Reload(NodeArgs),
     /// Print a shell completion script.
@@ -189,15 +190,17 @@ async fn run(command: Command) -> anyhow::Result<()> {
         Command::UserData => {
             let none = "this EC2 instance has no user data; set the user data in the instance's launch \
                  template";
-            print_text(cloud::user_data().await?.context(none)?)
+            print_text(mtxfleet_cloud::user_data().await?.context(none)?)
         }
-        Command::Secret { id } => print_text(cloud::secret(&id).await?),
-        Command::SendLogs { group, cursor } => cloud::send_logs(&group, cursor.as_deref()).await,
+        Command::Secret { id } => print_text(mtxfleet_cloud::secret(&id).await?),
+        Command::SendLogs { group, cursor } => {
+            mtxfleet_cloud::send_logs(&group, cursor.as_deref()).await
+        }
         Command::CheckConfig(check) => check.run(),
         Command::Settings(settings) => settings.run().await,
         Command::User(user) => user.run().await,
         Command::Camera(camera) => camera.run().await,
-        Command::RequireAuth(close) => close.run().await,
+        Command::RequireAuth(command) => command.run().await,
         Command::Reload(flags) => reload::run(flags).await,
         Command::Completions { shell } => {
             let mut script = Vec::new();
@@ -205,7 +208,7 @@ async fn run(command: Command) -> anyhow::Result<()> {
             print_text(String::from_utf8(script)?)
         }
         Command::Man(man) => man.run(help::program()),
-        Command::OpenApi => print_json(&http::document()),
+        Command::OpenApi => print_json(&mtxfleet_api::document()),
         Command::HashPassword => user::hash_password(),
         Command::AuthFallback(fallback) => fallback.run().await,
     }

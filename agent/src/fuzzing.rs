@@ -7,6 +7,8 @@ use std::path::Path;
 
 pub use mtxfleet_agent_check::fuzzing::balancer;
 pub use mtxfleet_auth::fuzzing::tokens;
+use mtxfleet_config::{ClusterKey, Inventory};
+pub use mtxfleet_connections::fuzzing::{relay, tls, tunnel};
 pub use mtxfleet_gossip::fuzzing::gossip;
 pub use mtxfleet_ingest::fuzzing::{sdp, slices, srtp};
 pub use mtxfleet_mediamtx::fuzzing::camera;
@@ -14,13 +16,10 @@ use mtxfleet_mp4::segment;
 pub use mtxfleet_reader::fuzzing::{events, playback, rtp};
 pub use mtxfleet_resolver::fuzzing::resolver;
 pub use mtxfleet_rtmp::fuzzing::rtmp;
-pub use mtxfleet_rtsp::fuzzing::{relay, tls, tunnel};
 use mtxfleet_wire::{
     Checkpoint, FleetEvent, LegRecord, NodeRecord, StreamRecord, UnixMillis, WorkerRecord,
     WorkerReport,
 };
-
-use crate::config::{ClusterKey, Inventory};
 
 /// Parses a MediaMTX recording, which may be corrupt.
 pub fn recording(bytes: &[u8]) {
@@ -72,9 +71,9 @@ pub fn inventory(bytes: &[u8]) {
 pub fn settings(bytes: &[u8]) {
     if let Ok(text) = std::str::from_utf8(bytes) {
         let _ = mediamtx_config::Document::parse(text);
-        let _ = crate::command::backup::format::Backup::parse(text);
+        let _ = mtxfleet_import::backup::Backup::parse(text);
     }
-    let _ = crate::import::read(bytes, crate::import::mediamtx::Options::default());
+    let _ = mtxfleet_import::read(bytes, mtxfleet_import::mediamtx::Options::default());
 }
 
 #[cfg(test)]

@@ -1,21 +1,12 @@
-//! The `mtxfleet` binary: the sidecar agent that runs alongside each MediaMTX server, and the
-//! commands that operate a fleet. See `ARCHITECTURE.md` for an overview.
-//!
-//! [`node`] makes every decision and performs no I/O. `adapter` contains the I/O code, and
-//! `event_loop` passes events and effects between the two.
+//! The command line of the `mtxfleet` binary. `mtxfleet agent` only parses its options here, and
+//! runs `mtxfleet-daemon`. See `ARCHITECTURE.md` for an overview.
 
-mod adapter;
 mod command;
 pub mod command_line;
-mod config;
-mod event_loop;
 #[doc(hidden)]
 pub mod fuzzing;
-mod import;
-mod policy;
+#[cfg(test)]
+mod limits;
 #[cfg(test)]
 mod reference;
 mod terminal;
-mod url_secrets;
-
-pub use mtxfleet_node as node;

@@ -11,9 +11,8 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::Path;
 
+use mtxfleet_daemon::adapter::{collectors, stable_names, webhook};
 use mtxfleet_sys::metrics::Metric;
-
-use crate::adapter::{access, cloud, collectors, http, registry, stable_names, webhook};
 
 fn pages() -> [(&'static str, String); 6] {
     [
@@ -23,7 +22,10 @@ fn pages() -> [(&'static str, String); 6] {
             "ref/options.md",
             options::page(&<crate::command_line::Command as clap::CommandFactory>::command()),
         ),
-        ("ref/http-api.md", http::reference(&http::document())),
+        (
+            "ref/http-api.md",
+            mtxfleet_api::reference(&mtxfleet_api::document()),
+        ),
         ("ref/metrics.md", metrics()),
         ("operate/runbook.md", runbook::page()),
     ]
@@ -65,14 +67,14 @@ type MetricDocs<'a> = BTreeMap<&'a str, (&'a str, &'a str)>;
 
 fn metrics() -> String {
     let parts: [&[&'static Metric]; 6] = [
-        access::METRICS,
-        cloud::METRICS,
+        mtxfleet_auth::METRICS,
+        mtxfleet_cloud::METRICS,
         collectors::METRICS,
         stable_names::METRICS,
-        registry::METRICS,
+        mtxfleet_registry::METRICS,
         webhook::METRICS,
     ];
-    let declared = http::metric_definitions().chain(parts.into_iter().flatten().copied());
+    let declared = mtxfleet_api::metric_definitions().chain(parts.into_iter().flatten().copied());
     let mut agents: MetricDocs<'_> = declared
         .map(|metric| {
             (

@@ -102,9 +102,9 @@ async fn measure(
         (live, ListenerKind::Viewers),
     ];
     let binds = binds
-        .map(|(address, who)| Bind {
+        .map(|(address, kind)| Bind {
             address,
-            who,
+            kind,
             tls: false,
         })
         .to_vec();

@@ -11,8 +11,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use mediamtx_config::{DistributionFrontends, Frontend, Haproxy, Server};
-use mtxfleet_agent_check::{AgentCheck, AgentCheckSettings, LoadBalancer as _};
+use mtxfleet_agent_check::{AgentCheck, AgentCheckSettings};
 use mtxfleet_node::effect::BackendState;
+use mtxfleet_node::load_balancer::LoadBalancer as _;
 use mtxfleet_tests::cluster::address::Loopback;
 use mtxfleet_tests::cluster::balancer::Statistics;
 use mtxfleet_wire::fnv1a;

@@ -177,6 +177,7 @@ fn elsewhere(command: &str) -> Option<&'static (&'static str, &'static str, &'st
 /// Panics if a command has no test.
 pub fn every_command_in_the_manual_has_a_test() {
     let read = |file: &str| std::fs::read_to_string(Path::new(ROOT).join(file)).expect(file);
+    let compact = |code: &str| code.split_whitespace().collect::<String>();
     let commands = commands();
     for Line { page, text, .. } in &commands {
         let Some((_, file, there)) = elsewhere(text) else {
@@ -188,7 +189,7 @@ pub fn every_command_in_the_manual_has_a_test() {
 
         let there = if there.is_empty() { text } else { *there };
         assert!(
-            read(file).contains(there),
+            compact(&read(file)).contains(&compact(there)),
             "{page}: {text}: {file} does not have {there:?}"
         );
     }

@@ -30,9 +30,11 @@
 //! Start with [`Stream`] and [`StreamConfig`]. This crate is the stable public API. The
 //! implementation is in `agent/media/reader`, which the balancer and the relays also use.
 
+/// The earlier name of [`ListError`].
+pub use mtxfleet_reader::ListError as NoList;
 pub use mtxfleet_reader::{
     CheckpointError, Checkpoints, Codec, Credentials, Data, Discontinuity, DiscontinuityKind,
-    Error, Follow, Frame, Item, Lag, LegId, Metrics, MetricsListener, NoList, Owner, Packet,
+    Error, Follow, Frame, Item, Lag, LegId, ListError, Metrics, MetricsListener, Owner, Packet,
     ParameterSets, ReplayStatus, Start, State, Status, StitchCounters, Stream, StreamConfig, Track,
     Trust, Via, checkpoint, config, frame, metrics, published,
 };

@@ -4,16 +4,17 @@
 use std::path::PathBuf;
 
 use anyhow::{Context as _, ensure};
+use mtxfleet_config::edit::{item_at, same};
+use mtxfleet_config::{Config, FLEET_KEYS, Secret};
 use mtxfleet_config_reader::file::read_toml;
 use mtxfleet_config_reader::renamed;
+use mtxfleet_daemon::adapter::server_file::{SECRET_MODE, replace};
 use mtxfleet_wire::SettingsView;
 use toml_edit::{DocumentMut, Item, Table};
 
 use super::api::{AgentAccess, Api};
 use super::output::print_text;
-use super::settings_change::{change, item_at, same};
-use crate::adapter::server_file::{SECRET_MODE, replace};
-use crate::config::{Config, FLEET_KEYS, Secret};
+use super::settings_change::change;
 
 #[derive(Debug, clap::Args)]
 pub struct Adopt {
@@ -30,7 +31,7 @@ impl Adopt {
         // Read the token before dropping privileges, because only root may be able to read its
         // file.
         let api = Api::new(&self.access)?;
-        super::account::become_owner_of(&self.config)?;
+        mtxfleet_daemon::account::become_owner_of(&self.config)?;
 
         let config = Config::load(&self.config)?;
         let text = read_toml(&self.config).with_context(|| file_name.clone())?;

@@ -88,7 +88,7 @@ impl Api {
     ///
     /// Fails if the token file cannot be read.
     pub fn new(access: &AgentAccess) -> anyhow::Result<Self> {
-        crate::adapter::tls::install_crypto();
+        mtxfleet_sys::tls::install_crypto();
         let (agent, local_token) = match &access.agent {
             Some(agent) if agent.contains("://") => (agent.clone(), None),
             Some(address) => (format!("http://{address}"), None),
@@ -96,7 +96,7 @@ impl Api {
         };
         let token = match &access.token_file {
             Some(file) => {
-                let text = super::account::as_owner_of(file, || {
+                let text = mtxfleet_daemon::account::as_owner_of(file, || {
                     Ok(std::fs::read(file).and_then(decode_text)?)
                 });
                 Some(
@@ -472,7 +472,7 @@ pub async fn wait_for<T>(
 fn client(certificate: Option<String>) -> reqwest::Result<reqwest::Client> {
     // The timeout is long because the response to a drain request waits until the registry has
     // admitted the drain.
-    crate::adapter::agent_credentials::direct_to(Vec::from_iter(certificate))
+    mtxfleet_sys::agent_credentials::direct_to(Vec::from_iter(certificate))
         .timeout(Duration::from_secs(10))
         .build()
 }

@@ -4,15 +4,14 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use mtxfleet_auth::AuthListener;
+use mtxfleet_config::Config;
+use mtxfleet_config::saved::disk;
+use mtxfleet_daemon::adapter::systemd::Systemd;
+use mtxfleet_daemon::auth::AuthService;
+use mtxfleet_daemon::process::{LogLevel, init_logging, stop_signal};
+use mtxfleet_sys::clock::Clock;
 use tokio::signal::unix::{SignalKind, signal};
-
-use super::auth::AuthService;
-use super::process::{LogLevel, init_logging, stop_signal};
-use crate::adapter::access::AuthListener;
-use crate::adapter::clock::Clock;
-use crate::adapter::settings::disk;
-use crate::adapter::systemd::Systemd;
-use crate::config::Config;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -28,7 +27,7 @@ pub struct AuthFallback {
 
 impl AuthFallback {
     pub async fn run(self) -> anyhow::Result<()> {
-        super::account::become_owner_of(&self.config)?;
+        mtxfleet_daemon::account::become_owner_of(&self.config)?;
         let config = Config::load(&self.config)?;
         let set_level = init_logging(&config.log);
         serve(&self.config, config, set_level).await
@@ -112,12 +111,12 @@ async fn serve(file: &Path, config: Config, set_level: LogLevel) -> anyhow::Resu
 
 #[cfg(test)]
 mod tests {
+    use mtxfleet_daemon::adapter::server_file::compose;
+    use mtxfleet_sys::tls;
     use mtxfleet_test_support::real_server::free_address;
     use serde_json::json;
 
     use super::*;
-    use crate::adapter::server_file::compose;
-    use crate::adapter::tls;
 
     const USER: &str = "[[access.user]]\nname = \"a\"\npublish = [\"*\"]\n\
                         password = \"sha256:6nHCWnpgIka0w5gkuFVniJSpb0O7m3ExnDlwCh4EUiI=\"\n";
@@ -211,7 +210,7 @@ mod tests {
             &format!("[access]\nhttp = \"http://127.0.0.1:1/\"\ndoorman = \"{auth_address}\"\n"),
         );
         let wait_until_accepted = async |key: u8| {
-            let fleet = crate::config::ClusterKey::new([key; 32]).fleet_credentials();
+            let fleet = mtxfleet_config::ClusterKey::new([key; 32]).fleet_credentials();
             let api = json!({ "action": "api", "ip": "127.0.0.1", "user": fleet.user, "password": fleet.password });
             let client = reqwest::Client::new();
             let ask = || {

@@ -1,24 +1,23 @@
 //! `mtxfleet backup` writes the fleet settings and the shared part of this node's configuration to
 //! one file.
 
-pub mod format;
-
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail, ensure};
-use mtxfleet_wire::{FleetView, SettingsView, decode_text};
+use mtxfleet_config::edit::tables;
+use mtxfleet_config::{Config, Inventory, InventorySource};
+use mtxfleet_daemon::account::as_owner_of;
+use mtxfleet_import::backup::{Backup, Node};
+use mtxfleet_sys::clock::Clock;
+use mtxfleet_wire::{FleetView, SettingsView, counted, decode_text};
 use toml_edit::{DocumentMut, Item, Table, value};
 
-use self::format::{Backup, Node};
-use super::account::as_owner_of;
 use super::api::{AgentAccess, Api};
 use super::init::{local, portable_config};
 use super::input;
-use super::output::{counted, print_text};
-use super::settings_change::{document, tables};
-use crate::adapter::clock::Clock;
-use crate::config::{Config, Inventory, InventorySource};
+use super::output::print_text;
+use super::settings_change::document;
 
 #[derive(Debug, clap::Args)]
 pub struct BackupArgs {
@@ -192,7 +191,8 @@ fn write_private(file: &Path, text: &str) -> anyhow::Result<()> {
             "the destination is not a regular file; give a file name, or `-` for standard output"
         );
         if existing.len() > 0
-            && !input::text(file, format::MAX_BYTES).is_ok_and(|old| format::is_backup(&old))
+            && !input::text(file, mtxfleet_import::backup::MAX_BYTES)
+                .is_ok_and(|old| mtxfleet_import::backup::is_backup(&old))
         {
             bail!("the file already exists and is not a backup; choose another name");
         }

@@ -8,15 +8,15 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use mediamtx_config::Tls;
+use mtxfleet_config::units;
+use mtxfleet_daemon::adapter::certificates;
+use mtxfleet_daemon::process::{init_default_logging, stop_signal};
 use mtxfleet_haproxy::{Config, Frontends};
 use mtxfleet_proxy::drain::DrainSettings;
 use mtxfleet_proxy::process::{RtspSettings, finish_stop};
 use mtxfleet_wire::decode_text;
 
 use super::player_ports::PlayerPorts;
-use super::process::{init_default_logging, stop_signal};
-use crate::adapter::certificates;
-use crate::config::units;
 
 #[derive(Debug, clap::Args)]
 pub struct Balancer {
@@ -123,7 +123,7 @@ impl BalancerRtsp {
             "cannot parse the settings on standard input; this command is internal to \
                  `mtxfleet balancer`",
         )?;
-        mtxfleet_rtsp::threads::start(settings.threads)
+        mtxfleet_connections::threads::start(settings.threads)
             .context("cannot start the media threads")?;
         Ok(mtxfleet_proxy::server::run(settings, &self.dir).await?)
     }

@@ -5,13 +5,13 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use mtxfleet_wire::{
     BalancerDrainCommand, BalancerState, BalancerStatus, BalancerUndrainCommand, BalancerView,
-    NodeId,
+    NodeId, counted,
 };
 use tokio::time::Instant;
 
 use super::api::{AGENT_RESTART_TIMEOUT, Api, POLL_INTERVAL, wait_for};
 use super::exit::Exit;
-use super::output::{counted, print_result, print_text};
+use super::output::{print_result, print_text};
 
 /// How often the number of remaining connections is printed.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);

@@ -2,17 +2,20 @@
 
 use anyhow::{anyhow, ensure};
 use clap::builder::BoolishValueParser;
+use mtxfleet_config::edit::{has, is_named, tables, text};
+use mtxfleet_config::url_secrets;
+use mtxfleet_import::camera::{
+    CameraEntry, CameraUrl, check_name, normalize_fingerprint, validate,
+};
+use mtxfleet_import::{plan, spreadsheet};
+use mtxfleet_mediamtx::camera;
 use mtxfleet_wire::SettingsView;
 use toml_edit::DocumentMut;
 
 use super::api::{AgentAccess, Api};
 use super::output::print_text;
-use super::settings_change::{change, document, has, is_named, tables, text};
+use super::settings_change::{change, document};
 use super::{input, table};
-use crate::adapter::mediamtx::camera;
-use crate::import::camera::{CameraEntry, CameraUrl, check_name, normalize_fingerprint, validate};
-use crate::import::{plan, spreadsheet};
-use crate::url_secrets;
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Camera {

@@ -4,11 +4,11 @@
 use std::path::PathBuf;
 
 use anyhow::Context as _;
+use mtxfleet_config::{Config, Inventory, InventorySource};
 use mtxfleet_config_reader::file::read_toml;
+use mtxfleet_daemon::adapter::server_file::compose;
 
 use super::output::print_text;
-use crate::adapter::server_file::compose;
-use crate::config::{Config, Inventory, InventorySource};
 
 #[derive(Debug, clap::Args)]
 pub struct CheckConfig {
@@ -18,7 +18,7 @@ pub struct CheckConfig {
 
 impl CheckConfig {
     pub fn run(self) -> anyhow::Result<()> {
-        super::account::become_owner_of(&self.file)?;
+        mtxfleet_daemon::account::become_owner_of(&self.file)?;
         let config = Config::load(&self.file)?;
         if let Some((_, files)) = config.http.tls.clone() {
             files
@@ -40,7 +40,7 @@ impl CheckConfig {
             for note in inventory.notes() {
                 print_text(format!("note: {note}\n"))?;
             }
-            let cameras = super::output::counted(inventory.cameras.len(), "camera");
+            let cameras = mtxfleet_wire::counted(inventory.cameras.len(), "camera");
             print_text(format!(
                 "{shown} is valid: {cameras}, inventory {}\n",
                 inventory.hash

@@ -11,8 +11,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
+use mtxfleet_api::timeline::{START_HEADER, Timeline};
+use mtxfleet_mediamtx::rfc3339;
 use mtxfleet_mp4::join::{Joiner, OVERLAP};
 use mtxfleet_mp4::progressive::FileWriter;
+use mtxfleet_sys::clock::Clock;
 use mtxfleet_wire::{StreamName, UnixMillis};
 use tokio::time::Instant;
 
@@ -20,9 +23,6 @@ use super::api::{AgentAccess, Api};
 use super::local_time::{self, LocalTime, length};
 use super::output::print_text;
 use super::recordings::{self, file_size};
-use crate::adapter::clock::Clock;
-use crate::adapter::http::timeline::{START_HEADER, Timeline};
-use crate::adapter::mediamtx::rfc3339;
 
 /// The longest time range of one request to the agent. Together with the overlap between requests,
 /// it must stay within the API's limit of one hour.

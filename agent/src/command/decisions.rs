@@ -179,7 +179,7 @@ fn heading(view: &OrchestratorView) -> String {
         format!(
             "; plan {}: {}{drains}",
             plan.id,
-            super::output::counted(plan.size, "node")
+            mtxfleet_wire::counted(plan.size, "node")
         )
     });
 
@@ -221,12 +221,12 @@ fn row(view: &DecisionView) -> Vec<String> {
         OutcomeView::Nothing => "nothing".to_owned(),
         OutcomeView::Grow { cancel: 0, launch } => format!("grow by {launch}"),
         OutcomeView::Grow { cancel, launch: 0 } => {
-            format!("cancel {}", super::output::counted(cancel, "drain"))
+            format!("cancel {}", mtxfleet_wire::counted(cancel, "drain"))
         }
         OutcomeView::Grow { cancel, launch } => {
             format!(
                 "cancel {}, grow by {launch}",
-                super::output::counted(cancel, "drain")
+                mtxfleet_wire::counted(cancel, "drain")
             )
         }
         OutcomeView::Shrink { drain } => format!("drain {drain}"),

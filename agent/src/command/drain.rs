@@ -4,18 +4,18 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
+use mtxfleet_config::units;
+use mtxfleet_node::drain::summary::{clients, viewers_behind};
 use mtxfleet_wire::{
     BalancerDrainCommand, BalancerRecord, CameraEnd, CameraOutcome, CameraSource, DrainCommand,
     DrainId, DrainOutcome, DrainPreview, DrainRecord, DrainRefusal, DrainView, MoveReason, NodeId,
-    Phase, StreamName,
+    Phase, StreamName, counted,
 };
 
 use super::api::{AGENT_RESTART_TIMEOUT, AgentAccess, Api, POLL_INTERVAL, wait_for};
 use super::balancer_drain::Balancer;
 use super::exit::Exit;
-use super::output::{counted, print_json, print_result, print_text};
-use crate::config::units;
-use crate::node::drain::summary::{clients, viewers_behind};
+use super::output::{print_json, print_result, print_text};
 
 /// A progress line in which only numbers changed is printed again after this many polls (10 s).
 const POLLS_PER_REPEAT: u32 = 40;

@@ -43,7 +43,7 @@ impl Forget {
         let knew = answered.iter().filter(|agent| agent.was_known).count();
         let done = format!(
             "{name} was forgotten by {}\n",
-            super::output::counted(knew, "agent")
+            mtxfleet_wire::counted(knew, "agent")
         );
         print_result(
             self.json,

@@ -8,21 +8,22 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, anyhow, ensure};
 use mediamtx_config::Network;
-use mtxfleet_wire::{FleetView, SettingsView};
+use mtxfleet_config::edit::item_at;
+use mtxfleet_import::mediamtx::Options;
+use mtxfleet_import::plan::{Change, InvalidEntries};
+use mtxfleet_import::retentions::Retentions;
+use mtxfleet_import::{Source, plan};
+use mtxfleet_wire::{FleetView, SettingsView, counted};
 use toml_edit::{Array, DocumentMut, value};
 
 use self::old_recordings::OldRecordings;
 use super::api::{AgentAccess, Api};
 use super::exit::Exit;
 use super::init::local;
-use super::output::{counted, print_text};
-use super::settings_change::{change, document, item_at};
+use super::output::print_text;
+use super::settings_change::{change, document};
 use super::table::Table;
 use super::{camera, input, user};
-use crate::import::mediamtx::Options;
-use crate::import::plan::{self, Change, InvalidEntries};
-use crate::import::retentions::Retentions;
-use crate::import::{self, Source};
 
 /// The size limit for an imported file. It is far more than needed for the number of cameras that
 /// fit in the fleet settings.
@@ -109,7 +110,7 @@ impl Import {
             allow_anonymous: self.allow_anonymous,
             is_own_settings,
         };
-        let mut source = import::read(&bytes, options)
+        let mut source = mtxfleet_import::read(&bytes, options)
             .map_err(|problem| anyhow!("cannot import {file}: {problem}"))?;
 
         let apply = |source: &Source, current: &SettingsView, document: &mut DocumentMut| {
@@ -217,7 +218,7 @@ impl Import {
                  balancer, nodes see the balancer's address instead of the client's. Add each \
                  balancer to access.balancers (or pass --balancer ADDRESS), run `mtxfleet \
                  apply`, and then start the balancer with --send-proxy.",
-                users = import::abbreviate(&limited)
+                users = mtxfleet_import::abbreviate(&limited)
             ));
         }
 

@@ -8,6 +8,14 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail, ensure};
+use mtxfleet_config::saved::disk::INITIAL_FILE;
+use mtxfleet_config::{Cloud, CloudDriver, ClusterTls, Config};
+use mtxfleet_daemon::account::{CONFIG_DIR, Owner, become_owner_of};
+
+use mtxfleet_import::backup::Backup;
+use mtxfleet_mediamtx::settings::FLEET_PEM;
+use mtxfleet_mediamtx::version;
+use mtxfleet_mediamtx::version::Support;
 use mtxfleet_tls::Identity;
 use mtxfleet_wire::Role;
 
@@ -15,15 +23,9 @@ use self::config_dir::{File, Readers};
 use self::initial_settings::InitialSettings;
 use self::old_server::OldServer;
 use self::settings::InitKeys;
-use super::account::{CONFIG_DIR, Owner, become_owner_of};
-use super::backup::format::{self, Backup};
 use super::input;
 use super::output::print_text;
 use super::render::render_mediamtx;
-use crate::adapter::mediamtx::settings::FLEET_PEM;
-use crate::adapter::mediamtx::version::{self, Support};
-use crate::adapter::settings::disk::INITIAL_FILE;
-use crate::config::{Cloud, CloudDriver, ClusterTls, Config};
 
 mod backup;
 mod config_dir;
@@ -271,8 +273,8 @@ impl Init {
         let mut from = None;
         let mut restored = None;
         if let Some(file) = &self.from {
-            let text = input::text(file, format::MAX_BYTES)?;
-            from = Some(match format::is_backup(&text) {
+            let text = input::text(file, mtxfleet_import::backup::MAX_BYTES)?;
+            from = Some(match mtxfleet_import::backup::is_backup(&text) {
                 true => backup::keys(restored.insert(Backup::parse(&text)?), self.role.as_deref())?,
                 false => parse_input(file, &text)?,
             });

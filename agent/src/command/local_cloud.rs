@@ -3,9 +3,8 @@
 
 use std::path::PathBuf;
 
+use mtxfleet_daemon::process::{init_default_logging, stop_signal};
 use mtxfleet_local_cloud::{self as local_cloud, LocalCloudSettings};
-
-use super::process::{init_default_logging, stop_signal};
 
 #[derive(Debug, clap::Args)]
 pub struct LocalCloud {
@@ -26,11 +25,11 @@ impl LocalCloud {
 mod tests {
     use std::path::Path;
 
+    use mtxfleet_config::Config;
     use mtxfleet_local_cloud::fill;
     use mtxfleet_wire::{InstanceId, NodeId};
 
     use super::*;
-    use crate::config::Config;
 
     #[test]
     fn documented_example_produces_a_valid_agent_config() {

@@ -7,9 +7,8 @@ use anyhow::Context as _;
 use jiff::civil::{DateTime, Time};
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, Zoned};
+use mtxfleet_config::units;
 use mtxfleet_wire::UnixMillis;
-
-use crate::config::units;
 
 const EXAMPLES: &str = "use for example \"10m ago\", \"14:30\", \"yesterday 22:15\", \"2026-01-31 14:30:05\" or \
      \"2026-01-31T13:30:05Z\"";

@@ -1,12 +1,10 @@
 //! The subcommands, one per module, and the helpers that they share. `command_line.rs` dispatches
 //! to them, and implements the few that need only a single call.
 
-mod account;
 mod adopt;
 pub mod agent;
 pub mod api;
 pub mod apply;
-mod auth;
 pub mod auth_fallback;
 pub mod availability;
 pub mod backup;
@@ -15,7 +13,6 @@ mod balancer_drain;
 pub mod camera;
 pub mod check_config;
 pub mod clip;
-pub mod close;
 pub mod control;
 pub mod decisions;
 pub mod drain;
@@ -30,23 +27,21 @@ mod local_time;
 pub mod man;
 pub mod node_relay;
 mod player_ports;
-mod process;
 pub mod recordings;
 pub mod relay;
 pub mod reload;
-mod reloader;
 pub mod render;
+pub mod require_auth;
 pub mod restore;
 mod revoked;
 pub mod run_mediamtx;
 pub mod settings;
 pub mod settings_change;
+pub mod simulate;
 pub mod status;
 pub mod streams;
-mod tokens;
 pub mod undrain;
 pub mod user;
 pub mod workers;
 
-pub use crate::policy::simulate;
 use crate::terminal::{output, table};

@@ -4,14 +4,14 @@
 use std::ops::Range;
 
 use anyhow::ensure;
+use mtxfleet_api::timeline::Timeline;
+use mtxfleet_sys::clock::Clock;
 use mtxfleet_wire::{RecordingsView, StreamName, UnixMillis};
 
 use super::api::{Api, Listing};
 use super::local_time::{LocalTime, length};
 use super::output::{print_json, print_text};
 use super::table::Table;
-use crate::adapter::clock::Clock;
-use crate::adapter::http::timeline::Timeline;
 
 #[derive(Debug, clap::Args)]
 pub struct Recordings {

@@ -5,10 +5,9 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use mtxfleet_daemon::process::{init_default_logging, stop_signal};
 use mtxfleet_fanout::{RelayConfig, StreamStatus};
 use mtxfleet_reader::{StreamConfig, Trust, Via};
-
-use super::process::{init_default_logging, stop_signal};
 
 /// How often the reader count and dropped frames of each open stream are logged.
 const STATUS_LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -83,7 +82,7 @@ impl Relay {
     pub async fn run(self) -> anyhow::Result<()> {
         init_default_logging();
         let mut stopped = std::pin::pin!(stop_signal()?);
-        mtxfleet_rtsp::threads::start(None).context("cannot start the media threads")?;
+        mtxfleet_connections::threads::start(None).context("cannot start the media threads")?;
         let relay = mtxfleet_fanout::Relay::start(self.config())
             .await
             .context("cannot start the relay")?;

@@ -64,6 +64,9 @@ fn describe(view: &ReloadView) -> String {
 }
 
 #[cfg(test)]
+mod agent_tests;
+
+#[cfg(test)]
 mod tests {
     use mtxfleet_wire::NodeId;
 

@@ -8,14 +8,14 @@ use anyhow::{Context, bail};
 use mediamtx_config::{
     DistributionFrontends, Document, Frontend, Haproxy, RtmpFrontends, Server, Tls, WebRtc,
 };
-
-use super::account::{Owner, as_owner_of, become_owner_of};
-use super::output::print_text;
-use super::player_ports::PlayerPorts;
-use crate::adapter::server_file::{
+use mtxfleet_config::Config;
+use mtxfleet_daemon::account::{Owner, as_owner_of, become_owner_of};
+use mtxfleet_daemon::adapter::server_file::{
     Composed, Refusal, SECRET_MODE, accepts, check_resources, compose, replace,
 };
-use crate::config::Config;
+
+use super::output::print_text;
+use super::player_ports::PlayerPorts;
 
 #[derive(Debug, clap::Args)]
 pub struct Render {
@@ -208,7 +208,7 @@ pub(super) fn render_mediamtx(config: Config) -> anyhow::Result<String> {
 impl Mediamtx {
     fn load_and_render(self) -> anyhow::Result<(String, Config)> {
         let config = Config::load(&self.config)?;
-        if let Err(error) = super::tokens::write_certificate(&config) {
+        if let Err(error) = mtxfleet_daemon::tokens::write_certificate(&config) {
             let file = config.mediamtx.rendered.fleet_pem.display();
             eprintln!(
                 "note: cannot write {file} ({error}). MediaMTX needs this file, and the agent \

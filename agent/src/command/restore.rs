@@ -4,21 +4,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use anyhow::{Context as _, ensure};
+use mtxfleet_api::fleet_settings::MAX_TEXT_BYTES;
+use mtxfleet_config::saved::closed::keep_closed;
+use mtxfleet_config::saved::missing;
+use mtxfleet_import::backup;
+use mtxfleet_import::backup::Backup;
+use mtxfleet_import::plan::Change;
+use mtxfleet_import::retentions::Retentions;
 use mtxfleet_wire::SettingsView;
 use toml::Value;
 use toml_edit::DocumentMut;
 
 use super::api::{AgentAccess, Api};
-use super::backup::format::{self, Backup};
 use super::import::changes_table;
 use super::input;
 use super::output::print_text;
 use super::settings_change::change;
-use crate::adapter::http::fleet_settings::MAX_TEXT_BYTES;
-use crate::adapter::settings::closed::keep_closed;
-use crate::adapter::settings::missing;
-use crate::import::plan::Change;
-use crate::import::retentions::Retentions;
 
 #[derive(Debug, clap::Args)]
 pub struct Restore {
@@ -37,7 +38,7 @@ pub struct Restore {
 impl Restore {
     pub async fn run(self) -> anyhow::Result<()> {
         let file = self.file.display().to_string();
-        let backup = Backup::parse(&input::text(&self.file, format::MAX_BYTES)?)
+        let backup = Backup::parse(&input::text(&self.file, backup::MAX_BYTES)?)
             .with_context(|| format!("cannot restore {file}"))?;
         ensure!(
             backup.settings.len() <= MAX_TEXT_BYTES,

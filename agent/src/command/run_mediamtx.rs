@@ -7,12 +7,11 @@ use std::pin::pin;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use mtxfleet_daemon::adapter::cgroup::Cgroup;
+use mtxfleet_daemon::process::{init_default_logging, stop_signal};
+use mtxfleet_sys::clock::Clock;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
-
-use super::process::{init_default_logging, stop_signal};
-use crate::adapter::cgroup::Cgroup;
-use crate::adapter::clock::Clock;
 
 /// The agent creates this file to request a restart (`mediamtx.restart_command`).
 const RESTART_FILE: &str = "restart";

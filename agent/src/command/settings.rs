@@ -9,6 +9,8 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::{bail, ensure};
+use mtxfleet_api::fleet_settings::MAX_TEXT_BYTES;
+use mtxfleet_config::saved::closed;
 use mtxfleet_wire::{SettingsCommand, SettingsId, SettingsVersion, SettingsView};
 use tokio::time::Instant;
 
@@ -20,8 +22,6 @@ use super::output::{print_json, print_text};
 use super::revoked::Ended;
 use super::settings_change::{self, author, wait_for_rollout};
 use super::table::Table;
-use crate::adapter::http::fleet_settings::MAX_TEXT_BYTES;
-use crate::adapter::settings::closed;
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Settings {

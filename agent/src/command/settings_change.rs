@@ -7,7 +7,7 @@ use anyhow::{Context as _, bail};
 use mtxfleet_fleet_settings::ignored_by_older_agents;
 use mtxfleet_wire::{MemberView, SettingsCommand, SettingsId, SettingsVersion, SettingsView};
 use tokio::time::Instant;
-use toml_edit::{ArrayOfTables, DocumentMut, Item, Table};
+use toml_edit::DocumentMut;
 
 use super::api::{Api, live_members};
 
@@ -131,7 +131,7 @@ pub async fn wait_for_rollout(api: &Api, version: &SettingsId) -> anyhow::Result
         if pending.is_empty() {
             return Ok(Some(format!(
                 "In effect on {}.",
-                super::output::counted(live_members(&fleet).count(), "node")
+                mtxfleet_wire::counted(live_members(&fleet).count(), "node")
             )));
         }
         if Instant::now() >= until {
@@ -189,67 +189,6 @@ pub fn document(settings: &SettingsView) -> anyhow::Result<DocumentMut> {
         .context("the fleet settings are not valid TOML")
 }
 
-/// Returns the item at a dotted key such as `access.user`, creating any missing parent tables. The
-/// item itself may be empty.
-pub fn item_at<'a>(document: &'a mut DocumentMut, key: &str) -> anyhow::Result<&'a mut Item> {
-    let (sections, name) = key.rsplit_once('.').unwrap_or(("", key));
-    let mut table = document.as_table_mut();
-    for section in sections.split_terminator('.') {
-        let mut new = Table::new();
-        new.set_implicit(true);
-        let item = table.entry(section).or_insert(Item::Table(new));
-        table = item.as_table_mut().with_context(|| {
-            format!(
-                "cannot edit [{sections}] because it is not a standard TOML table; rewrite it \
-                 with `mtxfleet settings edit`"
-            )
-        })?;
-    }
-
-    Ok(&mut table[name])
-}
-
-/// Returns the `[[key]]` array of tables, creating it if necessary.
-pub fn tables<'a>(
-    document: &'a mut DocumentMut,
-    key: &str,
-) -> anyhow::Result<&'a mut ArrayOfTables> {
-    let item = item_at(document, key)?.or_insert(toml_edit::array());
-    item.as_array_of_tables_mut().with_context(|| {
-        format!(
-            "cannot edit {key} because it is not a TOML array of tables; rewrite it with \
-             `mtxfleet settings edit`"
-        )
-    })
-}
-
-/// Returns the string value of `key` in a user or camera table.
-pub fn text<'a>(table: &'a Table, key: &str) -> Option<&'a str> {
-    table.get(key)?.as_str()
-}
-
-/// Compares two items by value, including nested tables. Formatting, comments and key order are
-/// ignored.
-pub fn same(a: &Item, b: &Item) -> bool {
-    if let Some((a, b)) = a.as_str().zip(b.as_str()) {
-        return a == b;
-    }
-    let value_of = |item: &Item| {
-        let mut document = DocumentMut::new();
-        document["item"] = item.clone();
-        document.to_string().parse::<toml::Table>().ok()
-    };
-    value_of(a).is_some_and(|a| Some(a) == value_of(b))
-}
-
-pub fn is_named(table: &Table, name: &str) -> bool {
-    text(table, "name") == Some(name)
-}
-
-pub fn has(tables: &ArrayOfTables, name: &str) -> bool {
-    tables.iter().any(|table| is_named(table, name))
-}
-
 #[cfg(test)]
 pub(super) mod tests {
     use std::sync::{Arc, Mutex};
@@ -257,10 +196,10 @@ pub(super) mod tests {
     use axum::http::StatusCode;
     use axum::routing::get;
     use axum::{Json, Router};
+    use mtxfleet_api::example;
     use mtxfleet_wire::{SettingsReport, UnixMillis};
 
     use super::*;
-    use crate::adapter::http::example;
     use crate::command::api::AgentAccess;
 
     /// Starts a mock agent for a one-node fleet whose MediaMTX is down. Returns its address and its

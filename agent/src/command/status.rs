@@ -138,7 +138,7 @@ fn render(fleet: &FleetView) -> String {
         })
         .column("DRAIN", |member| or_dash(drain(member)));
 
-    let nodes = super::output::counted(fleet.members.len(), "node");
+    let nodes = mtxfleet_wire::counted(fleet.members.len(), "node");
     format!(
         "The fleet \"{fleet}\" has {nodes}, as seen by {node}.\n\n{table}",
         fleet = fleet.cluster,

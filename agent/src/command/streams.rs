@@ -2,14 +2,14 @@
 
 use std::collections::BTreeSet;
 
+use mtxfleet_node::drain::summary::viewers_behind;
+use mtxfleet_sys::clock::Clock;
 use mtxfleet_wire::{BalancerClients, BalancerRecord, StreamName, StreamView, UnprotectedClients};
 use serde::Serialize;
 
 use super::api::{Api, Listing};
 use super::output::{print_json, print_text};
 use super::table::{Table, age, or_dash};
-use crate::adapter::clock::Clock;
-use crate::node::drain::summary::viewers_behind;
 
 /// One row of the JSON output.
 #[derive(Serialize)]

@@ -2,6 +2,9 @@
 //! fleet settings, so they apply to all nodes.
 
 use anyhow::{Context as _, anyhow, ensure};
+use mtxfleet_config::edit::{PERMISSIONS, describe_permissions, has, is_named, tables, text};
+use mtxfleet_config::{password, units};
+use mtxfleet_sys::clock::Clock;
 use mtxfleet_sys::rfc3339;
 use mtxfleet_wire::{FleetView, MemberView, Role, SettingsView, UnixMillis};
 use tokio::time::Instant;
@@ -11,10 +14,8 @@ use url::Url;
 use super::api::{AgentAccess, Api, live_members};
 use super::output::print_text;
 use super::revoked::Ended;
-use super::settings_change::{change, document, has, is_named, tables, text};
+use super::settings_change::{change, document};
 use super::{input, table};
-use crate::adapter::clock::Clock;
-use crate::config::{password, units};
 
 /// The alphabet of generated passwords. It omits look-alike characters, and is safe in URLs and
 /// camera forms.
@@ -22,9 +23,6 @@ const LETTERS: &[u8; 32] = b"abcdefghijkmnpqrstuvwxyz23456789";
 /// The length of generated passwords, which gives 80 bits. Some cameras accept no more than 16
 /// characters.
 const LENGTH: usize = 16;
-
-/// The permission keys of a user. Each key lists the streams that it applies to.
-pub const PERMISSIONS: [&str; 3] = ["publish", "watch", "recordings"];
 
 #[derive(Debug, clap::Subcommand)]
 pub enum User {
@@ -348,19 +346,6 @@ fn permissions_of(user: &Table) -> [Vec<String>; 3] {
     })
 }
 
-pub fn describe_permissions(permissions: &[Vec<String>; 3]) -> String {
-    let of = |(what, streams): (&str, &Vec<String>)| {
-        (!streams.is_empty()).then(|| format!("{what} {}", streams.join(", ")))
-    };
-    let verbs = ["publish", "watch", "play recordings of"];
-    verbs
-        .into_iter()
-        .zip(permissions)
-        .filter_map(of)
-        .collect::<Vec<_>>()
-        .join(", and ")
-}
-
 /// Generates a random password for a user.
 ///
 /// # Errors
@@ -450,9 +435,7 @@ mod tests {
             .await
             .expect("added");
             assert_eq!(
-                crate::adapter::settings::closed::is_closed(
-                    &settings.lock().expect("not poisoned")
-                ),
+                mtxfleet_config::saved::closed::is_closed(&settings.lock().expect("not poisoned")),
                 waits
             );
         }

@@ -7,7 +7,7 @@ use clap::CommandFactory as _;
 
 /// The headings in `--help` and the commands under each. A command that is missing here is listed
 /// under "Other".
-const GROUPS: [(&str, &[&str]); 6] = [
+const GROUPS: [(&str, &[&str]); 5] = [
     ("Set up", &["init", "invite", "import", "check-config"]),
     (
         "Operate",
@@ -41,36 +41,28 @@ const GROUPS: [(&str, &[&str]); 6] = [
         "Configure",
         &["camera", "user", "settings", "require-auth", "reload"],
     ),
-    (
-        "Services",
-        &[
-            "agent",
-            "balancer",
-            "relay",
-            "auth-fallback",
-            "run-mediamtx",
-            "node-relay",
-            "local-cloud",
-            "send-logs",
-        ],
-    ),
-    (
-        "Tools",
-        &[
-            "render",
-            "simulate",
-            "hash-password",
-            "completions",
-            "man",
-            "openapi",
-            "user-data",
-            "secret",
-        ],
-    ),
+    ("Run", &["balancer", "relay", "simulate", "completions"]),
+];
+
+/// The commands that units, images and scripts run. Only the reference lists them.
+const HELPERS: [&str; 12] = [
+    "agent",
+    "auth-fallback",
+    "run-mediamtx",
+    "node-relay",
+    "local-cloud",
+    "send-logs",
+    "user-data",
+    "secret",
+    "render",
+    "hash-password",
+    "man",
+    "openapi",
 ];
 
 const FOOTER: &str = "\
 Run `mtxfleet COMMAND --help` for a command's options and examples.
+The commands for services and machine images are listed in `man mtxfleet`.
 Every agent also serves a status page, by default at http://NODE:8780/.";
 
 /// The examples in `--help`, each as a purpose and its command-line arguments. An example is shown
@@ -196,7 +188,7 @@ pub(super) fn program() -> clap::Command {
 fn with_groups(program: clap::Command) -> clap::Command {
     let visible: Vec<&clap::Command> = program
         .get_subcommands()
-        .filter(|command| !command.is_hide_set())
+        .filter(|command| !command.is_hide_set() && !HELPERS.contains(&command.get_name()))
         .collect();
     let is_grouped = |name: &&str| GROUPS.iter().any(|(_, names)| names.contains(name));
     let others: Vec<&str> = visible
@@ -290,7 +282,12 @@ mod tests {
 
     #[test]
     fn command_without_a_group_is_still_listed() {
-        let commands = [("status", false), ("new", false), ("internal", true)];
+        let commands = [
+            ("status", false),
+            ("new", false),
+            ("internal", true),
+            ("send-logs", false),
+        ];
         let commands = commands
             .map(|(name, is_hidden)| clap::Command::new(name).about("Does it").hide(is_hidden));
         let help = with_groups(clap::Command::new("mtxfleet").subcommands(commands))

@@ -4,10 +4,10 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use crate::node::problems::kinds;
 use axum::http::{Method, StatusCode, Uri};
 use axum::{Json, Router};
 use clap::error::ErrorKind;
+use mtxfleet_node::problems::kinds;
 use serde_json::{Value, json};
 
 use super::*;

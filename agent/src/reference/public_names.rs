@@ -7,12 +7,11 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use mtxfleet_config::Inventory;
 use mtxfleet_config_reader::renamed::{self, RenamedKey};
+use mtxfleet_node::problems::kinds;
 
 use super::serialized_names;
-use crate::adapter::http;
-use crate::config::{self, Inventory};
-use crate::node::problems::kinds;
 
 /// Directories whose serde types are sent to other processes or stored.
 const SOURCE_DIRECTORIES: [&str; 2] = ["agent", "leader"];
@@ -58,7 +57,7 @@ fn interface_names() -> BTreeSet<String> {
         &mut names,
     );
     names.extend(
-        config::reference()
+        mtxfleet_config::reference()
             .keys()
             .chain(Inventory::reference().keys())
             .map(|key| format!("key {key}")),
@@ -75,7 +74,7 @@ fn interface_names() -> BTreeSet<String> {
         }
     }
 
-    for (path, methods) in http::document()["paths"]
+    for (path, methods) in mtxfleet_api::document()["paths"]
         .as_object()
         .expect("the OpenAPI document lists paths")
     {

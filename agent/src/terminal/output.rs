@@ -3,8 +3,6 @@
 
 use std::io::{self, ErrorKind, IsTerminal as _, Write as _};
 
-pub use mtxfleet_wire::counted;
-
 /// Prints the text without adding a newline. Exits successfully if the reader has closed the pipe.
 ///
 /// # Errors

@@ -4,11 +4,11 @@
 //! The public Python API is in `python/mtxfleet/`. There, `mtxfleet.Stream` wraps [`stream`] and
 //! adds iteration, defaults from the environment, logging and decoding.
 
-mod bell;
 mod errors;
 mod frame;
 mod logs;
 mod metrics;
+mod notifier;
 mod options;
 mod runtime;
 mod stream;
@@ -17,12 +17,12 @@ mod stream;
 mod _native {
     #[pymodule_export]
     use crate::{
-        bell::Bell,
         errors::{
             CheckpointError, Closed, Gone, NotOpened, StreamError, Superseded, TracksChanged,
         },
         frame::{Discontinuity, Frame, Start, Track},
         metrics::{metrics_text, serve_metrics},
+        notifier::Notifier,
         stream::{Source, close_all, published, wait_any},
     };
 

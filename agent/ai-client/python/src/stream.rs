@@ -19,10 +19,10 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 
-use crate::bell::Bell;
 use crate::errors::{StreamError, to_python};
 use crate::frame::{Discontinuity, Frame, Start, Track};
 use crate::metrics;
+use crate::notifier::Notifier;
 use crate::options::{Options, duration};
 use crate::runtime::runtime;
 
@@ -113,11 +113,11 @@ impl Source {
         self.wait(python, None, Wait::Open)
     }
 
-    /// Starts opening the stream for asyncio. Returns true if it is already open. Otherwise `bell`
+    /// Starts opening the stream for asyncio. Returns true if it is already open. Otherwise `notifier`
     /// signals the outcome.
-    fn open_async(&self, bell: &Bell) -> PyResult<bool> {
+    fn open_async(&self, notifier: &Notifier) -> PyResult<bool> {
         let state = Arc::clone(&self.0);
-        bell.after(async move { state.reach(Wait::Open).await })
+        notifier.after(async move { state.reach(Wait::Open).await })
     }
 
     /// Waits for the next frame or discontinuity with the GIL released. Returns `None` once the
@@ -156,11 +156,11 @@ impl Source {
     }
 
     /// Waits, for asyncio, until [`Source::take`] has an item or the stream has ended. Returns true
-    /// if that is already the case. Otherwise `bell` signals it.
-    #[pyo3(signature = (bell, decodes=false))]
-    fn ready_async(&self, bell: &Bell, decodes: bool) -> PyResult<bool> {
+    /// if that is already the case. Otherwise `notifier` signals it.
+    #[pyo3(signature = (notifier, decodes=false))]
+    fn ready_async(&self, notifier: &Notifier, decodes: bool) -> PyResult<bool> {
         let state = Arc::clone(&self.0);
-        bell.after(async move { state.reach(Wait::Item { decodes }).await })
+        notifier.after(async move { state.reach(Wait::Item { decodes }).await })
     }
 
     /// Returns the next buffered item, if there is one.
@@ -248,9 +248,9 @@ impl Source {
         close(python, vec![Arc::clone(&self.0)])
     }
 
-    fn close_async(&self, bell: &Bell) -> PyResult<bool> {
+    fn close_async(&self, notifier: &Notifier) -> PyResult<bool> {
         let state = Arc::clone(&self.0);
-        bell.after(async move {
+        notifier.after(async move {
             state.close().await;
             Ok(())
         })

@@ -43,7 +43,7 @@ async fn latest_resumes_at_keyframes_and_counts_skipped_frames() -> Result<()> {
         );
 
         before = Some(number);
-        skipped = skipped + frame.skipped;
+        skipped += frame.skipped;
         tokio::time::sleep(WORK).await;
     }
 

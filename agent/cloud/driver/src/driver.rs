@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use mtxfleet_agent_check::LoadBalancer;
 use mtxfleet_leader::cloud::{CloudCall, CloudError, CloudResponse};
 use mtxfleet_leader::lifecycle::{HookRequest, HookResponse};
 use mtxfleet_node::event::Event;
+use mtxfleet_node::load_balancer::LoadBalancer;
 use mtxfleet_wire::{ClusterName, InstanceId, Role};
 use tokio::sync::mpsc;
 

@@ -29,21 +29,21 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mtxfleet_agent_check::LoadBalancer;
+pub use aws::{secret, send_logs, user_data};
+use driver::Driver;
 use mtxfleet_leader::cloud::{
     CALL_TIMEOUT, CloudCall, CloudError, CloudRequest, CloudResponse, Group,
 };
 use mtxfleet_leader::lifecycle::{HookRequest, HookResponse};
 use mtxfleet_node::event::Event;
+use mtxfleet_node::load_balancer::LoadBalancer;
 use mtxfleet_sys::clock::Clock;
 use mtxfleet_wire::{ClusterName, InstanceId, Role};
 use serde::{Deserialize, Serialize};
+pub use stats::{CloudStats, METRICS};
 use tokio::sync::{mpsc, watch};
 
 use crate::settings::{CloudDriver, Machine};
-pub use aws::{secret, send_logs, user_data};
-use driver::Driver;
-pub use stats::{CloudStats, METRICS};
 
 /// The timeout of the `exec` driver's list command.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);

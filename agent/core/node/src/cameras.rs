@@ -28,6 +28,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use crashed::Crashed;
+use credentials::CredentialTracker;
 use mtxfleet_drain::CameraMove;
 use mtxfleet_leader::eligible_nodes::{EligibleNodes, Fitness};
 use mtxfleet_leader::placement::Placer;
@@ -36,6 +38,8 @@ use mtxfleet_wire::{
     CameraFault, CamerasReport, EventKind, Liveness, Mono, NodeId, NodeState, Phase, Role,
     StreamList, StreamName,
 };
+use probes::CameraProbes;
+use recordings::RecordingUse;
 
 use super::View;
 use super::drain::OwnDrain;
@@ -43,11 +47,8 @@ use super::effect::{DesiredPulls, Effect};
 use super::event::PullsReport;
 use super::outbox::Outbox;
 use super::tracking::{is_due, present_since, update_if_changed};
-use crate::inventory::{Camera, Inventory};
-use crashed::Crashed;
-use credentials::CredentialTracker;
-use probes::CameraProbes;
-use recordings::RecordingUse;
+use crate::inventory::{Camera, Inventory, InventoryUpdate};
+use crate::settings::CameraSettings;
 
 /// A camera that delivers nothing for this long is reported as unreachable. This covers two
 /// connection attempts by MediaMTX, 5 s apart.
@@ -65,29 +66,6 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The maximum number of streams in one event. Longer lists are split across several events.
 const MAX_STREAMS_PER_EVENT: usize = 200;
-
-/// The `[cameras]` configuration keys that this module uses.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct CameraSettings {
-    /// How long a new node must be in service before it takes cameras. The default is 5 s.
-    pub settle: Duration,
-    /// How long the next owner must deliver a camera before the old owner releases it. The default
-    /// is 3 s.
-    pub release_after: Duration,
-}
-
-/// The result of loading the camera inventory.
-#[derive(Debug, Clone, PartialEq)]
-pub enum InventoryUpdate {
-    Loaded(Arc<Inventory>),
-    /// The inventory is invalid. Holds the number of errors and the first error.
-    Refused {
-        problems: u32,
-        first: String,
-    },
-    /// The inventory is missing or cannot be fetched.
-    Unavailable(String),
-}
 
 #[derive(Debug, Default)]
 pub struct Cameras {

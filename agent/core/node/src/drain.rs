@@ -20,20 +20,20 @@ mod strays;
 pub mod summary;
 pub mod totals;
 
+use admission::PendingDrain;
+use by_plan::ByPlan;
 use mtxfleet_drain::Drain;
 use mtxfleet_wire::{
     CameraEnd, CameraSource, DrainRecord, DrainRefusal, DrainReport, DrainView, Mono, NodeState,
     Phase, StreamName, WorkerReport,
 };
-use serde::{Deserialize, Serialize};
-
-use super::View;
-use super::outbox::Outbox;
-use admission::PendingDrain;
-use by_plan::ByPlan;
 pub use requests::{Constraints, DrainRequest};
 use strays::Strays;
 use totals::Totals;
+
+use super::View;
+use super::outbox::Outbox;
+use crate::saved::Saved;
 
 /// This node's service state and its current or most recent drain.
 #[derive(Debug, Default)]
@@ -55,15 +55,6 @@ pub struct OwnDrain {
     terminates_at: Option<Mono>,
     shutdown: Option<shutdown::Shutdown>,
     pub totals: Totals,
-}
-
-/// The drain state that is saved to disk so that it survives an agent restart.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Saved {
-    Draining(Box<Drain>),
-    /// The node is drained and has not been returned to service.
-    Offline(Box<DrainRecord>),
 }
 
 impl OwnDrain {

@@ -14,12 +14,10 @@ use mtxfleet_wire::{
     StreamRecord, Terms, Token, WorkerReport,
 };
 
-use super::drain::Saved;
-use super::event::Ticket;
 use super::server::sample::Protocol;
-use super::sizing::controls::SavedControls;
 use super::sizing::fenced::FencedWrites;
 use crate::inventory::Camera;
+use crate::saved::{Saved, SavedControls};
 
 #[derive(Debug, Clone, PartialEq)]
 pub enum Effect {
@@ -219,3 +217,7 @@ pub struct PeerToCheck {
     /// The `http://host:port` of the peer's agent.
     pub http: String,
 }
+
+/// An ID that matches an HTTP API request with the node's answer to it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub struct Ticket(pub u64);

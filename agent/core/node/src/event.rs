@@ -16,11 +16,12 @@ use mtxfleet_wire::{
 };
 
 use super::NodeSettings;
-use super::cameras::InventoryUpdate;
 use super::effect::BackendState;
 use super::health::availability::Record;
-use super::problems::names::StableNames;
 use super::server::sample::{MachineSample, ServerProblem, ServerSample};
+use crate::effect::Ticket;
+use crate::inventory::InventoryUpdate;
+use crate::stable_names::StableNames;
 
 #[derive(Debug)]
 pub enum Event {
@@ -30,7 +31,7 @@ pub enum Event {
     Server(Result<ServerSample, ServerProblem>),
     Machine(MachineSample),
     /// The recordings on this node's disk, or `None` if they cannot be read.
-    Stored(Option<std::collections::BTreeMap<StreamName, super::server::retention::StoredStream>>),
+    Stored(Option<std::collections::BTreeMap<StreamName, crate::server::sample::StoredStream>>),
     /// The complete list of problems that the adapters currently detect on this node.
     Diagnostics(Vec<ProblemReport>),
     /// The addresses that the fleet's DNS names resolve to, and the addresses that load balancers
@@ -166,10 +167,6 @@ pub enum Via {
     /// Over HTTP, so only this agent has the report.
     Http,
 }
-
-/// An ID that matches an HTTP API request with the node's answer to it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct Ticket(pub u64);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Admission {

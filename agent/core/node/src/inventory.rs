@@ -662,5 +662,18 @@ fn camera_url(text: &str) -> Result<Url, String> {
     Ok(url)
 }
 
+/// The result of loading the camera inventory.
+#[derive(Debug, Clone, PartialEq)]
+pub enum InventoryUpdate {
+    Loaded(Arc<Inventory>),
+    /// The inventory is invalid. Holds the number of errors and the first error.
+    Refused {
+        problems: u32,
+        first: String,
+    },
+    /// The inventory is missing or cannot be fetched.
+    Unavailable(String),
+}
+
 #[cfg(test)]
 mod tests;

@@ -23,13 +23,16 @@ pub mod effect;
 pub mod event;
 pub mod health;
 pub mod inventory;
+pub mod load_balancer;
 mod machine;
 mod outbox;
 pub mod problems;
 pub mod publishing;
+pub mod saved;
 pub mod server;
-mod settings;
+pub mod settings;
 pub mod sizing;
+pub mod stable_names;
 #[doc(hidden)]
 pub mod test_harness;
 mod view;
@@ -44,7 +47,7 @@ use mtxfleet_wire::{
 };
 
 use cameras::Cameras;
-use drain::{Constraints, DrainRequest, OwnDrain, Saved};
+use drain::{Constraints, DrainRequest, OwnDrain};
 use effect::Effect;
 use event::{Event, Via};
 use health::Health;
@@ -53,6 +56,7 @@ use machine::OwnMachine;
 use outbox::Outbox;
 use problems::ProblemTracker;
 use publishing::{Parts, Publishing};
+use saved::Saved;
 use server::Server;
 pub use settings::NodeSettings;
 use sizing::Sizing;

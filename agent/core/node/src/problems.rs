@@ -19,19 +19,19 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use kinds::Kind;
 use mtxfleet_leader::Member;
 use mtxfleet_wire::{
     EventKind, HealthView, Mono, NodeFacts, NodeId, NodeState, Problem, ProblemReport, Role,
     SCHEMA, Severity, StreamName, Subject, UnixMillis, counted,
 };
+pub use supervisor::Supervisor;
 
 use super::View;
 use super::outbox::Outbox;
 use super::publishing::Parts;
 use super::tracking::is_due;
-use kinds::Kind;
-use names::StableNames;
-pub use supervisor::Supervisor;
+use crate::stable_names::StableNames;
 
 const UPDATE_INTERVAL: Duration = Duration::from_millis(900);
 /// A problem counts as resolved only after it has not been detected for this long, because a node's

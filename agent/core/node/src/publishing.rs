@@ -14,24 +14,25 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use balancers::Balancers;
 use mtxfleet_leader::{Member, OwnReport};
 use mtxfleet_wire::{
     CamerasReport, DrainReport, Liveness, Mono, NodeState, Phase, PlanId, Role, StreamName,
     StreamReport,
 };
+use neighbours::Neighbours;
+pub use neighbours::announce_liveness_changes;
+use projection::Records;
 
 use super::View;
 use super::cameras::Cameras;
-use super::drain::{OwnDrain, Saved};
+use super::drain::OwnDrain;
 use super::effect::{BackendState, Effect, Pace, StreamOwner};
 use super::health::Health;
 use super::outbox::Outbox;
 use super::sizing::Sizing;
 use super::tracking::{is_due, update_if_changed};
-use balancers::Balancers;
-use neighbours::Neighbours;
-pub use neighbours::announce_liveness_changes;
-use projection::Records;
+use crate::saved::Saved;
 
 /// The interval between gossiped load reports. It stays the same while MediaMTX is polled more
 /// often, such as during a drain.

@@ -16,19 +16,18 @@ pub mod version;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use claims::Claims;
 use mtxfleet_drain::{ObservedCamera, Pull};
 use mtxfleet_leader::Fleet;
 use mtxfleet_wire::{
     Bitrate, CameraSource, KeptRecordings, Mono, Role, ServerHealth, StreamName, StreamReport,
 };
+use readers::Readers;
+use sample::{MachineSample, OwnFile, PathSample, ServerProblem, ServerSample, StoredStream};
+use traffic::Traffic;
 
 use super::NodeSettings;
 use super::tracking::present_since;
-use claims::Claims;
-use readers::Readers;
-use retention::StoredStream;
-use sample::{MachineSample, OwnFile, PathSample, ServerProblem, ServerSample};
-use traffic::Traffic;
 
 #[derive(Debug, Default)]
 pub struct Server {

@@ -1,6 +1,7 @@
 //! The configuration that the node's state machine needs. The agent builds it from its
 //! configuration file and the fleet settings.
 
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -8,15 +9,12 @@ use mediamtx_config::Network;
 use mtxfleet_leader::Orchestrator;
 use mtxfleet_leader::engine::Metric;
 use mtxfleet_leader::health::replacement::ReplaceSettings;
-use mtxfleet_wire::{Bitrate, NodeFacts, NodeId};
+use mtxfleet_leader::scaler::GrowthSettings as CloudSettings;
+use mtxfleet_wire::{Bitrate, NodeFacts, NodeId, RunId, Terms};
 
-use super::cameras::CameraSettings;
 use super::health::faults::HealthSettings;
-use super::problems::own::Expected;
-use super::server::readers::AnonymousRtsp;
-use super::sizing::cloud::CloudSettings;
-use super::sizing::controls::SavedControls;
-use super::sizing::leadership::LeadershipSettings;
+use crate::saved::SavedControls;
+use crate::server::sample::AnonymousAccess;
 
 #[derive(Debug, Clone)]
 pub struct NodeSettings {
@@ -92,4 +90,54 @@ impl NodeSettings {
             ..self
         }
     }
+}
+
+/// The `[cameras]` configuration keys that this module uses.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct CameraSettings {
+    /// How long a new node must be in service before it takes cameras. The default is 5 s.
+    pub settle: Duration,
+    /// How long the next owner must deliver a camera before the old owner releases it. The default
+    /// is 3 s.
+    pub release_after: Duration,
+}
+
+/// What this node's configuration implies about its environment. Deviations are reported as
+/// problems.
+#[derive(Debug, Clone, Copy)]
+pub struct Expected {
+    /// The address at which a distribution node's MediaMTX must request streams.
+    pub resolver: SocketAddr,
+    /// Whether the node has gossip seeds other than itself.
+    pub others: bool,
+    /// Whether any of the seeds is on another machine.
+    pub elsewhere: bool,
+    /// What the `[access]` settings allow a client to do without credentials. `None` if the
+    /// configuration has no such section.
+    pub open: Option<AnonymousAccess>,
+    /// Whether the agent writes MediaMTX's configuration file.
+    pub writes_file: bool,
+    /// Whether the cluster key is being rotated, so that two keys are in use.
+    pub two_keys: bool,
+}
+
+/// How to classify an RTSP reader that does not use our client library, and so has no leg ID in its
+/// URL.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AnonymousRtsp {
+    /// Count the RTSP reader as a worker, on the assumption that viewers use WebRTC or HLS.
+    Worker,
+    Viewer,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub struct LeadershipSettings {
+    /// A random ID that identifies this agent process. It changes on every start.
+    pub run: RunId,
+    /// The latest known orchestrator election term of each role, as loaded from disk at startup.
+    pub terms: Terms,
+    /// Whether this node may become the orchestrator of its role.
+    pub candidate: bool,
+    /// How long the orchestrator's lease in Redis lasts unless it is renewed. The default is 6 s.
+    pub lease_ttl: Duration,
 }

@@ -6,12 +6,11 @@ use std::time::Duration;
 use mtxfleet_leader::health::replacement::ReplaceSettings;
 use mtxfleet_wire::{Bitrate, LoadReport, NodeFacts, NodeId, ServerHealth};
 
-use super::drain::Saved;
 use super::event::Peer;
-use super::server::readers::AnonymousRtsp;
 use super::server::sample::{PathSample, ServerSample, SessionSample};
-use super::sizing::leadership::LeadershipSettings;
 use super::*;
+use crate::saved::Saved;
+use crate::settings::{AnonymousRtsp, LeadershipSettings};
 
 pub fn id(text: &str) -> NodeId {
     NodeId::new(text).expect("valid")
@@ -52,7 +51,7 @@ pub fn settings(role: Role) -> NodeSettings {
             lease_ttl: Duration::from_secs(6),
         },
         orchestrator: None,
-        controls: super::sizing::controls::SavedControls::default(),
+        controls: crate::saved::SavedControls::default(),
         cloud: None,
         own_rtsp: "127.0.0.1:8554".into(),
         health: super::health::faults::HealthSettings {
@@ -61,7 +60,7 @@ pub fn settings(role: Role) -> NodeSettings {
             disk_full_timeout: Duration::from_secs(600),
         },
         replace: ReplaceSettings::default(),
-        expected: super::problems::own::Expected {
+        expected: crate::settings::Expected {
             resolver: ([127, 0, 0, 1], 8700).into(),
             others: false,
             elsewhere: false,

@@ -13,15 +13,16 @@ use mtxfleet_wire::{
     ServerHealth, StreamReport, WorkerId,
 };
 
-use super::drain::Saved;
 use super::effect::{BackendState, Pace, StreamOwner};
-use super::event::{Admission, Peer, Ticket, Via};
+use super::event::{Admission, Peer, Via};
 use super::server::sample::{
     FileStatus, MachineSample, OwnFile, PathSample, Protocol, ServerProblem, ServerSample,
     SessionSample, SessionState,
 };
 pub(super) use super::test_harness::{World, id, peer, settings};
 use super::*;
+use crate::effect::Ticket;
+use crate::saved::Saved;
 
 mod cloud;
 mod drains;

@@ -8,8 +8,8 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use mtxfleet_codec::{Codec, fmtp_with_parameter_sets, sdp_parameter_sets};
+use mtxfleet_connections::KeyframeClock;
 use mtxfleet_reader::ParameterSets;
-use mtxfleet_rtsp::KeyframeClock;
 use mtxfleet_rtsp::sdp::Description;
 use mtxfleet_stitch::OWNER_CHANGE_SKIP;
 use mtxfleet_sys::clock::Clock;

@@ -18,7 +18,7 @@
 //! - [`Shared`] serves viewers that `mtxfleet balancer` has authenticated.
 //! - [`Source`] feeds the MediaMTX of a relaying distribution node.
 //!
-//! A stream's upstream and its viewers run on one thread ([`mtxfleet_rtsp::threads`]).
+//! A stream's upstream and its viewers run on one thread ([`mtxfleet_connections::threads`]).
 
 mod backlog;
 mod channel;

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use mtxfleet_connections::unavailable;
 use mtxfleet_reader::{MetricsListener, StreamConfig};
 use mtxfleet_rtsp::message::read_raw;
-use mtxfleet_rtsp::unavailable;
 use mtxfleet_wire::StreamName;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::{TcpListener, TcpStream};

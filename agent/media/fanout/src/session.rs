@@ -19,10 +19,11 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 pub(crate) use handover::Movable;
+use mtxfleet_connections::http_tunnel::Accepted;
+use mtxfleet_connections::threads;
+use mtxfleet_connections::threads::MediaThread;
 use mtxfleet_rtsp::Socket;
-use mtxfleet_rtsp::http_tunnel::Accepted;
 use mtxfleet_rtsp::message::{parse, read_raw};
-use mtxfleet_rtsp::threads::{self, MediaThread};
 use requests::Reply;
 use rtsp_types::{Message, StatusCode};
 use socket2::SockRef;
@@ -75,7 +76,7 @@ pub(crate) fn spawn(
             SESSION_TIMEOUT,
             serving
                 .tunnels
-                .accept(Socket::Left(socket), buffer, peer.ip()),
+                .accept(Socket::Tcp(socket), buffer, peer.ip()),
         );
 
         // The session answers other HTTP requests with 400.

@@ -7,8 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use mtxfleet_connections::{HandoverConnection, HandoverKind, KeyframeClock, Successor, plain_fd};
+use mtxfleet_rtsp::Socket;
 use mtxfleet_rtsp::sdp::Description;
-use mtxfleet_rtsp::{HandoverConnection, HandoverKind, KeyframeClock, Socket, Successor, plain_fd};
 use mtxfleet_wire::StreamName;
 use tokio::net::TcpStream;
 
@@ -149,7 +150,7 @@ impl Shared {
         let mut connection = Connection::new(Arc::clone(&self.streams), Some(joined.0));
         let (socket, buffer) = connection.take_over(call).await?;
         Ok(self
-            .run(connection, viewer, Socket::Left(socket), buffer)
+            .run(connection, viewer, Socket::Tcp(socket), buffer)
             .await)
     }
 

@@ -8,8 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use mtxfleet_connections::{HandoverConnection, HandoverKind, Successor};
 use mtxfleet_reader::{Connector, Follow, Owner, StreamConfig};
-use mtxfleet_rtsp::{HandoverConnection, HandoverKind, Socket, Successor};
+use mtxfleet_rtsp::Socket;
 use mtxfleet_wire::{NodeId, StreamName};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
@@ -157,7 +158,7 @@ async fn run(
             socket,
         });
     connection
-        .serve(Socket::Left(socket), read, peer, None, movable)
+        .serve(Socket::Tcp(socket), read, peer, None, movable)
         .await;
 }
 

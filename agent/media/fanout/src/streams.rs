@@ -7,10 +7,10 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use mtxfleet_connections::KeyframeClock;
+use mtxfleet_connections::http_tunnel::Tunnels;
+use mtxfleet_connections::threads::MediaThread;
 use mtxfleet_reader::{Item, Metrics, State, Status, StitchCounters, Stream, StreamConfig};
-use mtxfleet_rtsp::KeyframeClock;
-use mtxfleet_rtsp::http_tunnel::Tunnels;
-use mtxfleet_rtsp::threads::MediaThread;
 use mtxfleet_wire::StreamName;
 use tokio::sync::watch;
 use tokio::time::Instant;

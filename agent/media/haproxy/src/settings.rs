@@ -75,10 +75,10 @@ impl Frontends {
             (self.ingestion_rtmp, ListenerKind::RtmpCameras, false),
         ];
 
-        binds.into_iter().filter_map(|(address, who, tls)| {
+        binds.into_iter().filter_map(|(address, kind, tls)| {
             Some(Bind {
                 address: address?,
-                who,
+                kind,
                 tls,
             })
         })

@@ -3,7 +3,7 @@
 
 use std::cmp::Reverse;
 
-use mtxfleet_rtsp::node::Node;
+use mtxfleet_connections::node::Node;
 use mtxfleet_wire::{NodeId, Role, rendezvous_score};
 
 /// The bounded-load factor. Once a node has this multiple of its fair share of cameras, a new

@@ -6,10 +6,11 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use mtxfleet_connections::node::Node;
+use mtxfleet_connections::{Answer, ConnectionGuard, exchange};
 use mtxfleet_rtmp::ChunkReader;
+use mtxfleet_rtsp::Socket;
 use mtxfleet_rtsp::message::Headers as _;
-use mtxfleet_rtsp::node::Node;
-use mtxfleet_rtsp::{Answer, ConnectionGuard, Socket, exchange};
 use mtxfleet_wire::NodeId;
 use rtsp_types::{Method, Request, StatusCode, headers};
 use tokio::time::{Instant, timeout};

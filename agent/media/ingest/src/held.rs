@@ -12,9 +12,11 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 pub(crate) use handover::take_over;
-use mtxfleet_rtsp::node::Node;
-use mtxfleet_rtsp::threads::{self, MediaThread};
-use mtxfleet_rtsp::{HandoverConnection, SessionInfo, Socket};
+use mtxfleet_connections::node::Node;
+use mtxfleet_connections::threads::MediaThread;
+use mtxfleet_connections::{HandoverConnection, SessionInfo, threads};
+use mtxfleet_rtsp::Socket;
+use mtxfleet_rtsp::task;
 use mtxfleet_wire::{Mono, NodeId};
 use tokio::io::AsyncWriteExt as _;
 use tokio::task::JoinSet;
@@ -105,7 +107,7 @@ impl Held {
         tracing::info!(path = claim.path, client = %handshake.client, node = %connection.node, "camera started publishing");
         let mut buffers = Buffers::new(read, claim.state.keyframes.clone(), now);
         if let Input::Rtsp(input) = &input {
-            buffers.ring.bridge.h264 = input.video.as_ref().and_then(Video::h264);
+            buffers.ring.injector.h264 = input.video.as_ref().and_then(Video::h264);
         }
 
         Self {
@@ -185,7 +187,7 @@ impl Held {
             let event = tokio::select! {
                 event = poll_fn(|cx| poll_camera(cx, camera, answers, may_read.then_some(read))) => event,
                 event = poll_fn(|cx| poll_legs(cx, legs, ring, *now)) => event,
-                Some(Ok(event)) = tasks.join_next() => event,
+                Some(done) = tasks.join_next() => task::output(done).unwrap_or(Event::Tick),
                 _ = ticks.tick() => Event::Tick,
                 () = &mut superseded => break "replaced by another publisher on the same path".to_owned(),
             };

@@ -7,7 +7,7 @@ mod rtsp;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use mtxfleet_rtsp::KeyframeClock;
+use mtxfleet_connections::KeyframeClock;
 use mtxfleet_wire::Mono;
 pub(crate) use rtmp::RtmpInput;
 pub(crate) use rtsp::RtspInput;

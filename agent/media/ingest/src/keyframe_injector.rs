@@ -181,28 +181,29 @@ mod tests {
             packet(0, u16::MAX, 2_000_u32.wrapping_sub(DEFAULT_LEAD_TICKS), 1),
             packet(0, 0, 2_000_u32.wrapping_sub(DEFAULT_LEAD_TICKS), 3),
         ];
-        let bridge = KeyframeInjector {
+        let injector = KeyframeInjector {
             keyframe,
             h264: None,
         };
 
-        assert_eq!(bridge.inject_before(&[], &next)[..], wanted.concat());
+        assert_eq!(injector.inject_before(&[], &next)[..], wanted.concat());
         assert!(
             KeyframeInjector::default()
                 .inject_before(&[], &next)
                 .is_empty()
-                && bridge.inject_before(&[], b"$").is_empty()
+                && injector.inject_before(&[], b"$").is_empty()
         );
     }
 
     #[test]
     fn injected_keyframe_takes_the_timestamp_of_a_recent_replaced_frame() {
-        let bridge = KeyframeInjector {
+        let injector = KeyframeInjector {
             keyframe: vec![packet(0, 7, 0, 1).into()],
             h264: None,
         };
-        let copy =
-            |replaced| bridge.inject_before(&packet(0, 6, replaced, 3), &packet(0, 9, 150_000, 4));
+        let copy = |replaced| {
+            injector.inject_before(&packet(0, 6, replaced, 3), &packet(0, 9, 150_000, 4))
+        };
         assert_eq!(
             [copy(139_200), copy(50_000)],
             [packet(0, 8, 139_200, 1), packet(0, 8, 147_000, 1)]
@@ -267,12 +268,12 @@ mod tests {
                 .into_iter()
                 .zip([vec![SPS.to_vec()], vec![SPS.to_vec()], Vec::new()])
         {
-            let bridge = KeyframeInjector {
+            let injector = KeyframeInjector {
                 keyframe: vec![with(&pack(&KEYFRAME[1..])).into()],
                 h264: Some(announced),
             };
             let copy =
-                bridge.inject_before(&[with(&[0x09, 0x30]), with(LATER)].concat(), &with(LATER));
+                injector.inject_before(&[with(&[0x09, 0x30]), with(LATER)].concat(), &with(LATER));
             assert_eq!(
                 of_channel(&copy, 0)
                     .map(|(_, payload)| payload)
@@ -282,12 +283,12 @@ mod tests {
         }
 
         for length in 0..KEYFRAME.len() {
-            let bridge = KeyframeInjector {
+            let injector = KeyframeInjector {
                 keyframe: vec![with(&KEYFRAME[..length]).into()],
                 h264: Some(vec![SPS.to_vec()]),
             };
             assert!(
-                !bridge
+                !injector
                     .inject_before(&with(&LATER[..length.min(LATER.len())]), &with(LATER))
                     .is_empty()
             );

@@ -301,7 +301,7 @@ fn write_or_flush<'a>(
 
 #[cfg(test)]
 mod tests {
-    use mtxfleet_rtsp::ConnectionGuard;
+    use mtxfleet_connections::ConnectionGuard;
     use mtxfleet_wire::NodeId;
     use tokio::io::AsyncReadExt as _;
 
@@ -318,7 +318,7 @@ mod tests {
         let (socket, node) = tokio::io::duplex(37);
         let connection = Connection {
             node: NodeId::new("ingest-1").expect("valid"),
-            socket: Socket::Right(Box::new(socket)),
+            socket: Socket::plaintext(socket),
             read: bytes::BytesMut::new(),
             session: None,
             chunks: None,

@@ -16,7 +16,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mtxfleet_rtsp::node::Node;
+use mtxfleet_connections::node::Node;
 use mtxfleet_wire::{Mono, NodeId};
 
 /// How long a node has to accept a camera before the next node is tried. Its authentication server

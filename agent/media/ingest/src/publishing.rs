@@ -7,11 +7,12 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::BytesMut;
-use mtxfleet_rtsp::node::{self, Node};
-use mtxfleet_rtsp::{
-    AuthFailures, Fallback, HandoverConnection, KeyframeClock, Load, Sessions, Slot, Socket,
-    Successor, Tickets, Unprotected,
+use mtxfleet_connections::node::Node;
+use mtxfleet_connections::{
+    AuthFailures, Fallback, HandoverConnection, KeyframeClock, Load, Sessions, Slot, Successor,
+    Tickets, Unprotected, node,
 };
+use mtxfleet_rtsp::Socket;
 use mtxfleet_wire::{Mono, NodeId};
 use tokio::sync::watch;
 use tokio::time::Instant;

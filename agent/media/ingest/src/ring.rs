@@ -73,7 +73,7 @@ pub struct Position {
 pub struct Ring {
     chunks: VecDeque<Chunk>,
     frames: VecDeque<Frame>,
-    pub bridge: KeyframeInjector,
+    pub injector: KeyframeInjector,
     /// The offset of the keyframe that is still being received.
     keyframe_begun: Option<u64>,
     /// The offset up to which the buffered bytes have been sent to every node that the camera is
@@ -138,7 +138,7 @@ impl Ring {
     pub fn begin_frame(&mut self, now: Mono, is_late: bool) {
         if let Some(keyframe) = self.keyframe_begun.take() {
             let chunks = self.chunks.range(self.chunk_index(keyframe)..);
-            self.bridge.keyframe = chunks.map(|chunk| chunk.bytes.clone()).collect();
+            self.injector.keyframe = chunks.map(|chunk| chunk.bytes.clone()).collect();
         }
         if !is_late {
             self.frames.push_back(Frame {
@@ -213,7 +213,7 @@ impl Ring {
             replaced,
         } = self.position(wanted, oldest);
         let inject = || {
-            self.bridge.inject_before(
+            self.injector.inject_before(
                 &replaced.map(|at| self.copy(at)).unwrap_or_default(),
                 &self.copy(at),
             )

@@ -9,12 +9,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use mtxfleet_rtsp::message::{Headers as _, interleaved, read_raw};
-use mtxfleet_rtsp::node::Node;
-use mtxfleet_rtsp::target::Target;
-use mtxfleet_rtsp::{
-    Answer, ConnectionGuard, Fallback, Slot, Socket, Splice, path, unavailable, user_of,
+use mtxfleet_connections::node::Node;
+use mtxfleet_connections::target::Target;
+use mtxfleet_connections::{
+    Answer, ConnectionGuard, Fallback, Passthrough, Slot, unavailable, user_of,
 };
+use mtxfleet_rtsp::message::{Headers as _, interleaved, read_raw};
+use mtxfleet_rtsp::{Socket, path};
 use percent_encoding::percent_decode_str;
 use rtsp_types::{Message, Method, Request, Response, StatusCode, headers};
 use tokio::io::AsyncWriteExt as _;
@@ -46,16 +47,16 @@ pub(crate) async fn serve(
     address: SocketAddr,
     slot: &Slot,
 ) -> io::Result<()> {
-    let splice =
+    let passthrough =
         async |client: Socket, node: Connection, read: &[&[u8]], fallback: Option<Fallback>| {
-            let splice = Splice {
+            let passthrough = Passthrough {
                 client,
                 node: node.socket,
                 for_node: read.concat()[..].into(),
                 for_client: node.read,
             };
             let listed = fallback.map(|fallback| (&publishing.unprotected, fallback));
-            splice
+            passthrough
                 .run_in(slot, &publishing.settings.successor, listed)
                 .await
         };
@@ -88,7 +89,7 @@ pub(crate) async fn serve(
             Ok(None) => return Ok(()),
             Ok(Some((_, bytes))) => {
                 let fallback = Fallback::new(&path, true, "it sent packets before RECORD");
-                return splice(client, node, &[&bytes, &read], Some(fallback)).await;
+                return passthrough(client, node, &[&bytes, &read], Some(fallback)).await;
             }
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
                 // RTSP over HTTP uses two connections that must reach the same node. Do not count
@@ -100,7 +101,7 @@ pub(crate) async fn serve(
                 // The POST connection of a tunnel belongs to the same client as its GET connection.
                 let fallback = (!read.starts_with(b"POST "))
                     .then(|| Fallback::new(&Target::of_first_line(&read).path, true, reason));
-                return splice(client, node, &[&read], fallback).await;
+                return passthrough(client, node, &[&read], fallback).await;
             }
             Err(error) => return Err(error),
         };
@@ -112,8 +113,7 @@ pub(crate) async fn serve(
 
         // Like MediaMTX, the balancer accepts SRTP only inside TLS, because the request contains
         // the key.
-        let secure = SecureSetup::of(&request)
-            .filter(|_| is_announced && matches!(client, Socket::Right(_)));
+        let secure = SecureSetup::of(&request).filter(|_| is_announced && client.is_encrypted());
         let request = secure
             .as_ref()
             .map_or(request, |setup| setup.for_node.clone());
@@ -126,7 +126,7 @@ pub(crate) async fn serve(
                 false,
                 "it reads from the port for cameras",
             );
-            return splice(client, node, &[&bytes, &read], Some(fallback)).await;
+            return passthrough(client, node, &[&bytes, &read], Some(fallback)).await;
         }
 
         // MediaMTX authenticates a publisher only at ANNOUNCE.
@@ -168,7 +168,7 @@ pub(crate) async fn serve(
                         .unwrap_or("the camera sent no ANNOUNCE");
                     let fallback =
                         publishing.report_unprotected(address, self::path(&request), why);
-                    return splice(client, node, &[&read], Some(fallback)).await;
+                    return passthrough(client, node, &[&read], Some(fallback)).await;
                 };
 
                 // Revocation must find the camera under the name that the node authorized.

@@ -237,12 +237,15 @@ impl Decrypting {
     /// Wraps a camera's socket so that reads return plain RTP. `received` holds the bytes that were
     /// already read from the socket.
     pub(crate) fn wrap(socket: Socket, tracks: Vec<Track>, received: BytesMut) -> Socket {
-        Socket::Right(Box::new(Self {
-            socket,
-            tracks,
-            received,
-            plain: BytesMut::new(),
-        }))
+        Socket::Layered {
+            over_tls: socket.is_encrypted(),
+            stream: Box::new(Self {
+                socket,
+                tracks,
+                received,
+                plain: BytesMut::new(),
+            }),
+        }
     }
 
     /// Decrypts the next packet, or copies the next RTSP message, into the `plain` buffer. Returns

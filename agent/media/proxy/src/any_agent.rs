@@ -5,7 +5,8 @@
 
 use std::sync::Arc;
 
-use mtxfleet_rtsp::node::{self, Node};
+use mtxfleet_connections::node;
+use mtxfleet_connections::node::Node;
 use mtxfleet_wire::NodeId;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use mtxfleet_rtsp::node::Encryption;
+use mtxfleet_connections::node::Encryption;
 use mtxfleet_wire::{
     FleetView, Liveness, MemberView, Mono, NodeId, NodeState, NodeTls, Role, Rtsps, ServerHealth,
 };

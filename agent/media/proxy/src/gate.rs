@@ -10,22 +10,24 @@ mod admitted;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use admitted::{Admitted, is_viewer, node_key};
 use bytes::BytesMut;
-use mtxfleet_fanout::{JoinError, Joined, Shared, Viewer};
-use mtxfleet_rtsp::http_tunnel::{Accepted, Tunnels};
-use mtxfleet_rtsp::message::read_raw;
-use mtxfleet_rtsp::node::Node;
-use mtxfleet_rtsp::sdp::Description;
-use mtxfleet_rtsp::target::Target;
-use mtxfleet_rtsp::{
+use mtxfleet_connections::http_tunnel::{Accepted, Tunnels};
+use mtxfleet_connections::node::Node;
+use mtxfleet_connections::target::Target;
+use mtxfleet_connections::{
     Answer, AuthFailures, ConnectionGuard, Fallback, HANDSHAKE_TIMEOUT, HandoverConnection,
-    HandoverKind, SessionInfo, Sessions, Slot, Socket, Splice, Successor, Unprotected, exchange,
+    HandoverKind, Passthrough, SessionInfo, Sessions, Slot, Successor, Unprotected, exchange,
     unavailable, user_of,
 };
+use mtxfleet_fanout::{JoinError, Joined, Shared, Viewer};
+use mtxfleet_rtsp::Socket;
+use mtxfleet_rtsp::message::read_raw;
+use mtxfleet_rtsp::sdp::Description;
 use rtsp_types::{Message, Method, Request, StatusCode, headers};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::{Instant, timeout};
@@ -394,13 +396,13 @@ impl Gate {
         fallback: Option<Fallback>,
     ) -> io::Result<()> {
         self.totals.passed.fetch_add(1, Relaxed);
-        let splice = Splice {
+        let passthrough = Passthrough {
             client: client.socket,
             node: node.link,
             for_node: client.read,
             for_client: node.read,
         };
-        splice
+        passthrough
             .run_in(
                 &client.slot,
                 &self.successor,

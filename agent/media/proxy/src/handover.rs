@@ -3,7 +3,7 @@
 //!
 //! The new process takes the listening sockets first, so no connecting client is refused. It then
 //! takes over `rtsp.sock`, and the old process hands over its connections one by one
-//! ([`mtxfleet_rtsp::Successor`]). Clients' TLS connections cannot be handed over, so the old
+//! ([`mtxfleet_connections::Successor`]). Clients' TLS connections cannot be handed over, so the old
 //! process keeps running until the last of them closes.
 
 use std::fs::Permissions;
@@ -13,7 +13,7 @@ use std::os::fd::AsFd as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-use mtxfleet_rtsp::{HandoverConnection, HandoverKind};
+use mtxfleet_connections::{HandoverConnection, HandoverKind};
 use tokio::net::UnixListener;
 
 pub(super) fn path(dir: &Path) -> PathBuf {

@@ -1,12 +1,11 @@
 //! Serves `/readyz` and `/livez` on `--health-bind`, for keepalived, a cloud load balancer or
 //! Kubernetes.
 
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::{TcpListener, TcpStream};
+use mtxfleet_reader::text_endpoint::{self, StatusCode};
+use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
 use crate::drain::{Drain, Stage, haproxy};
@@ -14,7 +13,7 @@ use crate::listeners;
 use crate::nodes::Nodes;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-const MAX_REQUEST_BYTES: usize = 8 * 1024;
+
 const MAX_CONNECTIONS: usize = 256;
 
 #[derive(Debug)]
@@ -36,9 +35,14 @@ impl Health {
             if requests.len() >= MAX_CONNECTIONS {
                 requests.join_next().await;
             }
-            requests.spawn(tokio::time::timeout(
+
+            let health = Arc::clone(&health);
+            let page = move |path| Arc::clone(&health).respond(path);
+            requests.spawn(text_endpoint::answer(
+                client,
+                "text/plain",
                 REQUEST_TIMEOUT,
-                Arc::clone(&health).respond(client),
+                page,
             ));
         }
     }
@@ -64,46 +68,29 @@ impl Health {
         }
     }
 
-    async fn respond(self: Arc<Self>, mut client: TcpStream) -> io::Result<()> {
-        let mut request = Vec::with_capacity(1024);
-        while !request.windows(4).any(|bytes| bytes == b"\r\n\r\n") {
-            if request.len() > MAX_REQUEST_BYTES || client.read_buf(&mut request).await? == 0 {
-                return Ok(());
-            }
-        }
-
-        let (status, text) = match request
-            .split(|byte| matches!(byte, b' ' | b'?'))
-            .nth(1)
-            .unwrap_or_default()
-        {
-            b"/livez" => ("200 OK", "ok"),
-            b"/readyz" => self
-                .not_ready()
-                .await
-                .map_or(("200 OK", "ok"), |why| ("503 Service Unavailable", why)),
+    async fn respond(self: Arc<Self>, path: String) -> (StatusCode, String) {
+        let (status, text) = match path.as_str() {
+            "/livez" => (StatusCode::OK, "ok"),
+            "/readyz" => match self.not_ready().await {
+                Some(why) => (StatusCode::SERVICE_UNAVAILABLE, why),
+                None => (StatusCode::OK, "ok"),
+            },
             _ => (
-                "404 Not Found",
+                StatusCode::NOT_FOUND,
                 "the available paths are /readyz and /livez",
             ),
         };
-
-        let length = text.len() + 1;
-        let body = if request.starts_with(b"HEAD ") {
-            String::new()
-        } else {
-            format!("{text}\n")
-        };
-        let response = format!(
-            "HTTP/1.1 {status}\r\nContent-Type: text/plain\r\nContent-Length: {length}\r\n\
-             Connection: close\r\n\r\n{body}"
-        );
-        client.write_all(response.as_bytes()).await
+        (status, format!("{text}\n"))
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::io;
+
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::TcpStream;
+
     use super::*;
     use crate::drain::DrainSettings;
 
@@ -154,7 +141,7 @@ mod tests {
             )
             .await??;
             assert!(
-                response.starts_with(&format!("HTTP/1.1 {expected}")),
+                response.starts_with(&format!("HTTP/1.0 {expected}")),
                 "{stage:?} {path}: {response}"
             );
         }

@@ -6,8 +6,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use futures::future::join_all;
-use mtxfleet_rtsp::AgentClient;
-use mtxfleet_rtsp::node::Node;
+use mtxfleet_connections::AgentClient;
+use mtxfleet_connections::node::Node;
 use mtxfleet_wire::{BalancerReply, BalancerRequest, BalancerStatus};
 use tokio::time::timeout;
 

@@ -8,8 +8,9 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use mtxfleet_rtsp::node::{self, Encryption, Node};
-use mtxfleet_rtsp::{ConnectionGuard, Load, Socket, Tickets};
+use mtxfleet_connections::node::{Encryption, Node};
+use mtxfleet_connections::{ConnectionGuard, Load, Tickets, node};
+use mtxfleet_rtsp::Socket;
 use mtxfleet_wire::{BalancerState, Mono, NodeId, Role, Rtsps, rendezvous_score};
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval};

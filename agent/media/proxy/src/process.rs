@@ -36,7 +36,8 @@ pub enum ListenerKind {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Bind {
     pub address: SocketAddr,
-    pub who: ListenerKind,
+    #[serde(rename = "who")]
+    pub kind: ListenerKind,
     pub tls: bool,
 }
 

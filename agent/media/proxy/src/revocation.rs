@@ -9,8 +9,8 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mtxfleet_rtsp::node::Node;
-use mtxfleet_rtsp::{AgentClient, Sessions};
+use mtxfleet_connections::node::Node;
+use mtxfleet_connections::{AgentClient, Sessions};
 use mtxfleet_wire::{BalancerSession, NodeId, SessionCheck, SessionCheckResult};
 use tokio::sync::watch;
 

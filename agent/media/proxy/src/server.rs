@@ -10,13 +10,14 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use mtxfleet_connections::{
+    Admission, AgentClient, AuthFailures, ClientKind, HandoverConnection, HandoverKind,
+    Passthrough, Sessions, Slot, Successor, Tickets, transfer, unavailable,
+};
 use mtxfleet_fanout::{Shared, SharedConfig, worker};
 use mtxfleet_ingest::{PublishSettings, Publishing};
 use mtxfleet_reader::{MetricsListener, StreamConfig};
-use mtxfleet_rtsp::{
-    Admission, AgentClient, AuthFailures, ClientKind, HandoverConnection, HandoverKind, Sessions,
-    Slot, Socket, Splice, Successor, Tickets, transfer, unavailable,
-};
+use mtxfleet_rtsp::Socket;
 use mtxfleet_wire::{BalancerSession, StreamName};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
@@ -118,7 +119,7 @@ pub async fn run(settings: RtspSettings, dir: &Path) -> io::Result<()> {
     let sockets = listeners::bind_all(&settings.binds, handover::take_listeners(dir).await?)?;
     let calls = ControlSocket::listen(dir)?;
     for (bind, socket) in settings.binds.iter().copied().zip(&sockets) {
-        tracing::info!(address = %bind.address, who = ?bind.who, tls = bind.tls, "listening for connections");
+        tracing::info!(address = %bind.address, kind = ?bind.kind, tls = bind.tls, "listening for connections");
         let server = Arc::clone(&server);
         let admit = move |socket, peer| server.admit(bind, socket, peer);
         let accepting =
@@ -272,7 +273,7 @@ impl Server {
             settings
                 .binds
                 .iter()
-                .any(|bind| bind.who != ListenerKind::Viewers),
+                .any(|bind| bind.kind != ListenerKind::Viewers),
         );
 
         Ok(Self {
@@ -288,7 +289,7 @@ impl Server {
     /// Serves or refuses a new connection in its own task.
     fn admit(self: &Arc<Self>, bind: Bind, socket: TcpStream, peer: SocketAddr) {
         let server = Arc::clone(self);
-        let kind = if bind.who == ListenerKind::Viewers {
+        let kind = if bind.kind == ListenerKind::Viewers {
             ClientKind::Viewer
         } else {
             ClientKind::Camera
@@ -298,7 +299,7 @@ impl Server {
             if kind == ClientKind::Camera {
                 self.publishing.count_refused();
             }
-            if bind.who != ListenerKind::RtmpCameras {
+            if bind.kind != ListenerKind::RtmpCameras {
                 tokio::spawn(async move { server.refuse(socket).await });
             }
             return;
@@ -341,9 +342,9 @@ impl Server {
         let ends = (socket.local_addr()?, peer);
         let socket = match self.certificate.as_ref().filter(|_| bind.tls) {
             Some(certificate) => certificate.accept(socket).await?,
-            None => Socket::Left(socket),
+            None => Socket::Tcp(socket),
         };
-        match bind.who {
+        match bind.kind {
             ListenerKind::Viewers => {
                 self.gate
                     .serve(Client {
@@ -374,7 +375,7 @@ impl Server {
         let served = match kind {
             HandoverKind::Viewer(admitted) => self.gate.take_over(admitted, call).await,
             HandoverKind::Camera => self.publishing.take_over(call).await,
-            HandoverKind::Splice => self.take_over_splice(call).await,
+            HandoverKind::Passthrough => self.take_over_splice(call).await,
             HandoverKind::GetSettings | HandoverKind::Retire | HandoverKind::TakeListeners => {
                 return;
             }
@@ -386,10 +387,10 @@ impl Server {
     }
 
     async fn take_over_splice(&self, call: HandoverConnection) -> io::Result<()> {
-        let (mut splice, fallback) = Splice::take_over(call).await?;
-        let peer = transfer::tcp_mut(&mut splice.node).and_then(|node| node.peer_addr().ok());
+        let (mut passthrough, fallback) = Passthrough::take_over(call).await?;
+        let peer = transfer::tcp_mut(&mut passthrough.node).and_then(|node| node.peer_addr().ok());
         let _counted = peer.and_then(|peer| self.gate.nodes.count_connection_to(peer));
-        splice
+        passthrough
             .run(
                 &self.gate.successor,
                 fallback.map(|fallback| (&self.gate.unprotected, fallback)),
@@ -496,7 +497,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let bind = Bind {
             address: listener.local_addr()?,
-            who: ListenerKind::Cameras,
+            kind: ListenerKind::Cameras,
             tls: false,
         };
 
@@ -532,7 +533,7 @@ mod tests {
         let old = listeners::bind(([127, 0, 0, 1], 0).into())?;
         let binds = [old.local_addr()?, taken.local_addr()?].map(|address| Bind {
             address,
-            who: ListenerKind::Viewers,
+            kind: ListenerKind::Viewers,
             tls: false,
         });
         tokio::spawn(ControlSocket::listen(dir.path())?.serve("old", vec![old], |_, _| {}));
@@ -559,7 +560,7 @@ mod tests {
     }
 
     /// Starts a balancer without nodes, and returns its address.
-    async fn listening(who: ListenerKind, max_connections: u32) -> io::Result<SocketAddr> {
+    async fn listening(kind: ListenerKind, max_connections: u32) -> io::Result<SocketAddr> {
         let settings = RtspSettings {
             max_connections: Some(max_connections),
             ..RtspSettings::default()
@@ -577,7 +578,7 @@ mod tests {
             server,
             Bind {
                 address,
-                who,
+                kind,
                 tls: false,
             },
             listener,
@@ -600,16 +601,16 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn client_that_trickles_bytes_is_disconnected_at_the_handshake_deadline() -> io::Result<()>
     {
-        for who in [ListenerKind::Cameras, ListenerKind::Viewers] {
-            let mut client = TcpStream::connect(listening(who, 10).await?).await?;
+        for kind in [ListenerKind::Cameras, ListenerKind::Viewers] {
+            let mut client = TcpStream::connect(listening(kind, 10).await?).await?;
             let began = tokio::time::Instant::now();
             for byte in b"DESCRIBE rtsp://lb/"
                 .iter()
                 .chain(std::iter::repeat(&b'a'))
             {
                 assert!(
-                    began.elapsed() < 2 * mtxfleet_rtsp::HANDSHAKE_TIMEOUT,
-                    "{who:?} is still connected"
+                    began.elapsed() < 2 * mtxfleet_connections::HANDSHAKE_TIMEOUT,
+                    "{kind:?} is still connected"
                 );
                 if client.write_u8(*byte).await.is_err() {
                     break;

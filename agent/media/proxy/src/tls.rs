@@ -29,7 +29,7 @@ impl Certificate {
     }
 
     pub(super) async fn accept(&self, socket: TcpStream) -> io::Result<Socket> {
-        Ok(Socket::Right(Box::new(
+        Ok(Socket::Tls(Box::new(
             timeout(HANDSHAKE_TIMEOUT, self.acceptor().accept(socket)).await??,
         )))
     }

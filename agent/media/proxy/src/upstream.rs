@@ -12,9 +12,8 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use mtxfleet_connections::{Registration, node};
 use mtxfleet_reader::{Connector, Credentials, LegCredentials, NodeConnection};
-use mtxfleet_rtsp::Registration;
-use mtxfleet_rtsp::node;
 use mtxfleet_wire::StreamName;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -48,7 +47,7 @@ impl Access {
         HASHER.hash_one((&self.login, &self.query))
     }
 
-    fn pass(&self) -> LegCredentials {
+    fn leg_credentials(&self) -> LegCredentials {
         let login = self
             .login
             .clone()
@@ -231,10 +230,10 @@ impl Upstream {
                 .next()
                 .ok_or(io::ErrorKind::NotFound)?,
         };
-        let mut pass = access.pass();
+        let mut leg_credentials = access.leg_credentials();
         if let Some(login) = access.login {
             let (user, password) = nodes.credentials_at(Some(address), login).await;
-            pass.login = Some(Credentials { user, password });
+            leg_credentials.login = Some(Credentials { user, password });
         }
 
         let socket = node::open(
@@ -246,7 +245,7 @@ impl Upstream {
         Ok(NodeConnection {
             socket: socket.inspect_err(|_| nodes.mark_failed(address))?,
             address: node,
-            pass,
+            leg_credentials,
         })
     }
 
@@ -287,7 +286,7 @@ impl Connector for Upstream {
             .last()?
             .access
             .clone();
-        Some((access.pass(), access.client.ip()))
+        Some((access.leg_credentials(), access.client.ip()))
     }
 
     /// Whether no current viewer uses these credentials, and a viewer has others to try. A node
@@ -296,23 +295,25 @@ impl Connector for Upstream {
     ///
     /// If nodes have refused all of those, for example because their tokens have expired, the
     /// working leg is kept. MediaMTX also lets a viewer stay after its token has expired.
-    fn is_outdated(&self, pass: &LegCredentials) -> bool {
+    fn is_outdated(&self, leg_credentials: &LegCredentials) -> bool {
         self.viewers
             .lock()
             .get(&self.stream)
             .is_some_and(|Stream { viewers, .. }| {
-                viewers.iter().all(|viewer| viewer.access_id != pass.id)
+                viewers
+                    .iter()
+                    .all(|viewer| viewer.access_id != leg_credentials.id)
                     && viewers.iter().any(|viewer| !viewer.was_refused)
             })
     }
 
-    fn refused(&self, pass: &LegCredentials) {
+    fn refused(&self, leg_credentials: &LegCredentials) {
         let mut streams = self.viewers.lock();
         let Some(stream) = streams.get_mut(&self.stream) else {
             return;
         };
 
-        let uses_rejected_credentials = |viewer: &Viewer| viewer.access_id == pass.id;
+        let uses_rejected_credentials = |viewer: &Viewer| viewer.access_id == leg_credentials.id;
         stream
             .viewers
             .iter_mut()
@@ -394,9 +395,12 @@ mod tests {
                 !watching.iter().any(|viewer| viewer.expired.is_cancelled()),
                 "{number}"
             );
-            let (pass, _) = connector.viewer().expect("a viewer");
-            assert_eq!(pass.login.as_ref().map(|login| &*login.user), Some(user));
-            connector.refused(&pass);
+            let (leg_credentials, _) = connector.viewer().expect("a viewer");
+            assert_eq!(
+                leg_credentials.login.as_ref().map(|login| &*login.user),
+                Some(user)
+            );
+            connector.refused(&leg_credentials);
             tokio::time::advance(Duration::from_secs(5)).await;
         }
 
@@ -454,13 +458,15 @@ mod tests {
 
         let [_other, first, second] = [1, 2, 2].map(add);
         let connector = viewers.connector(&stream);
-        let NodeConnection { pass, .. } = connector
+        let NodeConnection {
+            leg_credentials, ..
+        } = connector
             .connect(None, false)
             .await
             .expect("the node listens");
         drop(second);
-        assert!(!connector.is_outdated(&pass));
+        assert!(!connector.is_outdated(&leg_credentials));
         drop(first);
-        assert!(connector.is_outdated(&pass));
+        assert!(connector.is_outdated(&leg_credentials));
     }
 }

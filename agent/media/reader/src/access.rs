@@ -161,7 +161,7 @@ async fn is_published(settings: &CheckedConfig, http: &reqwest::Client) -> Optio
 
 /// The reason why [`published`] could not list the fleet's streams.
 #[derive(Debug, thiserror::Error)]
-pub enum NoList {
+pub enum ListError {
     /// The configuration is invalid. See [`Error::Config`].
     #[error("the configuration is not valid:\n{0}")]
     Config(String),
@@ -174,12 +174,12 @@ pub enum NoList {
 /// ignored.
 ///
 /// # Errors
-/// [`NoList`] if the configuration is invalid, no agent is configured, or no agent responds.
-pub async fn published(config: StreamConfig) -> Result<Vec<String>, NoList> {
-    let settings = CheckedConfig::try_from(config).map_err(NoList::Config)?;
+/// [`ListError`] if the configuration is invalid, no agent is configured, or no agent responds.
+pub async fn published(config: StreamConfig) -> Result<Vec<String>, ListError> {
+    let settings = CheckedConfig::try_from(config).map_err(ListError::Config)?;
     let http =
-        http_client(&settings.given.trust).map_err(|error| NoList::Away(with_causes(&error)))?;
-    let names = listed(&settings, &http).await.map_err(NoList::Away)?;
+        http_client(&settings.given.trust).map_err(|error| ListError::Away(with_causes(&error)))?;
+    let names = listed(&settings, &http).await.map_err(ListError::Away)?;
     Ok(names.iter().map(ToString::to_string).collect())
 }
 
@@ -358,8 +358,8 @@ mod tests {
             .await
         };
         assert_eq!(ask(&[&none, &here]).await.expect("one answers"), ["cam1"]);
-        assert!(matches!(ask(&[&none]).await, Err(NoList::Away(_))));
-        assert!(matches!(ask(&[]).await, Err(NoList::Away(_))));
+        assert!(matches!(ask(&[&none]).await, Err(ListError::Away(_))));
+        assert!(matches!(ask(&[]).await, Err(ListError::Away(_))));
     }
 
     #[tokio::test]

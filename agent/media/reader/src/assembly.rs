@@ -78,7 +78,7 @@ pub(crate) struct Assembly {
     /// numbers are not lost packets.
     owner_change_skips: u64,
     stitch: Stitch,
-    /// The leg that delivered the latest frame of the `watched` track, and the time of that
+    /// The leg that delivered the latest frame of the `main_track` track, and the time of that
     /// delivery on the stitch's clock.
     latest: Option<(LegKey, Duration)>,
     /// The leg that most recently replaced another leg. A gap before its first frame was not caused
@@ -92,7 +92,7 @@ pub(crate) struct Assembly {
     stitch_now: Duration,
     clocks: Vec<WallClock<LegKey>>,
     /// The RTP timestamp and capture time of the last frame with a known capture time on the main
-    /// track (`watched`).
+    /// track (`main_track`).
     taken: Option<(i64, SystemTime)>,
     /// The parameter sets per track for each open or recently closed leg. They can differ after a
     /// camera reconnects.
@@ -101,9 +101,9 @@ pub(crate) struct Assembly {
     closed: VecDeque<LegKey>,
     /// The index of the main track, whose gaps are filled from recordings. It is the first video
     /// track, or the first track if there is no video.
-    watched: usize,
+    main_track: usize,
     pace: Pace,
-    /// Inserts recorded frames into the gaps of the `watched` track. If a `Splice` method produces
+    /// Inserts recorded frames into the gaps of the `main_track` track. If a `Splice` method produces
     /// frames, call it only through `Assembly`, which collects those frames.
     pub splice: Splice<Frame>,
     /// True if recordings or checkpoints are in use, so that frames pass through `splice`, which
@@ -156,15 +156,15 @@ impl Assembly {
             .iter()
             .map(|track| WallClock::new(track.clock_rate))
             .collect();
-        let watched = tracks
+        let main_track = tracks
             .iter()
             .position(|track| track.media == "video")
             .unwrap_or(0);
         let needed = |track: &Track| ledger.is_some() || recordings && track.codec != Codec::Other;
-        let is_spliced = tracks.get(watched).is_some_and(needed);
+        let is_spliced = tracks.get(main_track).is_some_and(needed);
         let splice = Splice::new(
-            watched,
-            tracks.get(watched).map_or(1, |track| track.clock_rate),
+            main_track,
+            tracks.get(main_track).map_or(1, |track| track.clock_rate),
         );
 
         Self {
@@ -182,7 +182,7 @@ impl Assembly {
             taken: None,
             parameters: Vec::new(),
             closed: VecDeque::new(),
-            watched,
+            main_track,
             pace: Pace::default(),
             splice,
             is_spliced,
@@ -217,8 +217,8 @@ impl Assembly {
     }
 
     /// The index of the first video track, or 0 if there is no video.
-    pub(crate) const fn watched(&self) -> usize {
-        self.watched
+    pub(crate) const fn main_track(&self) -> usize {
+        self.main_track
     }
 
     /// Registers a leg. `described` holds the tracks as this leg's server describes them.
@@ -353,7 +353,7 @@ impl Assembly {
 
     fn watched_rate(&self) -> u32 {
         self.tracks
-            .get(self.watched)
+            .get(self.main_track)
             .map_or(1, |track| track.clock_rate.max(1))
     }
 
@@ -412,7 +412,7 @@ impl Assembly {
                     let mut unreported_gap = 0;
                     match pending.take() {
                         Some(gap)
-                            if gap.track.0 == self.watched
+                            if gap.track.0 == self.main_track
                                 && gap.lost_packets == Some(OWNER_CHANGE_SKIP) =>
                         {
                             self.owner_change_skips += 1;
@@ -430,7 +430,7 @@ impl Assembly {
                         Some(gap) if self.is_camera_gap(&gap, unit.leg) => {
                             unreported_gap = gap.lost_packets.unwrap_or(0);
                         }
-                        Some(gap) if self.is_spliced && gap.track.0 == self.watched => {
+                        Some(gap) if self.is_spliced && gap.track.0 == self.main_track => {
                             self.splice.gap(gap.into())
                         }
                         Some(gap) => self.out.push_back(Item::Discontinuity(gap.into())),
@@ -458,7 +458,10 @@ impl Assembly {
         let Some((leg, at)) = self.latest else {
             return false;
         };
-        if !self.transparent || gap.track.0 != self.watched || gap.kind != DiscontinuityKind::Lost {
+        if !self.transparent
+            || gap.track.0 != self.main_track
+            || gap.kind != DiscontinuityKind::Lost
+        {
             return false;
         }
 
@@ -517,7 +520,7 @@ impl Assembly {
         frame.received = frame
             .received
             .min(self.started + unit.received + self.unread);
-        if index != self.watched {
+        if index != self.main_track {
             return self.out(frame);
         }
 
@@ -641,7 +644,7 @@ impl Assembly {
     pub(crate) fn wanted(&self) -> Option<playback::Wanted> {
         let track = self
             .tracks
-            .get(self.watched)
+            .get(self.main_track)
             .filter(|track| self.recordings && track.codec != Codec::Other)?;
         let codec = track.codec;
         let clock_rate = track.clock_rate;
@@ -665,7 +668,7 @@ impl Assembly {
 
     /// Adds the next frame from the recording.
     pub(crate) fn recorded(&mut self, mut unit: playback::Unit) {
-        let Some(track) = self.tracks.get(self.watched) else {
+        let Some(track) = self.tracks.get(self.main_track) else {
             return;
         };
         let packets = std::mem::take(&mut unit.frame);
@@ -676,13 +679,13 @@ impl Assembly {
         let mut sets = self
             .parameters
             .last()
-            .and_then(|(_, sets)| sets.get(self.watched))
+            .and_then(|(_, sets)| sets.get(self.main_track))
             .cloned()
             .unwrap_or_default();
         let (data, parameter_sets) =
             frame::data(&packets, keyframe, track.codec, &mut sets, self.rtp_packets);
         let packets = self.rtp_packets.then(|| Arc::new(packets));
-        let frame = Frame::new(self.watched, track.codec, 0, keyframe, data);
+        let frame = Frame::new(self.main_track, track.codec, 0, keyframe, data);
 
         self.splice.recorded(unit.with(Frame {
             parameter_sets,

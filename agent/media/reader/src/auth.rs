@@ -39,11 +39,11 @@ pub(crate) async fn send(
         .as_ref()
         .and_then(|connector| connector.viewer())
     {
-        Some((pass, from)) => (
+        Some((leg_credentials, from)) => (
             request
-                .header(QUERY_HEADER, pass.query)
+                .header(QUERY_HEADER, leg_credentials.query)
                 .header("x-forwarded-for", from.to_string()),
-            pass.login,
+            leg_credentials.login,
         ),
         None => (request, settings.current_credentials()),
     };

@@ -58,7 +58,7 @@ pub struct NodeConnection {
     pub socket: Socket,
     /// The node's `host:port`.
     pub address: String,
-    pub pass: LegCredentials,
+    pub leg_credentials: LegCredentials,
 }
 
 /// The credentials for one leg.

@@ -5,6 +5,7 @@ use std::time::Duration;
 use mtxfleet_wire::{InvalidCheckpoint, StreamName, WorkerId};
 
 use crate::journal::JournalError;
+use crate::leg_error::LegError;
 
 /// The reason why a stream could not be opened or has ended. After an error,
 /// [`crate::Stream::next`] returns `None`.
@@ -16,7 +17,7 @@ pub enum Error {
     /// The HTTP client could not be created. No tasks were started.
     #[error("cannot create the HTTP client")]
     Http(#[source] reqwest::Error),
-    #[error("{}", not_opened(*after, why))]
+    #[error("the stream cannot be opened: {why}")]
     NotOpened { after: Duration, why: String },
     #[error(
         "the stream has been unavailable for {after:.1?}, longer than `give_up_after`. Last \
@@ -34,17 +35,19 @@ pub enum Error {
     Task,
 }
 
-fn not_opened(after: Duration, why: &str) -> String {
-    if why.ends_with("(401)") {
-        return format!(
-            "the stream cannot be opened: {why}; check the user and password, and that they may \
-             read this stream"
-        );
+impl Error {
+    pub(crate) fn open_refused(after: Duration, error: &LegError) -> Self {
+        let why =
+            format!("{error}; check the user and password, and that they may read this stream");
+        Self::NotOpened { after, why }
     }
-    format!(
-        "the stream did not open in {after:.1?}; check that the camera is publishing and the \
-         stable URL is correct. Last error: {why}"
-    )
+
+    pub(crate) fn open_timed_out(after: Duration, last_error: &str) -> Self {
+        let why = format!(
+            "it did not open in {after:.1?}; check that the camera is publishing and the stable URL is correct. Last error: {last_error}"
+        );
+        Self::NotOpened { after, why }
+    }
 }
 
 /// A checkpoint failure that prevents a stream from opening or ends it.

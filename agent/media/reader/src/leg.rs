@@ -71,7 +71,7 @@ pub(crate) struct Leg {
     routes: Vec<FormatRoute>,
     transparent: bool,
     /// The credentials that the leg was opened with.
-    pub pass: LegCredentials,
+    pub leg_credentials: LegCredentials,
 }
 
 /// Maps the packets of one RTP payload format to their track.
@@ -101,10 +101,10 @@ impl Leg {
         let NodeConnection {
             socket,
             address,
-            pass,
+            leg_credentials,
         } = connect(settings, target).await?;
-        let url = leg_url(settings, &address, target, id, &pass.query);
-        let credentials = pass
+        let url = leg_url(settings, &address, target, id, &leg_credentials.query);
+        let credentials = leg_credentials
             .login
             .clone()
             .map(|Credentials { user, password }| (user, password));
@@ -129,11 +129,11 @@ impl Leg {
             client,
             routes: Vec::new(),
             transparent: settings.given.transparent,
-            pass,
+            leg_credentials,
         };
         let error = match leg.play(wanted).await {
             Ok(described) => return Ok((leg, described)),
-            Err(LegError::Rtsp(error)) => match (error.status(), &leg.pass.login) {
+            Err(LegError::Rtsp(error)) => match (error.status(), &leg.leg_credentials.login) {
                 (Some(401), None) => LegError::WantsCredentials,
                 (Some(401), Some(_)) => LegError::WrongCredentials,
                 (Some(404), _) => LegError::NotPublished,
@@ -148,7 +148,7 @@ impl Leg {
             .as_ref()
             .filter(|_| error.is_refusal())
         {
-            connector.refused(&leg.pass);
+            connector.refused(&leg.leg_credentials);
         }
         Err(error)
     }
@@ -312,15 +312,15 @@ async fn connect(settings: &CheckedConfig, target: &Target) -> Result<NodeConnec
     _ = tcp.set_nodelay(true);
     let socket = match &settings.tls {
         Some(tls) => match tls.wrap(tcp).await {
-            Ok(encrypted) => Socket::Right(Box::new(encrypted)),
+            Ok(encrypted) => Socket::Tls(Box::new(encrypted)),
             Err(why) => return Err(LegError::Tls { address, why }),
         },
-        None => Socket::Left(tcp),
+        None => Socket::Tcp(tcp),
     };
     Ok(NodeConnection {
         socket,
         address,
-        pass: LegCredentials {
+        leg_credentials: LegCredentials {
             login: settings.current_credentials(),
             ..LegCredentials::default()
         },

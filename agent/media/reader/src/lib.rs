@@ -61,11 +61,12 @@ mod sse;
 mod status;
 mod stream;
 mod target;
+pub mod text_endpoint;
 mod tracks;
 mod uplink;
 mod verification;
 
-pub use access::{NoList, published};
+pub use access::{ListError, published};
 pub use checkpoint::{CheckpointError, Checkpoints, Start};
 pub use config::{Credentials, StreamConfig, Trust, Via};
 #[doc(hidden)]

@@ -8,12 +8,12 @@ use std::time::Duration;
 use prometheus::TextEncoder;
 use prometheus::proto::MetricType::{COUNTER, GAUGE};
 use prometheus::proto::{Counter, Gauge, LabelPair, Metric, MetricFamily, MetricType};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::status::backlog;
+use crate::text_endpoint::{self, StatusCode};
 use crate::{Lag, State, Status, Stream, lock};
 
 /// The maximum number of concurrent connections to the listener. Prometheus needs only one.
@@ -22,8 +22,7 @@ const CONNECTIONS: usize = 16;
 /// The timeout for reading a request and writing its response.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The maximum size of a request's headers in bytes.
-const MAX_HEADER_BYTES: usize = 8 * 1024;
+const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// Collects the metrics of open streams. Clones share the same collection.
 #[derive(Debug, Clone, Default)]
@@ -74,7 +73,8 @@ impl MetricsListener {
 
                 let page = Arc::clone(&page);
                 tokio::spawn(async move {
-                    let _ = tokio::time::timeout(REQUEST_TIMEOUT, answer(stream, &*page)).await;
+                    let page = move |_| std::future::ready((StatusCode::OK, page()));
+                    text_endpoint::answer(stream, CONTENT_TYPE, REQUEST_TIMEOUT, page).await;
                     drop(permit);
                 });
             }
@@ -337,30 +337,11 @@ fn label(name: &str, value: &str) -> LabelPair {
     label
 }
 
-async fn answer(mut stream: TcpStream, page: impl Fn() -> String) -> std::io::Result<()> {
-    let mut head = Vec::new();
-    let mut piece = [0; 1024];
-    while !head.windows(4).any(|bytes| bytes == b"\r\n\r\n") {
-        let read = stream.read(&mut piece).await?;
-        head.extend_from_slice(&piece[..read]);
-        if read == 0 || head.len() > MAX_HEADER_BYTES {
-            return Ok(());
-        }
-    }
-
-    let body = page();
-    let answer = format!(
-        "HTTP/1.1 200 OK\r\nContent-Type: text/plain; version=0.0.4; charset=utf-8\r\nContent-Length: {}\r\n\
-         Connection: close\r\n\r\n{body}",
-        body.len()
-    );
-    stream.write_all(answer.as_bytes()).await?;
-    stream.shutdown().await
-}
-
 #[cfg(test)]
 mod tests {
     use mtxfleet_wire::StitchCounters;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::TcpStream;
 
     use super::*;
     use crate::ReplayStatus;

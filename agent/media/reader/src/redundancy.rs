@@ -90,8 +90,8 @@ impl TopologyPoller {
     }
 
     /// Waits for the next poll result. Returns `None` if there is no poller. Cancel-safe.
-    pub(crate) async fn next(spread: &mut Option<Self>) -> Option<Arc<Topology>> {
-        let places = &mut spread.as_mut()?.places;
+    pub(crate) async fn next(topology_poller: &mut Option<Self>) -> Option<Arc<Topology>> {
+        let places = &mut topology_poller.as_mut()?.places;
         places.changed().await.ok()?;
         Some(places.borrow_and_update().clone())
     }
@@ -255,7 +255,12 @@ impl LegChanges {
     }
 
     /// Opens or moves the second leg so that it uses a different node than the first leg.
-    pub(crate) fn spread(&mut self, now: Duration, places: &Topology, settings: &CheckedConfig) {
+    pub(crate) fn topology_poller(
+        &mut self,
+        now: Duration,
+        places: &Topology,
+        settings: &CheckedConfig,
+    ) {
         let Some(first) = self.first.current().and_then(|leg| places.legs.get(leg)) else {
             return;
         };
@@ -381,9 +386,9 @@ mod tests {
         };
         let mut changes = LegChanges::new(limits, fresh);
 
-        changes.spread(NOW, &places, &settings());
+        changes.topology_poller(NOW, &places, &settings());
         assert_eq!(carry_out(&mut changes, &mut places), [Target::StableUrl]);
-        changes.spread(NOW, &places, &settings());
+        changes.topology_poller(NOW, &places, &settings());
         let warm = Target::Node {
             node: node("d3"),
             rtsp: "d3:8554".into(),
@@ -394,7 +399,7 @@ mod tests {
             (2, State::Live, false)
         );
 
-        changes.spread(NOW, &places, &settings());
+        changes.topology_poller(NOW, &places, &settings());
         assert!(changes.are_apart(), "the poll has confirmed both nodes");
 
         // The first leg's node dies, and the balancer sends its replacement to the second leg's
@@ -414,7 +419,7 @@ mod tests {
             }
         }
 
-        changes.spread(NOW, &places, &settings());
+        changes.topology_poller(NOW, &places, &settings());
         assert!(!changes.are_apart());
         let other = Target::Node {
             node: node("d2"),
@@ -423,7 +428,7 @@ mod tests {
         assert_eq!(carry_out(&mut changes, &mut places), [other]);
         assert_eq!(changes.legs(), 2);
 
-        changes.spread(NOW, &places, &settings());
+        changes.topology_poller(NOW, &places, &settings());
         assert_eq!(carry_out(&mut changes, &mut places), [], "they are apart");
         assert!(changes.are_apart());
     }
@@ -437,7 +442,7 @@ mod tests {
             .expect("a port");
         let url =
             Url::parse(&format!("http://{}", agent.local_addr().expect("bound"))).expect("valid");
-        let spread = TopologyPoller::start(
+        let topology_poller = TopologyPoller::start(
             &CheckedConfig {
                 agents: vec![url],
                 ..settings()
@@ -445,12 +450,12 @@ mod tests {
             reqwest::Client::new(),
         );
 
-        spread.rest(true);
+        topology_poller.rest(true);
         drop(agent.accept().await.expect("asked"));
         let again = tokio::time::timeout(3 * POLL_INTERVAL, agent.accept()).await;
         assert!(again.is_err(), "asked again");
 
-        spread.rest(false);
+        topology_poller.rest(false);
         let asked = tokio::time::timeout(IDLE_POLL_INTERVAL / 2, agent.accept()).await;
         assert!(asked.is_ok(), "not asked");
     }

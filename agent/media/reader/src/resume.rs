@@ -85,7 +85,7 @@ struct Filling<T> {
     frames: u64,
     /// True if the live frames have been aligned with the recording, but are still older than the
     /// last recorded frame that was delivered.
-    met: bool,
+    is_aligned: bool,
     abandoned: bool,
     /// True if a recording is expected to contain both the missing frames and the live frames that
     /// are being held back.
@@ -249,7 +249,7 @@ impl<T> Splice<T> {
     pub(crate) fn wants_recording(&self) -> bool {
         self.filling
             .as_ref()
-            .is_some_and(|filling| !filling.abandoned && !filling.met)
+            .is_some_and(|filling| !filling.abandoned && !filling.is_aligned)
             && !self.tail.is_empty()
     }
 
@@ -276,7 +276,7 @@ impl<T> Splice<T> {
     /// Records that no leg is delivering frames.
     pub(crate) fn lost_legs(&mut self) {
         self.is_without_legs = true;
-        match self.filling.take_if(|filling| filling.met) {
+        match self.filling.take_if(|filling| filling.is_aligned) {
             // The live frames were still catching up with the recording, so go back to reading the
             // recording.
             Some(Filling {
@@ -360,8 +360,9 @@ impl<T> Splice<T> {
     ///
     /// Returns false and drops nothing if no recording is known to contain them.
     pub(crate) fn skip_live(&mut self) -> bool {
-        let has_them =
-            |filling: &&mut Filling<T>| filling.promised && !filling.met && !filling.abandoned;
+        let has_them = |filling: &&mut Filling<T>| {
+            filling.promised && !filling.is_aligned && !filling.abandoned
+        };
         let Some(filling) = self.filling.as_mut().filter(has_them) else {
             return false;
         };
@@ -477,7 +478,7 @@ impl<T> Filling<T> {
             restarted: false,
             by_clock: false,
             frames: 0,
-            met: false,
+            is_aligned: false,
             abandoned: false,
             promised: false,
             at_end: None,

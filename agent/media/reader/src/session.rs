@@ -9,6 +9,7 @@ use std::pin::{Pin, pin};
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
+use mtxfleet_rtsp::task;
 use mtxfleet_wire::{FleetEvent, LegId, WorkerReport};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{AbortHandle, JoinSet};
@@ -89,7 +90,7 @@ pub(crate) struct Session {
     /// Reads recordings to fill gaps.
     replay: Replay,
     /// Finds nodes for the second leg. `None` without redundancy.
-    spread: Option<TopologyPoller>,
+    topology_poller: Option<TopologyPoller>,
     resuming: Option<Resuming>,
     /// The time of the last tick.
     ticked: Duration,
@@ -163,7 +164,7 @@ impl Session {
         Self {
             started: Instant::now(),
             leg_changes,
-            spread: (settings.given.redundancy == 2)
+            topology_poller: (settings.given.redundancy == 2)
                 .then(|| TopologyPoller::start(&settings, http.clone())),
             assembly: None,
             described: None,
@@ -227,7 +228,8 @@ impl Session {
                 Step::Packet(index, item) => self.packets(index, item),
                 Step::Recording(event) => self.recording(event),
                 Step::Places(places) => {
-                    self.leg_changes.spread(self.now(), &places, &self.settings)
+                    self.leg_changes
+                        .topology_poller(self.now(), &places, &self.settings)
                 }
                 Step::Owner => {
                     if let Some(target) =
@@ -273,17 +275,15 @@ impl Session {
             biased;
             _ = &mut *stop => Step::Stop,
             Some(error) = superseded(&mut self.resuming) => Step::Superseded(error),
-            Some(places) = TopologyPoller::next(&mut self.spread) => Step::Places(places),
+            Some(places) = TopologyPoller::next(&mut self.topology_poller) => Step::Places(places),
             Some(()) = Follow::changed(&mut self.settings.given.follow) => Step::Owner,
             Some(event) = events.recv() => Step::Event(event),
-            Some(done) = self.opening.join_next(), if !self.opening.is_empty() => match done {
-                Ok(opened) => Step::Opened(opened),
-                Err(_) => Step::Tick,
-            },
-            Some(found) = self.stalls.lookup.join_next(), if !self.stalls.lookup.is_empty() => match found {
-                Ok(Some(owner)) => Step::OwnerFound(owner),
-                Ok(None) | Err(_) => Step::Sent,
-            },
+            Some(done) = self.opening.join_next(), if !self.opening.is_empty() => {
+                task::output(done).map_or(Step::Tick, Step::Opened)
+            }
+            Some(found) = self.stalls.lookup.join_next(), if !self.stalls.lookup.is_empty() => {
+                task::output(found).flatten().map_or(Step::Sent, Step::OwnerFound)
+            }
             () = timer => Step::Tick,
             permit = self.to_app.reserve(), if is_waiting => match (permit, waiting.take()) {
                 (Ok(permit), Some(item)) => {
@@ -310,9 +310,10 @@ impl Session {
         let Some(assembly) = &self.assembly else {
             return true;
         };
-        let is_brought_up = assembly.splice.is_filling() || self.leg_changes.state() != State::Live;
+        let is_catching_up =
+            assembly.splice.is_filling() || self.leg_changes.state() != State::Live;
         let items = assembly.waiting();
-        items == 0 || (is_brought_up && items < MOVE_ITEMS && !assembly.is_full())
+        items == 0 || (is_catching_up && items < MOVE_ITEMS && !assembly.is_full())
     }
 
     fn now(&self) -> Duration {
@@ -352,8 +353,8 @@ impl Session {
 
         let now = self.now();
         self.report_move(now);
-        if let Some(spread) = &self.spread {
-            spread.rest(self.leg_changes.are_apart());
+        if let Some(topology_poller) = &self.topology_poller {
+            topology_poller.rest(self.leg_changes.are_apart());
         }
 
         while let Some(assembly) = &mut self.assembly
@@ -425,10 +426,7 @@ impl Session {
             .open_timeout
             .saturating_mul(self.assembly.as_ref().map_or(1, |_| SLOW_CAMERA));
         match (&self.ready, self.settings.given.give_up_after) {
-            (Some(_), _) if away >= timeout => Some(Error::NotOpened {
-                after: away,
-                why: why(),
-            }),
+            (Some(_), _) if away >= timeout => Some(Error::open_timed_out(away, &why())),
             (None, Some(limit)) if away >= limit => Some(Error::Gone {
                 after: away,
                 why: why(),

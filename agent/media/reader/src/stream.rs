@@ -136,11 +136,11 @@ impl Stream {
         let session = Session::new(settings.clone(), http.clone(), outlets, resuming);
         let session = spawn(session.run(events, stopped));
         let Described { tracks, sdp } = access::opened(&settings, &http, opened).await?;
-        let watched = tracks
+        let main_track = tracks
             .iter()
             .find(|track| track.media == "video")
             .or(tracks.first());
-        let checkpoints = store.zip(watched.cloned()).map(|(store, track)| {
+        let checkpoints = store.zip(main_track.cloned()).map(|(store, track)| {
             let explicit = settings
                 .given
                 .checkpoints

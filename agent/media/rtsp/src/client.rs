@@ -387,7 +387,7 @@ mod tests {
         let (near, far) = tokio::io::duplex(4096);
         let credentials = Some(("ann".to_owned(), "secret".to_owned()));
         let mut client = Client::new(
-            Socket::Right(Box::new(near)),
+            Socket::plaintext(near),
             "rtsp://node/cam1?a=b",
             credentials,
             "test",

@@ -282,8 +282,8 @@ fn follow_run(
         candidate.to_the_end |= theirs + 1 == output.len();
         candidate.seq_steady &= same_count && candidate.seq == seq;
         candidate.seq = seq;
-        theirs = theirs + 1;
-        ours = ours + 1;
+        theirs += 1;
+        ours += 1;
 
         if theirs == output.len() || ours == leg.len() || !comparable(theirs, ours) {
             return;

@@ -38,7 +38,7 @@ pub(crate) struct LegTrack {
     queue_cost: usize,
     /// The history index of the newest emitted access unit that this leg has also delivered. On
     /// this leg, the front of `queue` comes right after that access unit.
-    pub(crate) met: Option<u64>,
+    pub(crate) last_matched: Option<u64>,
     /// The index of the last emitted access unit at the time when this leg was aligned by matching
     /// other legs' queues instead of the output.
     ///
@@ -64,7 +64,7 @@ impl LegTrack {
             assembler: Assembler::new(codec, config),
             queue: VecDeque::new(),
             queue_cost: 0,
-            met: None,
+            last_matched: None,
             placed: None,
             searching_since: None,
             last_active: now,
@@ -136,7 +136,7 @@ impl LegTrack {
     pub(crate) fn search_again(&mut self) {
         self.place = LegState::Searching;
         self.searching_since = None;
-        self.met = None;
+        self.last_matched = None;
         self.placed = None;
     }
 
@@ -183,7 +183,7 @@ impl LegTrack {
         };
         let Some((last, index)) = (oldest..self.queue.len())
             .rev()
-            .find_map(|at| Some((at, found(self, &self.queue[at], self.met)?)))
+            .find_map(|at| Some((at, found(self, &self.queue[at], self.last_matched)?)))
         else {
             return;
         };
@@ -272,7 +272,7 @@ impl LegTrack {
     fn meet(&mut self, index: u64, history: &History, counters: &mut Counters) {
         let Some(unit) = self.pop() else { return };
         counters.duplicates_dropped += 1;
-        self.met = Some(index);
+        self.last_matched = Some(index);
         if let (LegState::Aligned(offsets), Some(emitted)) = (&mut self.place, history.get(index)) {
             let seq = emitted.last_seq - unit.last_seq;
             offsets.seq_steady &= seq == offsets.seq;
@@ -284,7 +284,7 @@ impl LegTrack {
     /// those at the end of the output.
     pub(crate) fn seq_is_comparable(&self, history: &History) -> bool {
         self.offsets().is_some_and(|offsets| offsets.seq_steady)
-            && self.met.max(self.placed) >= history.renumbered()
+            && self.last_matched.max(self.placed) >= history.renumbered()
     }
 
     /// Returns whether the first access unit in this leg's queue directly follows the last one that
@@ -297,8 +297,8 @@ impl LegTrack {
             return false;
         };
         if front.gap == Gap::None
-            && self.met.is_some()
-            && self.met == history.next_index().checked_sub(1)
+            && self.last_matched.is_some()
+            && self.last_matched == history.next_index().checked_sub(1)
         {
             return true;
         }
@@ -319,7 +319,9 @@ impl LegTrack {
         let (front, offsets) = self.front()?;
         match front.gap {
             Gap::Restart => None,
-            Gap::Lost(packets) if self.met == history.next_index().checked_sub(1) => Some(packets),
+            Gap::Lost(packets) if self.last_matched == history.next_index().checked_sub(1) => {
+                Some(packets)
+            }
             _ if self.seq_is_comparable(history) => {
                 u64::try_from(front.first_seq + offsets.seq - history.last()?.last_seq - 1).ok()
             }
@@ -345,7 +347,7 @@ impl LegTrack {
     /// Returns whether this leg alone can deliver everything after the last emitted access unit.
     pub(crate) fn covers(&self) -> bool {
         self.offsets().is_some()
-            && self.met.is_some()
+            && self.last_matched.is_some()
             && self.queue.is_empty()
             && self.assembler.is_whole()
     }

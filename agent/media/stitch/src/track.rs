@@ -222,7 +222,7 @@ impl Track {
         let time = unit.time + offsets.time;
         let index = self.history.next_index();
         if let Some((kind, lost_packets)) = break_before {
-            if leg.met.is_none() {
+            if leg.last_matched.is_none() {
                 leg.entry = Some(kind);
             }
             if kind == DiscontinuityKind::UnprovenSwitch {
@@ -254,7 +254,7 @@ impl Track {
         });
 
         let renumbers = !offsets.seq_steady;
-        leg.met = Some(index);
+        leg.last_matched = Some(index);
         let key = leg.key;
         let last_seq = first_seq + (unit.last_seq - unit.first_seq);
         let received = unit.received;
@@ -344,7 +344,7 @@ impl Track {
                 .all(|leg| leg.seq_is_comparable(&self.history));
             let leg = &mut self.legs[at];
             leg.align(offsets, &self.history, &mut sink.counters);
-            if numbers_hold && leg.met.is_none() {
+            if numbers_hold && leg.last_matched.is_none() {
                 leg.placed = self.history.next_index().checked_sub(1);
             }
         }

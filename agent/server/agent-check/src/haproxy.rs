@@ -28,6 +28,7 @@ use std::time::Duration;
 
 use mediamtx_config::haproxy::HAS_WEIGHTS;
 use mtxfleet_node::effect::BackendState;
+use mtxfleet_node::load_balancer::LoadBalancer;
 use mtxfleet_node::publishing::ready_tracker::ReadyTracker;
 use mtxfleet_state_dir::state_file::StateFile;
 use mtxfleet_wire::BalancerState;
@@ -36,7 +37,6 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
 
-use super::LoadBalancer;
 use super::players::{self, AnnouncedPage};
 
 /// How long to wait for a poller to identify itself with `agent-send`.

@@ -5,10 +5,8 @@
 #[doc(hidden)]
 pub mod fuzzing;
 mod haproxy;
-mod load_balancer;
 mod players;
 pub mod settings;
 
 pub use haproxy::{AgentCheck, AgentCheckCounters, AgentCheckError, AgentCheckSettings, Poll};
-pub use load_balancer::LoadBalancer;
 pub use players::AnnouncedPage;

@@ -20,7 +20,7 @@ use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use mtxfleet_node::effect::BackendState;
-use mtxfleet_node::problems::names::Page;
+use mtxfleet_node::stable_names::Page;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
 

@@ -188,8 +188,8 @@ impl MediaMtx {
     /// Lists all paths, and all sessions of the enabled protocols.
     ///
     /// # Errors
-    /// Returns [`ServerProblem::Away`] if the connection fails or the sample times out. Returns
-    /// [`ServerProblem::Odd`] for an unexpected response, or for a timeout shortly after one. The
+    /// Returns [`ServerProblem::Unreachable`] if the connection fails or the sample times out. Returns
+    /// [`ServerProblem::UnexpectedResponse`] for an unexpected response, or for a timeout shortly after one. The
     /// next call starts from scratch.
     pub async fn sample(&self, clock: &Clock) -> Result<ServerSample, ServerProblem> {
         let at = clock.mono();

@@ -12,7 +12,7 @@ use mtxfleet_config_reader::addresses::{host_port, http_url, is_host_port, path}
 use mtxfleet_config_reader::section::Section;
 use mtxfleet_config_reader::{Credentials, units};
 use mtxfleet_node::health::faults::HealthSettings;
-use mtxfleet_node::server::readers::AnonymousRtsp;
+use mtxfleet_node::settings::AnonymousRtsp;
 use mtxfleet_wire::{Bitrate, NodeId};
 use url::Url;
 

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 use std::{fs, io};
 
-use mtxfleet_node::server::retention::StoredStream;
+use mtxfleet_node::server::sample::StoredStream;
 use mtxfleet_wire::{StreamName, UnixMillis};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;

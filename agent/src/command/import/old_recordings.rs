@@ -5,19 +5,18 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use mtxfleet_wire::Role;
+use mtxfleet_config::Config;
+use mtxfleet_import::plan::Change;
+use mtxfleet_import::recordings::Segment;
+use mtxfleet_import::retentions::Retentions;
+use mtxfleet_import::{Source, recordings};
+use mtxfleet_sys::clock::Clock;
+use mtxfleet_wire::{Role, counted};
 use toml_edit::DocumentMut;
 
 use super::Import;
-use crate::adapter::clock::Clock;
 use crate::command::local_time::LocalTime;
-use crate::command::output::counted;
 use crate::command::recordings::file_size;
-use crate::config::Config;
-use crate::import::Source;
-use crate::import::plan::Change;
-use crate::import::recordings::{self, Segment};
-use crate::import::retentions::Retentions;
 
 #[derive(Debug, Default)]
 pub(super) struct OldRecordings {

@@ -5,10 +5,10 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use mtxfleet_config_reader::file::read_toml;
+use mtxfleet_import::backup::Backup;
 
 use super::invite::invitation;
 use super::settings::InitKeys;
-use crate::command::backup::format::Backup;
 
 /// The name under which the operator's MediaMTX settings are restored.
 pub(super) const OWN_SETTINGS: &str = "own.yml";

@@ -3,15 +3,15 @@
 
 use std::path::Path;
 
+use mtxfleet_config::edit::tables;
+use mtxfleet_config::saved::disk::INITIAL_FILE;
+use mtxfleet_config::{Config, password};
 use mtxfleet_wire::Role;
 use toml_edit::{DocumentMut, value};
 
 use super::settings::InitKeys;
 use super::{config_dir, random};
-use crate::adapter::settings::disk::INITIAL_FILE;
-use crate::command::settings_change::tables;
 use crate::command::user;
-use crate::config::{Config, password};
 
 /// Two starter users and their permissions, so that a new fleet works immediately. Operators are
 /// expected to replace them.

@@ -4,6 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use mtxfleet_config::{Config, Secret};
 use mtxfleet_config_reader::file::read_toml;
 use mtxfleet_wire::{FleetView, Liveness};
 
@@ -11,7 +12,6 @@ use super::local;
 use super::settings::InitKeys;
 use crate::command::api::{AgentAccess, Api};
 use crate::command::output::print_text;
-use crate::config::{Config, Secret};
 
 /// Sections that are identical on every node. `cameras` applies only to ingestion nodes.
 const SHARED: [&str; 11] = [
@@ -49,7 +49,7 @@ impl Invite {
     ///
     /// Fails if the configuration is unreadable or invalid.
     pub async fn run(self) -> anyhow::Result<()> {
-        crate::command::account::become_owner_of(&self.config)?;
+        mtxfleet_daemon::account::become_owner_of(&self.config)?;
         let (mut invitation, config) = invitation(&self.config)?;
         let agent = Some(format!(
             "http://{}",

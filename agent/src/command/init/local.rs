@@ -4,10 +4,9 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
+use mtxfleet_config::{Config, load_http_section};
+use mtxfleet_daemon::account::as_owner_of;
 use mtxfleet_wire::FleetView;
-
-use crate::command::account::as_owner_of;
-use crate::config::{Config, load_http_section};
 
 const CONFIG: &str = "/etc/mtxfleet/agent.toml";
 

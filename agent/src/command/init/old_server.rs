@@ -8,9 +8,8 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use mediamtx_config::{Document, Yaml};
-
-use crate::import::mediamtx::Options;
-use crate::import::{self, recordings};
+use mtxfleet_import::mediamtx::Options;
+use mtxfleet_import::recordings;
 
 /// The files that MediaMTX tries when it is started without an argument (`internal/core/core.go`,
 /// v1.20.1).
@@ -100,7 +99,7 @@ impl OldServer {
         }
 
         let manager = Manager::of(&read("cgroup").unwrap_or_default());
-        let record_path = import::read(text.as_bytes(), Options::default())
+        let record_path = mtxfleet_import::read(text.as_bytes(), Options::default())
             .ok()
             .and_then(|source| source.record_paths.into_iter().next());
         let record_path =

@@ -2,10 +2,10 @@
 //! submitted.
 
 use anyhow::bail;
+use mtxfleet_config::url_secrets;
+use mtxfleet_config::url_secrets::HIDDEN;
 use toml_edit::visit_mut::VisitMut;
 use toml_edit::{DocumentMut, Item, KeyMut, TableLike, Value};
-
-use crate::url_secrets::{self, HIDDEN};
 
 const SECRET_KEYS: [&str; 4] = ["password", "token", "worker_token", "secret"];
 

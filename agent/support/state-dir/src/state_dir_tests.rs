@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mtxfleet_node::drain::Saved;
 use mtxfleet_node::health::availability::Availabilities;
-use mtxfleet_node::sizing::controls::SavedControls;
+use mtxfleet_node::saved::{Saved, SavedControls};
 use mtxfleet_wire::{Mono, Role, StreamName, Terms, UnixMillis};
 
 use super::*;

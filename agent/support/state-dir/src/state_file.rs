@@ -244,7 +244,7 @@ pub(super) fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use mtxfleet_node::drain::Saved;
+    use mtxfleet_node::saved::Saved;
 
     use super::*;
 

@@ -45,6 +45,7 @@ impl Table {
             return Err(TraceError::TooLarge);
         }
 
+        let mut reader = mtxfleet_csv::Reader::new(separator).expect("the separator is ASCII");
         let rows = text
             .lines()
             .enumerate()
@@ -53,38 +54,16 @@ impl Table {
             .filter(|(_, line)| !line.trim().is_empty() && !line.starts_with('#'))
             .map(|(at, line)| Row {
                 line: at + 1,
-                cells: cells(line, separator),
+                cells: reader
+                    .cells(line)
+                    .map(|cell| cell.text.trim().to_owned())
+                    .collect(),
                 text: line.chars().take(80).collect(),
             });
         let rows = rows.collect();
 
         Ok(Self { separator, rows })
     }
-}
-
-/// Splits a line into cells. Within quotes, separators are literal and a doubled quote is one quote
-/// (RFC 4180). Cells cannot span lines, which numbers never need.
-fn cells(line: &str, separator: char) -> Vec<String> {
-    let mut cells = Vec::new();
-    let mut cell = String::new();
-    let mut is_quoted = false;
-    let mut last = separator;
-    for character in line.chars() {
-        if character == '"' {
-            if !is_quoted && last == '"' {
-                cell.push('"');
-            }
-            is_quoted = !is_quoted;
-        } else if character == separator && !is_quoted {
-            cells.push(std::mem::take(&mut cell));
-        } else {
-            cell.push(character);
-        }
-        last = character;
-    }
-
-    cells.push(cell);
-    cells.iter().map(|cell| cell.trim().to_owned()).collect()
 }
 
 impl Row {

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
-from ._native import Bell, Closed, Discontinuity, Frame, Source, Start, Track
+from ._native import Notifier, Closed, Discontinuity, Frame, Source, Start, Track
 from ._native import serve_metrics as _serve_metrics
 
 if TYPE_CHECKING:
@@ -372,15 +372,15 @@ class Stream:
         await watched.give_way()
         item = self._source.take()
         while item is None:
-            await watched.until(lambda bell: self._source.ready_async(bell, decodes))
+            await watched.until(lambda notifier: self._source.ready_async(notifier, decodes))
             item = self._source.take()
             # No item means that the stream has ended or that another task took the item.
             if self._source.is_over:
                 break
         return self._noted(item)
 
-    async def _until(self, begin: Callable[[Bell], bool]) -> None:
-        # Each wait needs its own bell, because one task may close the stream while another reads it.
+    async def _until(self, begin: Callable[[Notifier], bool]) -> None:
+        # Each wait needs its own notifier, because one task may close the stream while another reads it.
         watched = _Watched()
         try:
             await watched.until(begin)
@@ -432,10 +432,10 @@ class _Cancellable(AsyncIterator[_Item]):
 
 
 class _Watched:
-    """Keeps a bell registered with the event loop across waits. Registering it costs more than handling a frame."""
+    """Keeps a notifier registered with the event loop across waits. Registering it costs more than handling a frame."""
 
     def __init__(self) -> None:
-        self._bell: Bell | None = None
+        self._notifier: Notifier | None = None
         self._rung: asyncio.Future[None] | None = None
         self._loop = asyncio.get_running_loop()
         self._turned = 0.0
@@ -446,32 +446,32 @@ class _Watched:
             await asyncio.sleep(0)
             self._turned = self._loop.time()
 
-    async def until(self, begin: Callable[[Bell], bool]) -> None:
-        if self._bell is None:
-            self._bell = Bell()
-            self._loop.add_reader(self._bell.fileno(), self._settle)
+    async def until(self, begin: Callable[[Notifier], bool]) -> None:
+        if self._notifier is None:
+            self._notifier = Notifier()
+            self._loop.add_reader(self._notifier.fileno(), self._settle)
         try:
-            if begin(self._bell):
+            if begin(self._notifier):
                 return
             self._rung = self._loop.create_future()
             await self._rung
         except BaseException:
-            # After cancellation the bell may still ring, so the next wait cannot reuse it.
+            # After cancellation the notifier may still ring, so the next wait cannot reuse it.
             self.close()
             raise
 
     def close(self) -> None:
-        bell, self._bell = self._bell, None
-        if bell is not None:
-            self._loop.remove_reader(bell.fileno())
+        notifier, self._notifier = self._notifier, None
+        if notifier is not None:
+            self._loop.remove_reader(notifier.fileno())
 
     def _settle(self) -> None:
-        if self._bell is None:
+        if self._notifier is None:
             return
         rung = self._rung if self._rung is not None and not self._rung.done() else None
         try:
-            # Read the bell even if no task is waiting, or its socket would stay readable.
-            over = self._bell.answer()
+            # Read the notifier even if no task is waiting, or its socket would stay readable.
+            over = self._notifier.answer()
         except Exception as error:  # noqa: BLE001, re-raised in the waiting task
             if rung is not None:
                 rung.set_exception(error)

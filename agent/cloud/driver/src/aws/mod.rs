@@ -17,19 +17,19 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mtxfleet_agent_check::LoadBalancer;
 use mtxfleet_aws::{Aws, AwsSettings, Endpoints, Metadata};
 use mtxfleet_leader::cloud::{CloudCall, CloudError, CloudResponse};
 use mtxfleet_leader::lifecycle::{Hook, HookAction, HookRequest, HookResponse};
 use mtxfleet_node::event::Event;
+use mtxfleet_node::load_balancer::LoadBalancer;
 use mtxfleet_sys::clock::Clock;
 use mtxfleet_wire::{ClusterName, ImageId, InstanceId, Role};
+use targets::{DesiredState, TargetGroups};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 use crate::driver::Driver;
 use crate::settings::{AwsCloud, Machine};
-use targets::{DesiredState, TargetGroups};
 
 #[derive(Debug, Clone)]
 pub(super) struct AwsDriver {

@@ -12,11 +12,11 @@
 
 use std::time::Duration;
 
-use mtxfleet_agent_check::LoadBalancer;
 use mtxfleet_aws::{Aws, Registration, TargetGroup};
 use mtxfleet_leader::cloud::CloudError;
 use mtxfleet_node::effect::BackendState;
 use mtxfleet_node::event::Event;
+use mtxfleet_node::load_balancer::LoadBalancer;
 use mtxfleet_node::publishing::balancers::MIN_POLLS;
 use mtxfleet_wire::Backoff;
 use tokio::sync::{mpsc, watch};

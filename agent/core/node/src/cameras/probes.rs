@@ -701,7 +701,7 @@ mod tests {
 
         /// Runs for `tenths` tenths of a second. Returns the time and camera of each probe, and the
         /// number of samples in which MediaMTX had a camera's path.
-        fn pass(&mut self, tenths: u64) -> (Vec<(u64, StreamName)>, usize) {
+        fn advance(&mut self, tenths: u64) -> (Vec<(u64, StreamName)>, usize) {
             let mut asked = Vec::new();
             let mut tries = 0;
             for tenth in self.tenth..self.tenth + tenths {
@@ -760,7 +760,7 @@ mod tests {
     #[test]
     fn rejected_credentials_back_off_and_stay_out_of_mediamtx() {
         let mut site = Site::new(1, Err(CameraFault::Password));
-        let (asked, tries) = site.pass(36_000);
+        let (asked, tries) = site.advance(36_000);
         assert_eq!(
             times(&asked),
             [30, 630, 3_030, 12_630, 22_230, 31_830],
@@ -773,7 +773,7 @@ mod tests {
     fn other_faults_hand_the_camera_back_to_mediamtx() {
         for fault in [CameraFault::Refused, CameraFault::Other] {
             let mut site = Site::new(1, Err(fault));
-            assert_eq!(times(&site.pass(4_000).0), [30, 630, 3_030]);
+            assert_eq!(times(&site.advance(4_000).0), [30, 630, 3_030]);
             assert_eq!(
                 site.probes
                     .why(Mono(Duration::from_secs(400)), &site.cameras[0]),
@@ -874,7 +874,7 @@ mod tests {
                 just_disconnected: true,
                 ..Site::new(1, answer)
             };
-            let asked = times(&site.pass(1_000).0);
+            let asked = times(&site.advance(1_000).0);
             assert_eq!(asked[..expected.len()], expected, "{asked:?}");
         }
     }
@@ -910,7 +910,7 @@ mod tests {
     #[test]
     fn site_outage_probes_all_cameras_in_small_batches() {
         let mut site = Site::new(40, Err(CameraFault::Unreachable));
-        let (asked, _) = site.pass(80);
+        let (asked, _) = site.advance(80);
         let firsts: BTreeMap<&StreamName, u64> = asked
             .iter()
             .rev()

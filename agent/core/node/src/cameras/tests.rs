@@ -15,8 +15,8 @@ use super::super::server::sample::{
 };
 use super::super::tests::{World, id, peer, settings, stream};
 use super::*;
-use crate::effect::Pace;
-use crate::event::{Checked, Event, Peer, Ticket};
+use crate::effect::{Pace, Ticket};
+use crate::event::{Checked, Event, Peer};
 
 const KEY: ClusterKey = ClusterKey::new([7; 32]);
 const NAMES: [&str; 12] = [
@@ -126,7 +126,7 @@ impl Site {
         let mut site = Self::new(more);
         site.load_inventory();
         site.compare();
-        site.pass(7);
+        site.advance(7);
         site
     }
 
@@ -210,7 +210,7 @@ impl Site {
     }
 
     /// Advances time, delivering a MediaMTX sample, a gossip update and a tick every second.
-    fn pass(&mut self, seconds: u64) {
+    fn advance(&mut self, seconds: u64) {
         for _ in 0..seconds {
             self.world.after(1000);
             self.bytes += 1000;
@@ -330,7 +330,7 @@ impl Site {
 fn node_pulls_its_share_after_settling_and_comparing_paths() {
     let mut site = Site::new("");
     site.load_inventory();
-    site.pass(8);
+    site.advance(8);
     assert!(
         site.paths.is_empty(),
         "MediaMTX's paths have not been compared yet"
@@ -343,7 +343,7 @@ fn node_pulls_its_share_after_settling_and_comparing_paths() {
     let mut young = Site::new("");
     young.load_inventory();
     young.compare();
-    young.pass(3);
+    young.advance(3);
     assert!(
         young.paths.is_empty(),
         "a new node does not know its peers yet"
@@ -355,11 +355,11 @@ fn cameras_are_taken_over_from_dead_node_but_not_suspect() {
     let mut site = Site::in_service("");
     let all = [id("a"), id("b"), id("me")];
     site.delivers("a", &site.share("a", all.clone().into()));
-    site.pass(1);
+    site.advance(1);
 
     let before = site.paths.clone();
     site.peers.get_mut("a").expect("there").alive = false;
-    site.pass(3);
+    site.advance(3);
     assert_eq!(site.paths, before, "a suspect node may return shortly");
 
     site.peers
@@ -370,7 +370,7 @@ fn cameras_are_taken_over_from_dead_node_but_not_suspect() {
         .expect("set")
         .suspects = vec![id("a")];
     site.events();
-    site.pass(5);
+    site.advance(5);
     assert_eq!(site.paths, site.mine());
 
     let more: Vec<StreamName> = site.paths.difference(&before).cloned().collect();
@@ -386,11 +386,11 @@ fn cameras_are_taken_over_from_dead_node_but_not_suspect() {
 fn with_a_suspect(more: &str, server_answers: bool) -> (Site, BTreeSet<StreamName>) {
     let mut site = Site::in_service(more);
     site.delivers("a", &site.share("a", [id("a"), id("b"), id("me")].into()));
-    site.pass(1);
+    site.advance(1);
     let before = site.paths.clone();
     site.peers.get_mut("a").expect("there").alive = false;
     site.effects.clear();
-    site.pass(1);
+    site.advance(1);
 
     let asked = |effect: &Effect| matches!(effect, Effect::Check(list) if list.silent == [(id("a"), "a:8554".to_owned())]);
     assert!(site.effects.iter().any(asked), "{:?}", site.effects);
@@ -410,7 +410,7 @@ fn suspects_cameras_are_taken_over_when_its_rtsp_port_is_down() {
     let streams = site.share("a", [id("a"), id("b"), id("me")].into());
     site.peers.get_mut("a").expect("there").alive = true;
     site.delivers("a", &streams);
-    site.pass(12);
+    site.advance(12);
     assert_eq!(site.paths, before, "the peer has returned");
 
     let (site, before) = with_a_suspect("", true);
@@ -438,9 +438,9 @@ fn cameras_are_taken_over_from_persistently_unhealthy_node() {
         .expect("set")
         .health = Some(health);
 
-    site.pass(14);
+    site.advance(14);
     assert_eq!(site.paths, before, "the peer's MediaMTX may be restarting");
-    site.pass(3);
+    site.advance(3);
     assert_eq!(site.paths, site.share("me", [id("b"), id("me")].into()));
 }
 
@@ -484,26 +484,26 @@ fn orphaned_camera_is_adopted_and_later_returned() {
     drains.load.as_mut().expect("set").state = NodeState::Draining;
     site.peers.insert("late", drains);
     site.delivers("late", &[lacking.clone()].into());
-    site.pass(14);
+    site.advance(14);
     assert_eq!(
         site.paths, mine,
         "the new inventory may still be on its way"
     );
 
-    site.pass(5);
+    site.advance(5);
     let taken_in: BTreeSet<StreamName> = site.paths.difference(&mine).cloned().collect();
     assert_eq!(taken_in, [lacking].into());
 
     let newest = site.inventory.hash.clone();
     report(&mut site, newest);
-    site.pass(5);
+    site.advance(5);
     assert!(
         site.paths.is_superset(&taken_in),
         "no other node delivers the camera yet"
     );
 
     site.delivers("a", &of_a);
-    site.pass(8);
+    site.advance(8);
     assert_eq!(site.paths, mine);
 }
 
@@ -517,18 +517,18 @@ fn cameras_stay_on_node_whose_agent_restarts() {
         .expect("there")
         .cameras
         .replace(CamerasReport::default());
-    site.pass(4);
+    site.advance(4);
     assert_eq!(
         site.paths, before,
         "the peer is still loading its inventory"
     );
 
     site.peers.get_mut("a").expect("there").cameras = had;
-    site.pass(20);
+    site.advance(20);
     assert_eq!(site.paths, before);
 
     site.peers.get_mut("a").expect("there").cameras = None;
-    site.pass(17);
+    site.advance(17);
     assert_eq!(
         site.paths,
         site.share("me", [id("b"), id("me")].into()),
@@ -541,9 +541,9 @@ fn restarted_agent_does_not_announce_existing_cameras() {
     let mut site = Site::new("");
     site.paths = site.mine();
     site.compare();
-    site.pass(1);
+    site.advance(1);
     site.load_inventory();
-    site.pass(7);
+    site.advance(7);
     let taken = |event: &EventKind| matches!(event, EventKind::CamerasTaken { .. });
     assert!(!site.events().iter().any(taken));
     assert_eq!(site.paths, site.mine());
@@ -560,7 +560,7 @@ fn draining_node_keeps_cameras_until_another_delivers_them() {
             ..DrainCommand::default()
         },
     });
-    site.pass(5);
+    site.advance(5);
     assert_eq!(site.paths, before);
 }
 
@@ -572,7 +572,7 @@ fn invalid_inventory_is_reported_and_changes_nothing() {
         problems: 2,
         first: "cameras.toml:1: x".into(),
     }));
-    site.pass(5);
+    site.advance(5);
     assert_eq!(site.paths, before);
     assert!(
         site.world
@@ -598,7 +598,7 @@ fn invalid_inventory_is_reported_and_changes_nothing() {
     restarted.apply(Event::Inventory(InventoryUpdate::Unavailable(
         "gone".into(),
     )));
-    restarted.pass(60);
+    restarted.advance(60);
     assert_eq!(
         restarted.paths, before,
         "paths from an earlier run are kept"
@@ -626,7 +626,7 @@ fn invalid_entry_keeps_its_path_and_does_not_block_others() {
         Arc::new(Inventory::parse(&text, "cameras.toml", &KEY).expect("a list of cameras"));
     site.events();
     site.load_inventory();
-    site.pass(5);
+    site.advance(5);
     assert_eq!(site.paths, before, "the placement is unchanged");
 
     let orders = site
@@ -661,12 +661,12 @@ fn invalid_entry_keeps_its_path_and_does_not_block_others() {
     site.inventory =
         Arc::new(Inventory::parse(&nameless, "cameras.toml", &KEY).expect("a list of cameras"));
     site.load_inventory();
-    site.pass(5);
+    site.advance(5);
     assert!(site.paths.is_superset(&before), "{:?}", site.paths);
 
     site.inventory = inventory(&NAMES, "");
     site.load_inventory();
-    site.pass(5);
+    site.advance(5);
     assert!(site.paths.is_superset(&before), "{:?}", site.paths);
     assert_eq!(site.world.node.cameras.report().problem, None);
 }
@@ -689,7 +689,7 @@ fn paths_lost_by_mediamtx_are_restored() {
     let mut site = Site::in_service("");
     site.effects.clear();
     let had = std::mem::take(&mut site.paths);
-    site.pass(3);
+    site.advance(3);
     assert!(site.effects.contains(&Effect::CheckPulls), "{had:?}");
 }
 
@@ -700,7 +700,7 @@ fn unreachable_camera_is_reported_and_does_not_block_others() {
     let down = site.paths.first().expect("some").clone();
     site.silent.insert(down.clone());
     site.events();
-    site.pass(14);
+    site.advance(14);
 
     let report = site.world.node.cameras.report();
     assert_eq!(
@@ -725,7 +725,7 @@ fn unreachable_camera_is_reported_and_does_not_block_others() {
     );
 
     site.silent.clear();
-    site.pass(7);
+    site.advance(7);
     assert_eq!(
         site.events(),
         [EventKind::CamerasReachable {
@@ -741,14 +741,14 @@ fn connected_camera_without_data_is_reported() {
     let hung = site.paths.first().expect("some").clone();
     site.mute.insert(hung.clone());
     site.events();
-    site.pass(28);
+    site.advance(28);
     assert_eq!(
         site.events(),
         [],
         "some cameras send only three frames per minute"
     );
 
-    site.pass(4);
+    site.advance(4);
     let why = [(hung.clone(), CameraFault::SendsNothing)].into();
     assert_eq!(
         site.events(),
@@ -762,7 +762,7 @@ fn connected_camera_without_data_is_reported() {
 #[test]
 fn disconnected_camera_is_probed_immediately_and_reconnected() {
     let mut site = Site::in_service("");
-    site.pass(1);
+    site.advance(1);
     let before = site.paths.clone();
     let camera = site.paths.first().expect("some").clone();
     site.world.after(1000);
@@ -817,7 +817,7 @@ fn drain_releases_cameras_without_a_readable_inventory() {
         ticket: Ticket(1),
         order,
     });
-    site.pass(40);
+    site.advance(40);
     assert!(site.paths.is_empty(), "{:?}", site.paths);
 }
 
@@ -862,6 +862,6 @@ fn nodes_without_an_inventory_get_no_cameras() {
     }
     site.load_inventory();
     site.compare();
-    site.pass(7);
+    site.advance(7);
     assert_eq!(site.paths, NAMES.map(name).into());
 }

@@ -8,8 +8,8 @@ use mtxfleet_wire::{DrainCommand, DrainId, DrainRefusal, Mono, NodeState, PlanId
 
 use super::{OwnDrain, log};
 use crate::View;
-use crate::effect::Effect;
-use crate::event::{Admission, Ticket};
+use crate::effect::{Effect, Ticket};
+use crate::event::Admission;
 use crate::outbox::Outbox;
 
 /// How long to wait for the registry to admit a drain.

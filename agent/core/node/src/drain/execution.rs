@@ -8,8 +8,7 @@ use mtxfleet_wire::{
 
 use super::{DrainRequest, OwnDrain, log};
 use crate::View;
-use crate::effect::Effect;
-use crate::event::Ticket;
+use crate::effect::{Effect, Ticket};
 use crate::outbox::Outbox;
 
 impl OwnDrain {

@@ -10,8 +10,8 @@ use mtxfleet_wire::{
 
 use super::{OwnDrain, log};
 use crate::View;
-use crate::effect::Effect;
-use crate::event::{Admission, Ticket};
+use crate::effect::{Effect, Ticket};
+use crate::event::Admission;
 use crate::outbox::Outbox;
 use crate::sizing::Sizing;
 

@@ -3,7 +3,6 @@
 //! this node is the orchestrator.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use mtxfleet_leader::{Member, Note};
@@ -17,7 +16,6 @@ use crate::View;
 use crate::cameras::UNREACHABLE_AFTER;
 use crate::publishing::Parts;
 use crate::publishing::balancers::Balancers;
-use crate::server::sample::AnonymousAccess;
 use crate::server::version::{Support, Version};
 use crate::tracking::present_since;
 
@@ -29,25 +27,6 @@ const UNRESPONSIVE_REPORTED_FOR: Duration = Duration::from_secs(3_600);
 /// The maximum length of a problem's explanation, which may quote external text such as a cloud
 /// error. An oversized report would not be gossiped.
 const MAX_REASON_BYTES: usize = 400;
-
-/// What this node's configuration implies about its environment. Deviations are reported as
-/// problems.
-#[derive(Debug, Clone, Copy)]
-pub struct Expected {
-    /// The address at which a distribution node's MediaMTX must request streams.
-    pub resolver: SocketAddr,
-    /// Whether the node has gossip seeds other than itself.
-    pub others: bool,
-    /// Whether any of the seeds is on another machine.
-    pub elsewhere: bool,
-    /// What the `[access]` settings allow a client to do without credentials. `None` if the
-    /// configuration has no such section.
-    pub open: Option<AnonymousAccess>,
-    /// Whether the agent writes MediaMTX's configuration file.
-    pub writes_file: bool,
-    /// Whether the cluster key is being rotated, so that two keys are in use.
-    pub two_keys: bool,
-}
 
 impl ProblemTracker {
     /// Collects this node's own problems for the next load report. `archive_fails` is the archive's

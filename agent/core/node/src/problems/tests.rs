@@ -17,12 +17,12 @@ use mtxfleet_wire::{
 use super::kinds::ALL;
 use super::*;
 use crate::NodeSettings;
-use crate::cameras::CameraSettings;
-use crate::effect::Effect;
-use crate::event::{Event, Ticket, Via};
+use crate::effect::{Effect, Ticket};
+use crate::event::{Event, Via};
 use crate::server::sample::{
     AcceptedSources, AnonymousAccess, FileStatus, OwnFile, PathSample, ServerProblem, ServerSample,
 };
+use crate::settings::CameraSettings;
 use crate::tests::{World, answer, id, peer, settings, stream, worker_session};
 
 /// A change to a node's load report.
@@ -105,7 +105,10 @@ fn reported(view: &HealthView) -> Vec<(&str, Vec<&str>)> {
         .map(|of| {
             (
                 of.problem.as_str(),
-                of.concerns.iter().map(|who| who.name.as_str()).collect(),
+                of.concerns
+                    .iter()
+                    .map(|subject| subject.name.as_str())
+                    .collect(),
             )
         })
         .collect()

@@ -10,15 +10,7 @@ use super::players::Player;
 use super::sample::{Protocol, ServerSample, SessionSample, SessionState};
 use crate::effect::Effect;
 use crate::inventory::path_name;
-
-/// How to classify an RTSP reader that does not use our client library, and so has no leg ID in its
-/// URL.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum AnonymousRtsp {
-    /// Count the RTSP reader as a worker, on the assumption that viewers use WebRTC or HLS.
-    Worker,
-    Viewer,
-}
+use crate::settings::AnonymousRtsp;
 
 /// MediaMTX's sessions at one moment, grouped by the kind of client.
 #[derive(Debug, Clone, Default, PartialEq)]

@@ -6,10 +6,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mediamtx_config::Retention;
-use mtxfleet_wire::{KeptRecordings, Mono, RecordingReport, Role, StreamName, UnixMillis};
+use mtxfleet_wire::{KeptRecordings, Mono, RecordingReport, Role, StreamName};
 
 use super::Server;
 use crate::NodeSettings;
+use crate::server::sample::StoredStream;
 
 /// The reason that a node gives for declining a scaling plan's drain while it holds recordings
 /// ([`Server::kept`]).
@@ -34,16 +35,6 @@ impl Retentions {
     pub fn of(&self, stream: &StreamName) -> Option<Retention> {
         self.streams.get(stream.as_str()).copied().or(self.default)
     }
-}
-
-/// The recordings of one stream on this node's disk.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct StoredStream {
-    /// An estimate of the total size.
-    pub bytes: u64,
-    /// When the oldest file and the newest file were last written.
-    pub oldest: UnixMillis,
-    pub newest: UnixMillis,
 }
 
 impl Server {

@@ -184,3 +184,13 @@ pub struct MachineSample {
     /// The free bytes on the disk that holds recordings.
     pub disk_free: Option<u64>,
 }
+
+/// The recordings of one stream on this node's disk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct StoredStream {
+    /// An estimate of the total size.
+    pub bytes: u64,
+    /// When the oldest file and the newest file were last written.
+    pub oldest: UnixMillis,
+    pub newest: UnixMillis,
+}

@@ -1,5 +1,5 @@
 //! Coordinates all cloud calls that list, launch or terminate instances. Four components make such
-//! calls, each with its own permission ([`Asker`]). The lifecycle hooks of this node's own instance
+//! calls, each with its own permission. The lifecycle hooks of this node's own instance
 //! are handled in the `machine` module.
 //!
 //! ```text

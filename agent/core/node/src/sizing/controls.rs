@@ -8,16 +8,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mtxfleet_leader::OwnReport;
-use mtxfleet_leader::{Fleet, Member};
+use mtxfleet_leader::{Fleet, Member, OwnReport};
 use mtxfleet_wire::{
     Control, ControlCommand, Mono, NodeId, Renewal, RenewalCommand, RenewalStep, Role,
 };
-use serde::{Deserialize, Serialize};
 
 use crate::Now;
 use crate::effect::Effect;
 use crate::outbox::Outbox;
+use crate::saved::SavedControls;
 
 /// The maximum length of an operator's reason, which is gossiped and saved. Longer text is
 /// truncated.
@@ -41,17 +40,6 @@ pub struct Controls {
     joined_after: Option<u64>,
     in_contact_since: Option<Mono>,
     changed: bool,
-}
-
-/// The operator's autoscaling overrides (pauses, replacement commands and node protection) as they
-/// are saved to disk.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct SavedControls {
-    pub controls: Vec<Control>,
-    pub protected: bool,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub joined_after: Option<u64>,
 }
 
 impl Controls {

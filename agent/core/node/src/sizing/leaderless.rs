@@ -23,11 +23,11 @@ use mtxfleet_leader::{AssessedMember, Fleet, Member, Note};
 use mtxfleet_wire::{Liveness, Mono, NodeState, Role, Terms, Token};
 
 use super::fenced::FencedWrites;
-use super::leadership::LeadershipSettings;
 use super::replacing::announce_replacement;
 use crate::View;
 use crate::effect::Effect;
 use crate::outbox::Outbox;
+use crate::settings::LeadershipSettings;
 
 const LIST_INTERVAL: Duration = Duration::from_secs(5);
 

@@ -1,28 +1,15 @@
 //! Connects the `leader` crate's election to the node. The election determines which node
 //! orchestrates this role, and whose plans this node follows.
 
-use std::time::Duration;
-
 use mtxfleet_leader::election::{Election, ElectionSettings, Neighbour};
 use mtxfleet_leader::{Fleet, OwnReport};
-use mtxfleet_wire::{Mono, NodeId, NodeState, Role, RunId, Terms};
+use mtxfleet_wire::{Mono, NodeId, NodeState, Role};
 
 use super::Sizing;
 use crate::effect::Effect;
 use crate::outbox::Outbox;
+use crate::settings::LeadershipSettings;
 use crate::tracking::update_if_changed;
-
-#[derive(Debug, Clone, Copy)]
-pub struct LeadershipSettings {
-    /// A random ID that identifies this agent process. It changes on every start.
-    pub run: RunId,
-    /// The latest known orchestrator election term of each role, as loaded from disk at startup.
-    pub terms: Terms,
-    /// Whether this node may become the orchestrator of its role.
-    pub candidate: bool,
-    /// How long the orchestrator's lease in Redis lasts unless it is renewed. The default is 6 s.
-    pub lease_ttl: Duration,
-}
 
 impl LeadershipSettings {
     pub(super) fn election(self, role: Role, node: NodeId) -> Election {

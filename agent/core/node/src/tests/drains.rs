@@ -539,7 +539,7 @@ fn after_the_next_owner_died_under_a_bridge() -> World {
         query: "pull=d".to_owned(),
         ..worker_session("pull")
     }];
-    let mut pass = |seconds: u32, sessions: &[SessionSample], mut peers: Vec<Peer>| {
+    let mut advance = |seconds: u32, sessions: &[SessionSample], mut peers: Vec<Peer>| {
         let silent: Vec<NodeId> = peers
             .iter()
             .filter(|peer| !peer.alive)
@@ -565,7 +565,7 @@ fn after_the_next_owner_died_under_a_bridge() -> World {
             .waiting_for
     };
 
-    let waits = pass(
+    let waits = advance(
         8,
         &pull,
         vec![
@@ -577,13 +577,13 @@ fn after_the_next_owner_died_under_a_bridge() -> World {
 
     let b = has("b", Role::Ingestion, &[("w", "bridge")]);
     let d = has("d", Role::Distribution, &[]);
-    let waits = pass(1, &pull, vec![b.clone(), d.clone()]);
+    let waits = advance(1, &pull, vec![b.clone(), d.clone()]);
     assert!(
         waits.contains(&"w on cam1 is temporarily reading from the next owner".to_owned()),
         "{waits:?}"
     );
 
-    pass(
+    advance(
         10,
         &[],
         vec![

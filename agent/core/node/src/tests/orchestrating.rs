@@ -72,7 +72,7 @@ impl Fleet {
         let effects = fleet.world.apply(Event::Registry { reachable: true });
         fleet.settle(effects);
         // A newly started agent makes no decisions until it knows the fleet.
-        fleet.pass(6);
+        fleet.advance(6);
         fleet
     }
 
@@ -127,7 +127,7 @@ impl Fleet {
     }
 
     /// Advances time, with every node reporting once per second.
-    fn pass(&mut self, seconds: u64) {
+    fn advance(&mut self, seconds: u64) {
         for _ in 0..seconds {
             self.world.after(1_000);
             let effects = self.world.sample(&self.sessions);
@@ -189,7 +189,7 @@ fn the_elected_node_shrinks_the_cluster_and_records_why() {
     let first = fleet.plans();
     assert_eq!((first[0].size, first[0].drains.len()), (4, 0), "{first:?}");
 
-    fleet.pass(5);
+    fleet.advance(5);
     let recorded = fleet.seen.iter().find_map(|effect| {
         let Effect::WriteFenced(writes) = effect else {
             return None;
@@ -238,14 +238,14 @@ fn the_elected_node_shrinks_the_cluster_and_records_why() {
 #[test]
 fn load_that_returns_cancels_the_drain_before_anything_is_launched() {
     let mut fleet = Fleet::elected(quick(), 5);
-    fleet.pass(5);
+    fleet.advance(5);
     assert_eq!(drained(fleet.plans().last().expect("a plan")), ["b"]);
 
     for peer in &mut fleet.others {
         peer.load.as_mut().expect("set").workers = Some(13);
     }
     fleet.others[0].load.as_mut().expect("set").state = NodeState::Draining;
-    fleet.pass(4);
+    fleet.advance(4);
 
     let plan = fleet.plans().pop().expect("a new plan is published");
     assert_eq!((drained(&plan).len(), plan.size), (0, 4));
@@ -259,13 +259,13 @@ fn load_that_returns_cancels_the_drain_before_anything_is_launched() {
 #[test]
 fn node_that_keeps_draining_after_cancellation_is_replaced() {
     let mut fleet = Fleet::elected(quick(), 5);
-    fleet.pass(5);
+    fleet.advance(5);
     for peer in &mut fleet.others {
         peer.load.as_mut().expect("set").workers = Some(13);
     }
 
     fleet.others[0].load.as_mut().expect("set").state = NodeState::Draining;
-    fleet.pass(25);
+    fleet.advance(25);
     assert_eq!(
         fleet.last().outcome,
         OutcomeView::Grow {
@@ -278,7 +278,7 @@ fn node_that_keeps_draining_after_cancellation_is_replaced() {
 #[test]
 fn a_decision_to_grow_is_a_plan_of_that_size() {
     let mut fleet = Fleet::elected(quick(), 18);
-    fleet.pass(2);
+    fleet.advance(2);
     let plan = fleet.plans().pop().expect("a plan");
     assert_eq!(plan.size, 6);
 }
@@ -288,7 +288,7 @@ fn without_redis_a_draining_node_is_replaced_by_a_launch() {
     let others = ["x", "y", "z"].map(|name| with_readers(name, 5)).into();
     let mut fleet = Fleet::with(orchestrating(quick()), others);
     fleet.apply(Event::Registered(["x", "y", "z"].map(id).into()));
-    fleet.pass(5);
+    fleet.advance(5);
     assert_eq!(drained(fleet.plans().last().expect("a plan")), ["x"]);
 
     fleet.others[0].load.as_mut().expect("set").state = NodeState::Draining;
@@ -302,7 +302,7 @@ fn without_redis_a_draining_node_is_replaced_by_a_launch() {
         load.workers = Some(15);
     }
 
-    fleet.pass(30);
+    fleet.advance(30);
     let last = fleet.last();
     assert_eq!(
         (last.effect, last.outcome),
@@ -325,7 +325,7 @@ fn a_dry_run_records_what_it_would_do_and_does_nothing() {
         },
         5,
     );
-    fleet.pass(8);
+    fleet.advance(8);
     assert_eq!(fleet.plans(), []);
 
     let last = fleet.last();
@@ -359,7 +359,7 @@ fn a_pause_holds_the_plan_until_the_role_is_resumed() {
     );
 
     fleet.plans();
-    fleet.pass(8);
+    fleet.advance(8);
     assert_eq!(fleet.plans(), []);
     assert_eq!(
         (fleet.last().effect, fleet.last().outcome),
@@ -370,7 +370,7 @@ fn a_pause_holds_the_plan_until_the_role_is_resumed() {
         order: order(),
         paused: false,
     });
-    fleet.pass(2);
+    fleet.advance(2);
     assert_eq!(drained(&fleet.plans()[0]), ["b"]);
 }
 
@@ -427,7 +427,7 @@ fn when_half_of_the_cluster_looks_dead_nothing_shrinks() {
     drained.load.as_mut().expect("set").state = NodeState::Offline;
     fleet.others.push(drained);
     fleet.plans();
-    fleet.pass(60);
+    fleet.advance(60);
     assert!(fleet.plans().iter().all(|plan| plan.drains.is_empty()));
 
     let last = fleet.last();
@@ -446,7 +446,7 @@ fn when_half_of_the_cluster_looks_dead_nothing_shrinks() {
 fn dead_node_of_two_triggers_a_launch() {
     let mut fleet = Fleet::with(orchestrating(quick()), vec![with_readers("b", 5)]);
     fleet.others[0].alive = false;
-    fleet.pass(10);
+    fleet.advance(10);
     let last = fleet.last();
     assert_eq!(
         (last.inputs.serving, last.inputs.unhealthy),
@@ -466,7 +466,7 @@ fn dead_node_of_two_triggers_a_launch() {
 fn a_fleet_that_does_not_orchestrate_asks_for_no_lease_and_decides_nothing() {
     let others = ["b", "c", "d"].map(|name| with_readers(name, 5)).into();
     let mut fleet = Fleet::with(settings(Role::Distribution), others);
-    fleet.pass(20);
+    fleet.advance(20);
     assert_eq!(
         (fleet.epoch, fleet.plans(), fleet.decisions()),
         (0, vec![], vec![])

@@ -129,7 +129,7 @@ impl TestViewer {
     }
 
     pub(crate) async fn write_to(self, to: tokio::io::DuplexStream) -> std::io::Result<()> {
-        let (_, to) = tokio::io::split(Socket::Right(Box::new(to)));
+        let (_, to) = tokio::io::split(Socket::plaintext(to));
         writer::write_all(
             to,
             self.queue,

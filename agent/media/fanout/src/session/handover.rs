@@ -15,7 +15,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use mtxfleet_rtsp::{HandoverConnection, HandoverKind, Successor, adopt};
+use mtxfleet_connections::{HandoverConnection, HandoverKind, Successor, adopt};
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
 use tokio::sync::oneshot;

@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
+use mtxfleet_connections::target::Target;
 use mtxfleet_rtsp::message::{Headers as _, interleaved};
-use mtxfleet_rtsp::target::Target;
 use mtxfleet_wire::StreamName;
 use rtsp_types::{HeaderName, Method, Request, Response, StatusCode, Url, Version, headers};
 

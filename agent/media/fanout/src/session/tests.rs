@@ -575,7 +575,7 @@ async fn restricted_connection_is_returned_to_the_caller_when_it_asks_for_anothe
     let requests = format!("DESCRIBE rtsp://lb/cam1 RTSP/1.0\r\nCSeq: 1\r\n\r\n{other}");
     let connection = Connection::new(Arc::clone(&fixture.streams), Some(lease));
     let serving = connection.serve(
-        Socket::Right(Box::new(near)),
+        Socket::plaintext(near),
         requests.as_bytes().into(),
         fixture.address,
         None,

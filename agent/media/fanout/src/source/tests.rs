@@ -356,7 +356,7 @@ fn serve(source: &Arc<Source>, socket: TcpStream, request: String) {
                 socket,
                 request.as_bytes(),
                 Successor::default(),
-                HandoverKind::Splice,
+                HandoverKind::Passthrough,
             )
             .await
     });

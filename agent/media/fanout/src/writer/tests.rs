@@ -7,7 +7,7 @@ use crate::channel::tests::{TestViewer, VIDEO, channel};
 use crate::channel::{Channel, NextFrame};
 
 fn write_half(pipe: DuplexStream) -> WriteHalf<Socket> {
-    tokio::io::split(Socket::Right(Box::new(pipe))).1
+    tokio::io::split(Socket::plaintext(pipe)).1
 }
 
 #[tokio::test]

@@ -8,11 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use mtxfleet_connections::{
+    HandoverConnection, HandoverKind, TlsSnapshot, request_bytes, transfer, user_of,
+};
 use mtxfleet_rtmp::ChunkReader;
 use mtxfleet_rtsp::message::parse;
-use mtxfleet_rtsp::{
-    HandoverConnection, HandoverKind, TlsSnapshot, path, request_bytes, transfer, user_of,
-};
+use mtxfleet_rtsp::path;
 use mtxfleet_wire::{Mono, NodeId};
 use rtsp_types::{Message, Request};
 use serde::{Deserialize, Serialize};

@@ -177,7 +177,7 @@ impl RtmpInput {
         let position = ring.position(wanted.min(Mono(now.0.saturating_sub(MIN_REPLAY))), oldest);
         let backlog = ring.copy(position.replaced.unwrap_or(position.at));
         let keyframe = ring
-            .bridge
+            .injector
             .keyframe
             .first()
             .filter(|_| position.replaced.is_some());

@@ -97,7 +97,7 @@ impl RtspInput {
     pub(super) fn start(&self, ring: &Ring, wanted: Mono, oldest: Mono) -> StartPoint {
         let start = ring.start(wanted, oldest);
         match &self.video {
-            Some(video) if ring.bridge.keyframe.is_empty() => StartPoint {
+            Some(video) if ring.injector.keyframe.is_empty() => StartPoint {
                 first: video.parameter_sets_before(&ring.copy(start.at)).into(),
                 ..start
             },

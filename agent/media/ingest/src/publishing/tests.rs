@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
+use mtxfleet_connections::node::Encryption;
 use mtxfleet_rtsp::message::read_raw;
-use mtxfleet_rtsp::node::Encryption;
 use mtxfleet_wire::Role;
 use rtsp_types::{Message, Method};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
@@ -103,7 +103,7 @@ fn connect_among(
     let served = tokio::spawn(async move {
         drop(
             serving
-                .serve(Socket::Right(Box::new(socket)), client, &Slot::default())
+                .serve(Socket::plaintext(socket), client, &Slot::default())
                 .await,
         )
     });

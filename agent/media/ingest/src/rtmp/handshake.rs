@@ -6,9 +6,10 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use mtxfleet_connections::node;
+use mtxfleet_connections::node::Node;
 use mtxfleet_rtmp::{ChunkError, ChunkReader, HANDSHAKE_BYTES, HELLO_BYTES, Message, Status};
 use mtxfleet_rtsp::Socket;
-use mtxfleet_rtsp::node::{self, Node};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
 

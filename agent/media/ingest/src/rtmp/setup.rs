@@ -11,8 +11,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use mtxfleet_connections::{Fallback, HANDSHAKE_TIMEOUT, Passthrough, Slot};
 use mtxfleet_rtmp::{Commands, HELLO_BYTES, Request, Status, VERSION_ENCRYPTED, VERSION_PLAIN};
-use mtxfleet_rtsp::{Fallback, HANDSHAKE_TIMEOUT, Slot, Socket, Splice};
+use mtxfleet_rtsp::Socket;
 use rtsp_types::StatusCode;
 use tokio::io::AsyncReadExt as _;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -124,7 +125,7 @@ pub(crate) async fn serve(
                 std::future::pending().await
             };
             return tokio::select! {
-                result = relay.splice(publishing, None) => result,
+                result = relay.passthrough(publishing, None) => result,
                 result = reporting => result,
             };
         }
@@ -137,12 +138,12 @@ pub(crate) async fn serve(
             false,
             "it reads from the port for RTMP publishers",
         );
-        return relay.splice(publishing, Some(fallback)).await;
+        return relay.passthrough(publishing, Some(fallback)).await;
     }
     if relay.from_client.chunks.has_incomplete_message() {
         let why = "the camera sent `publish` in the middle of another message";
         let fallback = publishing.report_unprotected(address, &request.path, why);
-        return relay.splice(publishing, Some(fallback)).await;
+        return relay.passthrough(publishing, Some(fallback)).await;
     }
 
     let Relay {
@@ -250,14 +251,14 @@ impl Relay {
         Ok(UNPARSED)
     }
 
-    async fn splice(
+    async fn passthrough(
         mut self,
         publishing: &Publishing,
         fallback: Option<Fallback>,
     ) -> io::Result<()> {
         let for_node = self.from_client.take_rest();
         let for_client = self.from_node.take_rest();
-        Splice {
+        Passthrough {
             client: self.client,
             node: self.node.socket,
             for_node,

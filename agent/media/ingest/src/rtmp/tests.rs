@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use mtxfleet_connections::node::Node;
+use mtxfleet_connections::{HANDSHAKE_TIMEOUT, HandoverConnection, HandoverKind, Slot, Successor};
 use mtxfleet_rtmp::{ChunkReader, Commands, HANDSHAKE_BYTES, HELLO_BYTES, Message};
-use mtxfleet_rtsp::node::Node;
-use mtxfleet_rtsp::{HANDSHAKE_TIMEOUT, HandoverConnection, HandoverKind, Slot, Socket, Successor};
+use mtxfleet_rtsp::Socket;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream, UnixListener};
 use tokio::sync::{mpsc, watch};
@@ -133,7 +134,7 @@ async fn connect(publishing: &Arc<Publishing>) -> TcpStream {
     let publishing = Arc::clone(publishing);
     tokio::spawn(async move {
         let slot = Slot::default();
-        slot.supervise(publishing.serve_rtmp(Socket::Left(socket), address, &slot))
+        slot.supervise(publishing.serve_rtmp(Socket::Tcp(socket), address, &slot))
             .await
     });
     client

@@ -105,14 +105,10 @@ async fn packets_are_decrypted_across_a_sequence_number_rollover_and_requests_pa
     let (mut camera, socket) = tokio::io::duplex(7);
     tokio::spawn(async move { camera.write_all(&sent.concat()).await });
     let mut read = Vec::new();
-    Decrypting::wrap(
-        Socket::Right(Box::new(socket)),
-        vec![track()],
-        BytesMut::new(),
-    )
-    .read_to_end(&mut read)
-    .await
-    .unwrap();
+    Decrypting::wrap(Socket::plaintext(socket), vec![track()], BytesMut::new())
+        .read_to_end(&mut read)
+        .await
+        .unwrap();
 
     assert_eq!(read, expected.concat());
 }

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Mutex};
 
-use mtxfleet_rtsp::KeyframeClock;
+use mtxfleet_connections::KeyframeClock;
 use tokio_util::sync::CancellationToken;
 
 use super::*;

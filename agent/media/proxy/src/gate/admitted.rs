@@ -4,8 +4,8 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use mtxfleet_rtsp::parse_basic_auth;
-use mtxfleet_rtsp::target::Target;
+use mtxfleet_connections::parse_basic_auth;
+use mtxfleet_connections::target::Target;
 use mtxfleet_wire::StreamName;
 use rtsp_types::{Request, headers};
 use serde::{Deserialize, Serialize};

@@ -77,7 +77,7 @@ async fn connected() -> (Arc<Gate>, DuplexStream) {
     let gate = Arc::new(gate);
     let (client, socket) = tokio::io::duplex(4096);
     let serving = Arc::clone(&gate);
-    let socket = Socket::Right(Box::new(socket));
+    let socket = Socket::plaintext(socket);
     tokio::spawn(async move {
         serving
             .serve(Client {

@@ -37,7 +37,7 @@ impl<T> Splice<T> {
         let Some(filling) = self
             .filling
             .as_mut()
-            .filter(|filling| !filling.abandoned && !filling.met)
+            .filter(|filling| !filling.abandoned && !filling.is_aligned)
         else {
             return;
         };

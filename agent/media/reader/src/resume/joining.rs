@@ -276,7 +276,7 @@ impl<T> Splice<T> {
             && units == self.held.len()
         {
             // The live frames are behind the recording, so wait for them to catch up.
-            filling.met = true;
+            filling.is_aligned = true;
             self.filling = Some(filling);
             self.shift = shift;
             return;

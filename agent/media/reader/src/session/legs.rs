@@ -105,10 +105,7 @@ impl Session {
                     0
                 };
                 if self.ready.is_some() && self.refusals >= REFUSALS {
-                    self.fatal = Some(Error::NotOpened {
-                        after: now,
-                        why: error.to_string(),
-                    });
+                    self.fatal = Some(Error::open_refused(now, &error));
                 }
                 if let (LegError::OtherTracks(what), None) = (&error, self.leg_changes.current()) {
                     self.fatal = Some(Error::TracksChanged(what.clone()));
@@ -231,7 +228,7 @@ impl Session {
             self.outage.record_packet(now);
         }
         if let Some(assembly) = &mut self.assembly {
-            if matches!(item, LegItem::Rtp { track, .. } if track == assembly.watched()) {
+            if matches!(item, LegItem::Rtp { track, .. } if track == assembly.main_track()) {
                 self.stalls.video_received(now, running);
             }
             assembly.push(now, running.key, item);

@@ -238,7 +238,7 @@ impl Session {
             .legs
             .iter()
             .find(|running| Some(&running.id) == self.leg_changes.current());
-        if current.is_some_and(|running| connector.is_outdated(&running.leg.pass)) {
+        if current.is_some_and(|running| connector.is_outdated(&running.leg.leg_credentials)) {
             self.stalls.next_renewal = now + RENEWAL_INTERVAL;
             self.leg_changes.first_mut().reopen(now);
         }

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use mtxfleet_config_reader::Credentials;
-use mtxfleet_rtsp::{HandoverConnection, HandoverKind};
+use mtxfleet_connections::{HandoverConnection, HandoverKind};
 use mtxfleet_wire::StreamName;
 use tokio::sync::{mpsc, oneshot, watch};
 

@@ -7,9 +7,9 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use mtxfleet_connections::{HandoverConnection, HandoverKind, Successor};
 use mtxfleet_fanout::Source;
 use mtxfleet_reader::Credentials;
-use mtxfleet_rtsp::{HandoverConnection, HandoverKind, Successor};
 use mtxfleet_wire::{NodeId, StreamName};
 use tokio::net::UnixListener;
 use tokio::sync::watch;
@@ -190,7 +190,9 @@ impl Relay {
             counted: _counted,
         }: Pending,
     ) {
-        if let (Some((_, source)), Ok(socket)) = (self.source.get(), mtxfleet_rtsp::adopt(socket)) {
+        if let (Some((_, source)), Ok(socket)) =
+            (self.source.get(), mtxfleet_connections::adopt(socket))
+        {
             source
                 .serve(
                     socket,

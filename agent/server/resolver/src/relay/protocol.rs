@@ -1,5 +1,5 @@
 //! The messages between an agent and a relay process. The agent opens a connection with
-//! [`mtxfleet_rtsp::HandoverKind::GetSettings`], and the relay answers each [`Request`] that
+//! [`mtxfleet_connections::HandoverKind::GetSettings`], and the relay answers each [`Request`] that
 //! follows with its [`Status`].
 //!
 //! An agent also talks to the relay of an earlier or later release, so these names must not change.

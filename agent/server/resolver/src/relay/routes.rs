@@ -87,12 +87,12 @@ impl Connector for OwnerConnector {
             let route =
                 route.ok_or_else(|| io::Error::other("the node no longer owns any stream"))?;
             let socket = match PinnedServer::at(&route.rtsp, route.rtsps.as_ref()) {
-                Some(pinned) => Socket::Right(Box::new(
+                Some(pinned) => Socket::Tls(Box::new(
                     pinned.tls()?.wrap(connect(&pinned.address).await?).await?,
                 )),
-                None => Socket::Left(connect(&route.rtsp).await?),
+                None => Socket::Tcp(connect(&route.rtsp).await?),
             };
-            let pass = LegCredentials {
+            let leg_credentials = LegCredentials {
                 login: self.0.borrow().credentials.clone(),
                 ..LegCredentials::default()
             };
@@ -100,7 +100,7 @@ impl Connector for OwnerConnector {
             Ok(NodeConnection {
                 socket,
                 address: route.rtsp,
-                pass,
+                leg_credentials,
             })
         })
     }

@@ -24,7 +24,7 @@ fn camera_moves_after_next_owner_delivers_and_has_one_claimant() {
         "the test needs a different name for the joining node"
     );
 
-    site.pass(30);
+    site.advance(30);
     assert!(
         site.paths.is_superset(&leaving),
         "no other node delivers the cameras"
@@ -32,7 +32,7 @@ fn camera_moves_after_next_owner_delivers_and_has_one_claimant() {
     assert!(site.owned().is_superset(&leaving));
 
     site.delivers("late", &leaving);
-    site.pass(2);
+    site.advance(2);
     assert!(
         site.paths.is_superset(&leaving),
         "the readers are still migrating"
@@ -54,7 +54,7 @@ fn camera_moves_after_next_owner_delivers_and_has_one_claimant() {
 
     let earlier_sample = (0..3).find_map(|_| {
         let sample = site.sample();
-        site.pass(1);
+        site.advance(1);
         (site.paths == after).then_some(sample)
     });
     let late = earlier_sample.expect("the cameras are released");
@@ -77,11 +77,11 @@ fn disconnected_camera_is_released_even_if_it_rejects_next_owner() {
     site.peers.insert("late", joined);
 
     let leaving: BTreeSet<StreamName> = site.paths.difference(&site.mine()).cloned().collect();
-    site.pass(20);
+    site.advance(20);
     assert!(site.paths.is_superset(&leaving), "the camera delivers here");
 
     site.silent.clone_from(&leaving);
-    site.pass(14);
+    site.advance(14);
     assert!(
         site.paths.is_superset(&leaving),
         "the next owner may be unable to reach the camera"
@@ -96,7 +96,7 @@ fn disconnected_camera_is_released_even_if_it_rejects_next_owner() {
         .iter()
         .map(|stream| (stream.clone(), CameraFault::Password))
         .collect();
-    site.pass(2);
+    site.advance(2);
     assert!(
         site.paths.is_disjoint(&leaving),
         "the local MediaMTX would retry forever"
@@ -108,7 +108,7 @@ fn path_from_old_config_does_not_claim_a_delivered_camera() {
     let mut site = Site::in_service("");
     let of_a = site.share("a", [id("a"), id("b"), id("me")].into());
     site.delivers("a", &of_a);
-    site.pass(1);
+    site.advance(1);
 
     let mine = site.paths.clone();
     let back = of_a.first().expect("some").clone();
@@ -120,7 +120,7 @@ fn path_from_old_config_does_not_claim_a_delivered_camera() {
     assert_eq!(site.owned(), mine, "readers stay with the current owner");
 
     site.delivers("a", &BTreeSet::new());
-    site.pass(2);
+    site.advance(2);
     assert!(site.owned().contains(&back), "no other node has the camera");
 }
 
@@ -154,7 +154,7 @@ fn workers_migrate_before_camera_moves_to_new_node() {
 
     reads(&mut site, "d", Role::Distribution, Some("leg1"));
     site.pulls.insert(("d", camera.clone()));
-    site.pass(7);
+    site.advance(7);
     let orders = |site: &mut Site| -> Vec<(MoveReason, String, NodeId)> {
         let legs = site.events().into_iter().filter_map(|event| match event {
             EventKind::DrainMove(order) => Some(order.legs),
@@ -174,7 +174,7 @@ fn workers_migrate_before_camera_moves_to_new_node() {
     assert_eq!(orders(&mut site), [], "no other node delivers the camera");
 
     site.delivers("late", &leaving);
-    site.pass(10);
+    site.advance(10);
     assert_eq!(
         orders(&mut site),
         [(MoveReason::OwnerChanges, "leg1".to_owned(), id("late"))]
@@ -190,7 +190,7 @@ fn workers_migrate_before_camera_moves_to_new_node() {
 
     reads(&mut site, "d", Role::Distribution, None);
     reads(&mut site, "late", Role::Ingestion, Some("leg2"));
-    site.pass(2);
+    site.advance(2);
     let ended = |effect: &Effect| matches!(effect, Effect::Disconnect { session, .. } if session.starts_with("pull d "));
     assert!(
         site.effects.iter().any(ended),
@@ -199,7 +199,7 @@ fn workers_migrate_before_camera_moves_to_new_node() {
     assert!(site.paths.contains(&camera));
 
     site.pulls.clear();
-    site.pass(2);
+    site.advance(2);
     assert_eq!(
         orders(&mut site),
         [(MoveReason::OwnerChanged, "leg2".to_owned(), id("d"))]
@@ -207,7 +207,7 @@ fn workers_migrate_before_camera_moves_to_new_node() {
 
     reads(&mut site, "late", Role::Ingestion, None);
     reads(&mut site, "d", Role::Distribution, Some("leg3"));
-    site.pass(3);
+    site.advance(3);
     assert!(!site.paths.contains(&camera));
 
     let record = site.events().into_iter().find_map(|event| match event {
@@ -235,7 +235,7 @@ fn drain_supersedes_a_running_handover() {
 
     let leaving: BTreeSet<StreamName> = site.paths.difference(&site.mine()).cloned().collect();
     site.delivers("late", &leaving);
-    site.pass(7);
+    site.advance(7);
     assert!(site.world.node.cameras.camera_move.is_some());
 
     site.effects.clear();
@@ -246,7 +246,7 @@ fn drain_supersedes_a_running_handover() {
             ..DrainCommand::default()
         },
     });
-    site.pass(1);
+    site.advance(1);
     assert!(site.world.node.cameras.camera_move.is_none());
     assert!(
         site.effects
@@ -270,7 +270,7 @@ fn single_connection_camera_is_released_first() {
         ..site.peers["a"].clone()
     };
     site.peers.insert("late", joined);
-    site.pass(7);
+    site.advance(7);
     assert_eq!(site.paths, site.mine());
 }
 
@@ -288,12 +288,12 @@ fn drain_notifies_workers_before_releasing_single_connection_camera() {
         },
     );
     site.pulls.insert(("d", camera));
-    site.pass(1);
+    site.advance(1);
     site.apply(Event::DrainRequested {
         ticket: Ticket(1),
         order: DrainCommand::default(),
     });
-    site.pass(1);
+    site.advance(1);
 
     assert_eq!(site.paths, before);
 }
@@ -317,7 +317,7 @@ fn single_connection_camera_stays_until_next_owner_will_pull_it() {
             ..CamerasReport::default()
         };
         site.peers.get_mut("late").expect("there").cameras = Some(cameras);
-        site.pass(7);
+        site.advance(7);
     };
     report(&mut site, "older", &BTreeSet::new());
     assert_eq!(

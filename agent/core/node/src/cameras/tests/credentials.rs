@@ -14,7 +14,7 @@ impl Site {
             password: Some(password),
             ..Self::in_service(&credentials(password))
         };
-        site.pass(5);
+        site.advance(5);
         site
     }
 
@@ -27,7 +27,7 @@ impl Site {
             hashes,
             ..Self::new(&credentials(listed))
         };
-        site.pass(3);
+        site.advance(3);
         site.compare();
         site.load_inventory();
         site
@@ -72,12 +72,12 @@ impl Site {
 fn rejected_credentials_are_retried_on_one_camera_only() {
     let mut site = Site::in_service("user = \"viewer\"\npassword = \"wrong\"");
     assert!(site.paths.len() > 2, "{:?}", site.paths);
-    site.pass(5);
+    site.advance(5);
     site.silent = site.paths.clone();
     site.fault = CameraFault::Password;
-    site.pass(30);
+    site.advance(30);
     site.effects.clear();
-    site.pass(600);
+    site.advance(600);
 
     let asked = site
         .effects
@@ -97,7 +97,7 @@ fn rejected_credentials_are_retried_on_one_camera_only() {
     // The recorder now accepts the password, except on one channel that the user may not read.
     let forbidden = site.silent.pop_first().expect("some");
     let others = std::mem::replace(&mut site.silent, [forbidden].into());
-    site.pass(2200);
+    site.advance(2200);
     assert_eq!(site.paths, others);
 }
 
@@ -121,10 +121,10 @@ fn forbidden_channels_do_not_block_other_channels() {
         };
         site.load_inventory();
         site.compare();
-        site.pass(10);
+        site.advance(10);
 
         assert_eq!(deliver(&site), others, "with {forbidden}");
-        site.pass(20);
+        site.advance(20);
         let why = site.world.node.cameras.report().why;
         assert_eq!(
             why,
@@ -138,9 +138,9 @@ fn forbidden_channels_do_not_block_other_channels() {
         // first.
         site.silent = others.clone();
         site.fault = CameraFault::Unreachable;
-        site.pass(400);
+        site.advance(400);
         site.silent.clear();
-        site.pass(2);
+        site.advance(2);
         assert_eq!(deliver(&site), others, "with {forbidden}");
     }
 }
@@ -156,7 +156,7 @@ fn wrong_password_is_tried_twice_then_at_most_once_a_minute() {
 
     let count_probes = |site: &mut Site| {
         site.effects.clear();
-        site.pass(60);
+        site.advance(60);
         assert!(
             site.paths.is_empty(),
             "MediaMTX would retry every 5 s for each of {:?}",
@@ -197,7 +197,7 @@ fn rejecting_camera_is_withheld_until_password_changes() {
     site.silent.insert(camera.clone());
     site.fault = CameraFault::Password;
     site.events();
-    site.pass(30);
+    site.advance(30);
     assert!(
         !site.paths.contains(&camera),
         "MediaMTX would retry every 5 s"
@@ -219,7 +219,7 @@ fn rejecting_camera_is_withheld_until_password_changes() {
     site.silent.clear();
     site.inventory = inventory(&NAMES, "user = \"viewer\"\npassword = \"another\"");
     site.load_inventory();
-    site.pass(2);
+    site.advance(2);
     assert_eq!(site.paths, before);
 
     let taken = |event: &EventKind| matches!(event, EventKind::CamerasTaken { .. });
@@ -235,7 +235,7 @@ fn new_password_applies_from_the_next_connection() {
     let before = site.paths.clone();
     site.effects.clear();
     site.list_with("new");
-    site.pass(30);
+    site.advance(30);
     assert!(
         !site
             .effects
@@ -250,7 +250,7 @@ fn new_password_applies_from_the_next_connection() {
     // The recorder gets the new password too, and disconnects its clients.
     site.password = Some("new");
     site.restart_cameras();
-    site.pass(2);
+    site.advance(2);
     assert_eq!(
         (&site.paths, site.pulled_with(), site.failed_authentications),
         (&before, ["new"].into(), 0)
@@ -265,7 +265,7 @@ fn rejected_new_password_falls_back_to_the_old_one() {
     site.list_with("wrong");
     for _ in 0..3 {
         site.restart_cameras();
-        site.pass(10);
+        site.advance(10);
         assert_eq!(
             (&site.paths, site.pulled_with(), site.failed_authentications),
             (&before, ["old"].into(), 1)
@@ -274,9 +274,9 @@ fn rejected_new_password_falls_back_to_the_old_one() {
 
     // The recorder now accepts the password that it rejected earlier.
     site.password = Some("wrong");
-    site.pass(60);
+    site.advance(60);
     site.restart_cameras();
-    site.pass(10);
+    site.advance(10);
     assert_eq!(
         (&site.paths, site.pulled_with(), site.failed_authentications),
         (&before, ["wrong"].into(), 2)
@@ -289,7 +289,7 @@ fn two_wrong_passwords_cause_at_most_three_early_attempts() {
     site.list_with("wrong");
     site.password = Some("another");
     site.restart_cameras();
-    site.pass(150);
+    site.advance(150);
     assert!(
         (2..=3).contains(&site.failed_authentications),
         "{}",
@@ -302,7 +302,7 @@ fn two_wrong_passwords_cause_at_most_three_early_attempts() {
     );
 
     site.list_with("another");
-    site.pass(3);
+    site.advance(3);
     assert_eq!(site.paths, site.mine());
 }
 
@@ -329,7 +329,7 @@ fn credentials_rejected_on_another_node_are_not_tried() {
     says(&mut site, refused);
     site.load_inventory();
     site.compare();
-    site.pass(120);
+    site.advance(120);
     assert_eq!((site.failed_authentications, site.paths.len()), (0, 0));
 
     let camera = site.mine().pop_first().expect("some");
@@ -341,7 +341,7 @@ fn credentials_rejected_on_another_node_are_not_tried() {
     // The recorder now accepts the password.
     site.password = Some("wrong");
     says(&mut site, BTreeSet::new());
-    site.pass(35);
+    site.advance(35);
     assert_eq!(site.paths, site.mine());
 }
 
@@ -377,7 +377,7 @@ fn second_node_probes_once_if_first_has_only_a_forbidden_channel() {
     site.peers.get_mut("a").expect("a peer").cameras = Some(says);
     site.load_inventory();
     site.compare();
-    site.pass(12);
+    site.advance(12);
     assert_eq!(site.paths, [name(last)].into());
 }
 
@@ -385,7 +385,7 @@ fn second_node_probes_once_if_first_has_only_a_forbidden_channel() {
 fn restarted_agent_keeps_connections_with_the_old_password() {
     let mut site = Site::with_a_new_agent("old", "wrong");
     let before = site.paths.clone();
-    site.pass(30);
+    site.advance(30);
     assert_eq!((site.failed_authentications, &site.paths), (0, &before));
     assert_eq!(
         site.world.node.cameras.report().old_logins.count as usize,
@@ -405,7 +405,7 @@ fn a_drain_leaves_cameras_with_the_old_password_alone() {
             ..DrainCommand::default()
         },
     });
-    site.pass(5);
+    site.advance(5);
     assert_eq!(
         (&site.paths, site.pulled_with(), site.failed_authentications),
         (&before, ["old"].into(), 0)
@@ -419,10 +419,10 @@ fn mediamtx_never_sends_an_unverified_password_to_a_returning_recorder() {
     site.list_with("wrong");
     site.silent.clone_from(&before);
     site.password = None;
-    site.pass(90);
+    site.advance(90);
     site.silent.clear();
     site.password = Some("old");
-    site.pass(10);
+    site.advance(10);
     assert_eq!(
         (&site.paths, site.pulled_with(), site.failed_authentications),
         (&before, ["old"].into(), 1)
@@ -435,7 +435,7 @@ fn next_owner_can_fall_back_to_the_old_password() {
     site.list_with("wrong");
     site.peers.get_mut("a").expect("a peer").alive = false;
     site.peers.get_mut("b").expect("a peer").alive = false;
-    site.pass(30);
+    site.advance(30);
     assert_eq!(
         (&site.paths, site.failed_authentications),
         (&NAMES.map(name).into(), 1)
@@ -446,9 +446,9 @@ fn next_owner_can_fall_back_to_the_old_password() {
 fn after_agent_restart_only_one_camera_tries_the_new_password() {
     let mut site = Site::with_a_new_agent("old", "wrong");
     let before = site.paths.clone();
-    site.pass(10);
+    site.advance(10);
     site.restart_cameras();
-    site.pass(30);
+    site.advance(30);
     assert_eq!(
         (site.failed_authentications, site.paths.len()),
         (1, before.len() - 1),
@@ -458,7 +458,7 @@ fn after_agent_restart_only_one_camera_tries_the_new_password() {
     site.password = Some("wrong");
     site.restart_cameras();
     site.list_with("wrong");
-    site.pass(90);
+    site.advance(90);
     assert_eq!(site.paths, before);
 }
 
@@ -471,6 +471,6 @@ fn forbidden_cameras_fall_back_to_the_old_credentials() {
     let before = site.paths.clone();
     site.list_with("new");
     site.restart_cameras();
-    site.pass(10);
+    site.advance(10);
     assert_eq!((&site.paths, site.pulled_with()), (&before, ["old"].into()));
 }

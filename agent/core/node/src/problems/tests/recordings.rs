@@ -6,8 +6,8 @@ use mtxfleet_wire::{
 };
 
 use super::*;
-use crate::server::retention::{Retentions, StoredStream};
-use crate::server::sample::MachineSample;
+use crate::server::retention::Retentions;
+use crate::server::sample::{MachineSample, StoredStream};
 
 const WEEK: u64 = 7 * 86_400;
 

@@ -3,7 +3,7 @@
 use mtxfleet_wire::{Control, PlanId, RunId, Token};
 
 use super::*;
-use crate::sizing::controls::SavedControls;
+use crate::saved::SavedControls;
 
 const RUN: RunId = RunId(99);
 
@@ -37,7 +37,7 @@ fn follower() -> Fleet {
 impl Fleet {
     fn receive_plan(&mut self, plan: Plan) {
         self.others[0].plan = Some(Arc::new(plan));
-        self.pass(1);
+        self.advance(1);
     }
 
     fn admission_requests(&mut self) -> Vec<Option<Token>> {
@@ -117,7 +117,7 @@ fn planned_drain_is_not_aborted_on_a_terminating_instance() {
             by_group,
         };
         fleet.apply(Event::TerminationNotice(Some(notice)));
-        fleet.pass(10);
+        fleet.advance(10);
         assert_eq!(
             announced(&fleet.seen).contains(&"drain.cancelled"),
             gives_up
@@ -183,7 +183,7 @@ fn draining_node_gossips_its_plan_until_it_returns() {
     };
 
     fleet.receive_plan(plan(3, 1, &["me"]));
-    fleet.pass(2);
+    fleet.advance(2);
     assert_eq!(
         passed_on(&mut fleet),
         [Some(PlanId {
@@ -193,7 +193,7 @@ fn draining_node_gossips_its_plan_until_it_returns() {
     );
 
     fleet.receive_plan(plan(3, 2, &[]));
-    fleet.pass(2);
+    fleet.advance(2);
     assert_eq!(passed_on(&mut fleet), [None]);
 }
 
@@ -248,7 +248,7 @@ fn missed_plans_are_harmless() {
     );
 
     fleet.others[0].plan = None;
-    fleet.pass(1);
+    fleet.advance(1);
     assert_eq!(
         fleet.state(),
         NodeState::Draining,
@@ -270,7 +270,7 @@ fn plan_does_not_override_an_undrain() {
     let mut fleet = follower();
     fleet.receive_plan(plan(3, 1, &["me"]));
     fleet.apply(Event::UndrainRequested { ticket: TICKET });
-    fleet.pass(3);
+    fleet.advance(3);
     fleet.receive_plan(plan(3, 2, &["me", "c"]));
     assert_eq!(fleet.state(), NodeState::Active);
     let load = fleet.world.node.load(fleet.world.now);
@@ -303,14 +303,14 @@ fn drain_below_minimum_is_retried_then_declined() {
     fleet.others.truncate(2);
     fleet.others[1].load.as_mut().expect("set").state = NodeState::Draining;
     fleet.receive_plan(plan(3, 1, &["me"]));
-    fleet.pass(10);
+    fleet.advance(10);
     assert_eq!(
         fleet.world.node.load(fleet.world.now).declines,
         None,
         "the refusal may be temporary"
     );
 
-    fleet.pass(15);
+    fleet.advance(15);
     let why = fleet
         .world
         .node
@@ -337,7 +337,7 @@ fn planned_drain_is_aborted_if_cameras_cannot_move() {
     fleet.receive_plan(plan(1));
 
     assert_eq!(fleet.state(), NodeState::Draining);
-    fleet.pass(10);
+    fleet.advance(10);
     assert_eq!(
         fleet.state(),
         NodeState::Active,
@@ -353,7 +353,7 @@ fn planned_drain_is_aborted_if_cameras_cannot_move() {
     assert!(why.contains("no other ingestion node has cam1"), "{why}");
 
     fleet.receive_plan(plan(2));
-    fleet.pass(600);
+    fleet.advance(600);
     assert_eq!(
         fleet.state(),
         NodeState::Active,
@@ -413,11 +413,11 @@ fn newest_pause_control_wins_and_is_gossiped() {
     );
 
     fleet.others[0].controls = [control(3, "c", false)].into();
-    fleet.pass(1);
+    fleet.advance(1);
     assert!(paused(&fleet), "an older version is ignored");
 
     fleet.others[0].controls = [control(4, "c", false)].into();
-    fleet.pass(1);
+    fleet.advance(1);
     assert!(
         !paused(&fleet),
         "all agents break a version tie the same way"
@@ -444,7 +444,7 @@ fn decision_report_size_is_bounded() {
         fleet.others = (0..count)
             .map(|at| with_readers(&format!("{}{at}", "n".repeat(120)), 5))
             .collect();
-        fleet.pass(1);
+        fleet.advance(1);
     }
 
     let longest = fleet.seen.iter().filter_map(|effect| match effect {
@@ -465,7 +465,7 @@ fn decision_report_size_is_bounded() {
 #[test]
 fn load_step_is_evaluated_on_arrival_and_at_window_end() {
     let mut fleet = Fleet::elected(quick(), 5);
-    fleet.pass(2);
+    fleet.advance(2);
     fleet.plans();
 
     // Change the load between two ticks, when no other event occurs.

@@ -8,12 +8,11 @@ use mtxfleet_wire::{Mono, NodeId, Role, RunId, StreamName, Terms, UnixMillis, fn
 
 use super::server::Server;
 use super::{Millis, World, millis};
-use crate::drain::Saved;
 use crate::effect::{BackendState, Pace};
 use crate::event::Event;
 use crate::publishing::ready_tracker::ReadyTracker;
+use crate::saved::{Saved, SavedControls};
 use crate::server::sample::MachineSample;
-use crate::sizing::controls::SavedControls;
 use crate::{Node, NodeSettings, Now};
 
 const IDLE: MachineSample = MachineSample {

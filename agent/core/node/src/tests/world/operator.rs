@@ -6,7 +6,8 @@ use mtxfleet_wire::{
 };
 
 use super::{Millis, World};
-use crate::event::{Event, Ticket};
+use crate::effect::Ticket;
+use crate::event::Event;
 use crate::tests::id;
 
 /// An orchestrator and the number of its election term.

@@ -11,10 +11,10 @@ use mtxfleet_wire::{NodeId, Role, StreamName};
 use super::readers::Camera;
 use super::server::{Cause, Source};
 use super::{NodeSettings, World};
-use crate::cameras::{CameraSettings, InventoryUpdate};
 use crate::effect::DesiredPulls;
 use crate::event::{Event, PullsReport};
-use crate::inventory::Inventory;
+use crate::inventory::{Inventory, InventoryUpdate};
+use crate::settings::CameraSettings;
 
 const KEY: ClusterKey = ClusterKey::new([7; 32]);
 

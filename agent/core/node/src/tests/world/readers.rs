@@ -124,8 +124,8 @@ impl World {
         };
         let stream = known.stream.clone();
         let leg = LegId::new(format!("{worker}.{}", known.legs_opened + 1)).expect("valid");
-        let who = Client::Worker(worker.clone(), leg.clone());
-        if self.open_session(node, leg.as_str(), &stream, who) {
+        let client = Client::Worker(worker.clone(), leg.clone());
+        if self.open_session(node, leg.as_str(), &stream, client) {
             let known = self
                 .workers
                 .get_mut(worker)
@@ -233,11 +233,8 @@ impl World {
         session: Session,
         cause: Cause,
     ) {
-        let Session {
-            stream,
-            client: who,
-        } = session;
-        match who {
+        let Session { stream, client } = session;
+        match client {
             Client::Camera => {
                 self.close_path(node, &stream, cause);
                 if self

@@ -256,7 +256,7 @@ impl World {
         node: &NodeId,
         id: &str,
         stream: &StreamName,
-        who: Client,
+        client: Client,
     ) -> bool {
         let now = self.now;
         let Some(machine) = self
@@ -272,7 +272,7 @@ impl World {
             id.to_owned(),
             Session {
                 stream: stream.clone(),
-                client: who,
+                client,
             },
         );
         if let Some(path) = machine.server.paths.get_mut(stream) {
@@ -307,7 +307,7 @@ impl World {
         if let Some(path) = path.filter(|path| idle && matches!(path.source, Source::Owner(_))) {
             path.idle_since = Some(now);
             let node = node.clone();
-            let stream = stream;
+
             self.after(CLOSES_AFTER, move |world| {
                 let path = world
                     .machines

@@ -276,7 +276,7 @@ fn following(source: &Source, loss: &Loss) -> Vec<(usize, usize)> {
     let mut packet = loss.packet;
     while lost.len() < loss.count && unit < units.len() {
         if packet >= units[unit].packets.len() {
-            unit = unit + 1;
+            unit += 1;
             packet = 0;
             continue;
         }

@@ -208,7 +208,7 @@ impl Lines {
         };
         let named: BTreeSet<&str> = lost()
             .flat_map(|problem| &problem.concerns)
-            .map(|who| who.name.as_str())
+            .map(|subject| subject.name.as_str())
             .collect();
 
         // The health summary names only the first few workers that lose frames. If its list is

@@ -9,7 +9,8 @@ use super::{
     DISTRIBUTION, INGESTION, NodeSettings, World, all_workers_connected, orchestrator, policy,
     serving,
 };
-use crate::event::{Event, Ticket};
+use crate::effect::Ticket;
+use crate::event::Event;
 use crate::tests::id;
 
 const WITHIN: u64 = 120;

@@ -13,8 +13,8 @@ use mtxfleet_wire::{
 };
 
 use super::events::event;
-use crate::drain::Saved;
 use crate::effect::{BackendState, DesiredPulls, Effect, Projection};
+use crate::saved::Saved;
 
 pub(super) enum Entry {
     /// The effect is written to the transcript every time, as this line.

@@ -1,0 +1,501 @@
+//! Keeps MediaMTX's configuration file (`mediamtx.file`) in sync with the agent's configuration and
+//! the operator's additional settings.
+//!
+//! MediaMTX reloads the file on every change, exits if the file is invalid, and drops any path that
+//! the file lacks. The writer therefore takes three precautions:
+//!
+//! - A second MediaMTX process validates each new file first.
+//! - The file includes the pulled cameras exactly as they were added through the API.
+//! - Settings that would disconnect clients are deferred until no client is connected, as after a
+//!   drain.
+
+mod compose;
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use compose::base_document;
+pub use compose::{Composed, compose};
+use mediamtx_config::Document;
+use mtxfleet_config::Config;
+use mtxfleet_mediamtx::file::back_up;
+pub use mtxfleet_mediamtx::file::{
+    Refusal, SECRET_MODE, accepts, check_resources, replace, replace_and_reload,
+};
+use mtxfleet_mediamtx::{MARK, MARK_KEY, MediaMtx, camera_path};
+use mtxfleet_node::effect::DesiredPulls;
+use mtxfleet_node::server::sample::{FileStatus, ServerProblem, ServerSample};
+use mtxfleet_sys::clock::Clock;
+use tokio::sync::watch;
+
+/// How often the operator's settings are checked for changes.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// After this many consecutive failed polls, MediaMTX is considered down rather than starting.
+const POLLS_UNTIL_DOWN: u32 = 2;
+
+/// The maximum number of warnings or settings to list in the status, which is gossiped to the whole
+/// fleet.
+const MAX_LISTED: usize = 5;
+
+/// The task that writes MediaMTX's configuration file.
+#[derive(Debug)]
+pub struct ServerFileWriter {
+    file: PathBuf,
+    /// The agent's current configuration.
+    config: watch::Receiver<Arc<Config>>,
+    mediamtx: Arc<MediaMtx>,
+    /// The cameras that this node should pull. The inner value is `None` until the node has
+    /// decided.
+    pulls: Option<watch::Receiver<Option<DesiredPulls>>>,
+    clock: Clock,
+    /// The last text that was validated, and the result.
+    last_validation: Option<(String, Result<(), Refusal>)>,
+    /// Warnings about operator settings that conflict with the fleet's requirements.
+    warnings: Vec<String>,
+    /// A keyed hash of the operator's settings, which other nodes compare with theirs.
+    own_settings: Option<String>,
+    /// The number of consecutive polls that found MediaMTX down.
+    down: u32,
+    /// True if the file was written while MediaMTX was not responding. MediaMTX starts watching the
+    /// file only once it has started, so it may have missed that write.
+    needs_rewrite: bool,
+    /// True if the file had the configured users after the last sync, even if other settings were
+    /// deferred.
+    has_users: bool,
+}
+
+/// The outcome of one sync.
+#[derive(Debug, PartialEq, Eq)]
+enum SyncOutcome {
+    Unchanged,
+    /// The node has not decided yet which cameras it pulls.
+    AwaitingCameras,
+    Written,
+    /// MediaMTX's file is up to date except for the listed settings, which are postponed because
+    /// applying them would disconnect clients.
+    Deferred(Vec<String>),
+}
+
+/// The current state of MediaMTX.
+enum ServerState {
+    Up(ServerSample),
+    Down,
+    /// MediaMTX responded late or unexpectedly, so it is unknown whether clients are connected.
+    Unclear,
+}
+
+impl ServerFileWriter {
+    pub fn new(
+        file: PathBuf,
+        config: watch::Receiver<Arc<Config>>,
+        mediamtx: Arc<MediaMtx>,
+        pulls: Option<watch::Receiver<Option<DesiredPulls>>>,
+        clock: Clock,
+    ) -> Self {
+        let (last_validation, warnings, own_settings, down, needs_rewrite, has_users) =
+            Default::default();
+        Self {
+            file,
+            config,
+            mediamtx,
+            pulls,
+            clock,
+            last_validation,
+            warnings,
+            own_settings,
+            down,
+            needs_rewrite,
+            has_users,
+        }
+    }
+
+    /// Syncs the file until the future is dropped. An error is reported once and leaves the file
+    /// unchanged. The caller sets `unwritten` on each reload, and this task clears it once the file
+    /// has the new users.
+    pub async fn run(mut self, unwritten: watch::Sender<bool>) {
+        let mut ticks = tokio::time::interval(POLL_INTERVAL);
+        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut configs = self.config.clone();
+        loop {
+            tokio::select! {
+                _ = ticks.tick() => {}
+                // Sync immediately, so that a new user works without delay.
+                Ok(()) = configs.changed() => {}
+            }
+
+            let outcome = self.sync().await;
+            if self.has_users && matches!(configs.has_changed(), Ok(false)) {
+                unwritten.send_if_modified(std::mem::take);
+            }
+
+            let status = self.status(outcome);
+            // The node logs this status and includes it in its reports.
+            self.mediamtx.file_status.send_if_modified(|current| {
+                let is_new = *current != status;
+                *current = status;
+                is_new
+            });
+        }
+    }
+
+    fn status(&self, outcome: anyhow::Result<SyncOutcome>) -> FileStatus {
+        let (why, waiting) = match outcome {
+            Ok(SyncOutcome::Unchanged | SyncOutcome::AwaitingCameras | SyncOutcome::Written) => {
+                (None, Vec::new())
+            }
+            Ok(SyncOutcome::Deferred(disruptive)) => {
+                let why = format!(
+                    "some MediaMTX settings are not applied yet, because changing them would \
+                     disconnect clients; run `mtxfleet apply` to drain the node and apply these \
+                     settings: {keys}",
+                    keys = join_truncated(&disruptive, ", ")
+                );
+                (Some(why), disruptive)
+            }
+            // Settings that were deferred before the error are still deferred.
+            Err(error) => {
+                let waiting = self.mediamtx.file_status.borrow().waiting.clone();
+                (
+                    Some(format!("mediamtx.yml was not updated: {error:#}")),
+                    waiting,
+                )
+            }
+        };
+
+        let warnings = (!self.warnings.is_empty()).then(|| join_truncated(&self.warnings, "; "));
+        let text = warnings
+            .into_iter()
+            .chain(why)
+            .collect::<Vec<_>>()
+            .join("; ");
+        FileStatus {
+            text,
+            waiting,
+            own_settings: self.own_settings.clone(),
+        }
+    }
+
+    async fn sync(&mut self) -> anyhow::Result<SyncOutcome> {
+        let outcome = self.sync_all().await;
+        let has_users = |kept: &SyncOutcome| *kept != SyncOutcome::AwaitingCameras;
+        self.has_users = match &outcome {
+            Ok(kept) => has_users(kept),
+            // If this fails too, only the first error is reported.
+            Err(_) => self.sync_users().await.is_ok_and(|kept| has_users(&kept)),
+        };
+        outcome
+    }
+
+    async fn sync_all(&mut self) -> anyhow::Result<SyncOutcome> {
+        self.warnings.clear();
+        let config = self.config();
+        let old = read_existing(&self.file).await?;
+        let compose = move || {
+            let mut composed = compose(&config)?;
+            old.iter()
+                .for_each(|old| composed.keep_retentions_of(old, &config));
+            anyhow::Ok((composed, old))
+        };
+        let (
+            Composed {
+                document,
+                warnings,
+                own,
+            },
+            old,
+        ) = tokio::task::spawn_blocking(compose).await??;
+
+        let shared = Some(own.shared_settings()).filter(|shared| !shared.is_empty());
+        let hash = shared.map(|shared| self.config().cluster.key.inventory_hash(shared.as_bytes()));
+        self.warnings = warnings;
+        self.own_settings = Some(hash.unwrap_or_default());
+        self.change_to(document, old).await
+    }
+
+    /// Updates only the users. This ensures that a removed user loses access even if the rest of
+    /// the new file is invalid.
+    async fn sync_users(&mut self) -> anyhow::Result<SyncOutcome> {
+        let config = self.config();
+        let new = tokio::task::spawn_blocking(move || base_document(&config)).await??;
+        let text = tokio::fs::read_to_string(&self.file).await?;
+        anyhow::ensure!(
+            Document::is_rendered(&text),
+            "the existing mediamtx.yml was not generated by mtxfleet"
+        );
+
+        let old = Document::parse(&text)
+            .map_err(anyhow::Error::msg)?
+            .without_marked(MARK_KEY, MARK);
+        match old.with_users_of(&new) {
+            Some(document) => {
+                self.change_to(document, read_existing(&self.file).await?)
+                    .await
+            }
+            None => Ok(SyncOutcome::Unchanged),
+        }
+    }
+
+    /// Brings the file in line with `document`, which does not include the pulled cameras. `old` is
+    /// the current file.
+    async fn change_to(
+        &mut self,
+        mut document: Document,
+        old: Option<Document>,
+    ) -> anyhow::Result<SyncOutcome> {
+        let without_cameras = |document: &Document| document.without_marked(MARK_KEY, MARK);
+        let is_same = old
+            .as_ref()
+            .is_some_and(|old| without_cameras(old).has_settings_of(&document));
+        if is_same && !self.needs_rewrite {
+            return Ok(SyncOutcome::Unchanged);
+        }
+
+        let mediamtx = Arc::clone(&self.mediamtx);
+        let _no_other_change = mediamtx.configuring.lock().await;
+        let server_state = self.server_state().await;
+        self.down = if matches!(server_state, ServerState::Down) {
+            self.down + 1
+        } else {
+            0
+        };
+
+        if is_same && !matches!(server_state, ServerState::Up(_)) {
+            return Ok(SyncOutcome::Unchanged);
+        }
+        let Some(cameras) = self.cameras(old.as_ref(), &server_state).await? else {
+            return Ok(SyncOutcome::AwaitingCameras);
+        };
+
+        // Validate the complete file even if some settings will be deferred, so that errors are
+        // reported now.
+        let complete = with_cameras(&document, &cameras)?;
+
+        // If only the users have changed, skip validation of the paths that MediaMTX is already
+        // running with, because users do not affect paths. With thousands of cameras, validating
+        // the paths would take longer than everything else.
+        let differs_in_users_only = |old: &&Document| {
+            without_cameras(old)
+                .with_users_of(&document)
+                .is_some_and(|old| old.has_settings_of(&document))
+        };
+        let accepted = old
+            .as_ref()
+            .filter(|_| matches!(server_state, ServerState::Up(_)))
+            .filter(differs_in_users_only);
+
+        if !is_same {
+            let untested = accepted.map(|old| complete.without_paths_of(old));
+            self.validate(&untested.as_ref().unwrap_or(&complete).to_string())
+                .await?;
+        }
+
+        let mut deferred = Vec::new();
+        let mut old_paths = Vec::new();
+        if let Some(old) = old {
+            check_resources(&document, &old, &self.file)?;
+            let old = without_cameras(&old);
+            old_paths.extend(old.paths().map(str::to_owned));
+            (document, deferred) = defer_disruptive(
+                document,
+                &old,
+                &self.server_state().await,
+                !cameras.is_empty(),
+            );
+
+            if old.has_settings_of(&document) && !self.needs_rewrite {
+                return Ok(SyncOutcome::Deferred(deferred));
+            }
+        }
+
+        let text = if deferred.is_empty() {
+            complete
+        } else {
+            with_cameras(&document, &cameras)?
+        }
+        .to_string();
+        if !deferred.is_empty() {
+            self.validate(&text).await?;
+        }
+
+        self.mediamtx.dropped_paths.send_modify(|dropped| {
+            dropped.extend(old_paths);
+            document.paths().for_each(|kept| _ = dropped.remove(kept));
+        });
+        self.write(text).await?;
+        self.needs_rewrite = !matches!(server_state, ServerState::Up(_));
+        Ok(if deferred.is_empty() {
+            SyncOutcome::Written
+        } else {
+            SyncOutcome::Deferred(deferred)
+        })
+    }
+
+    /// Writes the file and waits for MediaMTX to reload it.
+    async fn write(&self, text: String) -> anyhow::Result<()> {
+        let file = self.file.clone();
+        let write = move || {
+            let kept =
+                back_up(&file).context("cannot back up the existing hand-written mediamtx.yml")?;
+            replace_and_reload(&file, &text).context("cannot write the file")?;
+            anyhow::Ok(kept)
+        };
+        if let Some(kept) = self.mediamtx.reload_with(write).await? {
+            tracing::warn!(
+                kept = %kept.display(),
+                "replaced a hand-written mediamtx.yml and kept a backup; move any settings that \
+                 you still need to the file set in mediamtx.overrides"
+            );
+        }
+
+        tracing::info!(file = %self.file.display(), "updated MediaMTX's configuration file");
+        self.mediamtx.invalidate_configuration().await;
+        Ok(())
+    }
+
+    fn config(&self) -> Arc<Config> {
+        Arc::clone(&self.config.borrow())
+    }
+
+    /// Validates the text with a second MediaMTX process.
+    ///
+    /// # Errors
+    /// Fails if that process rejects the text. Also fails if validation is impossible while
+    /// MediaMTX is running, because an invalid file would make it exit.
+    async fn validate(&mut self, text: &str) -> Result<(), Refusal> {
+        let is_known = |(last, result): &(String, _)| {
+            last == text && !matches!(result, Err(Refusal::NotValidated(_)))
+        };
+        if !self.last_validation.as_ref().is_some_and(is_known) {
+            let result = accepts(&self.config().mediamtx.rendered.program, text).await;
+            self.last_validation = Some((text.to_owned(), result));
+        }
+
+        match &self.last_validation {
+            Some((_, Err(Refusal::NotValidated(why)))) if self.down > 0 => {
+                tracing::warn!(
+                    why,
+                    "writing MediaMTX's configuration file without validating it"
+                );
+                Ok(())
+            }
+            Some((_, result)) => result.clone(),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the name and path settings of each camera that this node pulls, or `None` if they
+    /// are not known yet. `old` is the current file.
+    async fn cameras(
+        &self,
+        old: Option<&Document>,
+        server_state: &ServerState,
+    ) -> anyhow::Result<Option<Vec<(String, String)>>> {
+        let Some(pulls) = &self.pulls else {
+            return Ok(Some(Vec::new()));
+        };
+        let in_file = || {
+            old.map(|old| old.marked(MARK_KEY, MARK))
+                .unwrap_or_default()
+        };
+        let commands = pulls.borrow().clone();
+        let Some(commands) = commands else {
+            // The node assigns cameras only after MediaMTX has responded. If the file is missing,
+            // or MediaMTX stays down and the file may be the cause, write the file anyway. It then
+            // keeps the cameras that it already lists.
+            return Ok((old.is_none() || self.down >= POLLS_UNTIL_DOWN).then(in_file));
+        };
+
+        let mut cameras: Vec<_> = commands
+            .pull
+            .iter()
+            .map(|camera| camera_path(camera))
+            .collect();
+
+        // The cameras in `commands.keep` keep their current path settings, which are normally read
+        // from MediaMTX. If MediaMTX is down, use the settings in the file, because MediaMTX will
+        // start with those.
+        if matches!(server_state, ServerState::Down) {
+            let is_kept = |name: &str| commands.keep.iter().any(|camera| camera.as_str() == name);
+            cameras.extend(in_file().into_iter().filter(|(name, _)| is_kept(name)));
+        } else {
+            let kept = self.mediamtx.kept(&commands.keep).await;
+            cameras.extend(kept.context(
+                "cannot read the current camera settings from MediaMTX's API; the agent needs \
+                 them to update mediamtx.yml without disconnecting cameras",
+            )?);
+        }
+
+        Ok(Some(cameras))
+    }
+
+    async fn server_state(&self) -> ServerState {
+        match self.mediamtx.sample(&self.clock).await {
+            Ok(sample) => ServerState::Up(sample),
+            Err(ServerProblem::UnexpectedResponse(_)) => ServerState::Unclear,
+            Err(ServerProblem::Unreachable(_)) => {
+                match tokio::net::TcpStream::connect(self.config().mediamtx.rtsp.as_str()).await {
+                    Ok(_) => ServerState::Unclear,
+                    Err(_) => ServerState::Down,
+                }
+            }
+        }
+    }
+}
+
+/// Reverts the changes in `new` that would disconnect clients, and returns their names. `old` is
+/// the file that MediaMTX has loaded.
+fn defer_disruptive(
+    new: Document,
+    old: &Document,
+    server_state: &ServerState,
+    pulls: bool,
+) -> (Document, Vec<String>) {
+    match server_state {
+        ServerState::Down => (new, Vec::new()),
+        ServerState::Unclear => new.without_disruptive_changes(old, |_| true),
+        ServerState::Up(sample) if sample.sessions.is_empty() && !pulls => (new, Vec::new()),
+        ServerState::Up(sample) => {
+            let live = sample.paths.iter().filter(|path| path.available);
+            let live: BTreeSet<&str> = live.map(|path| path.name.as_str()).collect();
+            new.without_disruptive_changes(old, |path| live.contains(path))
+        }
+    }
+}
+
+/// Joins the first few items and says how many more there are.
+fn join_truncated(all: &[String], between: &str) -> String {
+    let named = all[..all.len().min(MAX_LISTED)].join(between);
+    if all.len() > MAX_LISTED {
+        format!("{named}{between}and {} more", all.len() - MAX_LISTED)
+    } else {
+        named
+    }
+}
+
+fn with_cameras(document: &Document, cameras: &[(String, String)]) -> anyhow::Result<Document> {
+    let mut document = document.clone();
+    document
+        .add_paths(cameras.iter().cloned())
+        .map_err(anyhow::Error::msg)?;
+    Ok(document)
+}
+
+/// Reads and parses the current file. Returns `None` if it does not exist.
+async fn read_existing(file: &Path) -> anyhow::Result<Option<Document>> {
+    match tokio::fs::read_to_string(file).await {
+        Ok(text) => Document::parse(&text).map(Some).map_err(|why| {
+            let advice = "move mediamtx.yml elsewhere, and put your own settings in the \
+                 mediamtx.overrides file";
+            anyhow::anyhow!("cannot parse the existing file ({why}); {advice}")
+        }),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error).context("cannot read the file"),
+    }
+}
+
+#[cfg(test)]
+mod tests;

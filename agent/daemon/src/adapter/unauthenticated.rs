@@ -1,0 +1,88 @@
+//! Reports clients of this node's MediaMTX that are still connected but could not authenticate
+//! again, once the fleet requires authentication. It also reports such cameras after they
+//! disconnect, because they can no longer publish.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mtxfleet_api::Snapshot;
+use mtxfleet_api::unauthenticated::list;
+use mtxfleet_auth::Authenticator;
+use mtxfleet_mediamtx::MediaMtx;
+use mtxfleet_node::problems::kinds;
+use mtxfleet_sys::last_error::Finder;
+use mtxfleet_wire::{NodeId, ProblemReport, UnauthenticatedClientView};
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
+/// How long a locked-out camera is reported. After that it is assumed to be decommissioned.
+const REPORT_DURATION: Duration = Duration::from_secs(86_400);
+
+pub fn watch(
+    node: NodeId,
+    mediamtx: Arc<MediaMtx>,
+    authenticator: Arc<Authenticator>,
+    snapshots: watch::Receiver<Arc<Snapshot>>,
+) -> Finder {
+    let (found, seen) = watch::channel(Vec::<ProblemReport>::new());
+    tokio::spawn(async move {
+        // For each stream, the publisher's address and when it was last seen.
+        let mut cameras = BTreeMap::<String, (String, Instant)>::new();
+        while !found.is_closed() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            if authenticator.allows_anonymous() {
+                cameras.clear();
+                found.send_replace(Vec::new());
+                continue;
+            }
+
+            // If MediaMTX is down, no client is connected.
+            let all = list(&mediamtx, &authenticator).await.unwrap_or_default();
+            let now = Instant::now();
+            let publishes = all.iter().filter(|client| client.publishes);
+            cameras.extend(
+                publishes.map(|camera| (camera.stream.clone(), (camera.address.clone(), now))),
+            );
+
+            let snapshot = Arc::clone(&snapshots.borrow());
+            let is_flowing = |stream: &str| {
+                snapshot
+                    .streams
+                    .iter()
+                    .flat_map(|(_, streams)| streams.iter())
+                    .any(|of| of.name.as_str() == stream && of.flowing)
+            };
+            cameras.retain(|stream, (_, last)| {
+                *last == now || (last.elapsed() < REPORT_DURATION && !is_flowing(stream))
+            });
+
+            let gone =
+                cameras.iter().filter(|(_, (_, last))| *last != now).map(
+                    |(stream, (address, _))| {
+                        kinds::NO_LOGIN.found(
+                    stream,
+                    format!("{address} published this stream on {node} without credentials and is \
+                         now offline"),
+                )
+                    },
+                );
+            let connected = all.iter().map(
+                |UnauthenticatedClientView {
+                     stream,
+                     publishes,
+                     address,
+                     ..
+                 }| {
+                    let does = if *publishes { "publishes" } else { "watches" };
+                    kinds::NO_LOGIN.found(stream, format!("{address} {does} this stream on {node}"))
+                },
+            );
+
+            found.send_replace(connected.chain(gone).collect());
+        }
+    });
+
+    Box::new(move || seen.borrow().clone())
+}

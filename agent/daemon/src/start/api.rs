@@ -1,0 +1,180 @@
+//! Starts the components that serve operators and client programs: authentication, the archive, the
+//! HTTP API, webhooks and systemd notifications.
+
+use std::convert::identity;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU32;
+
+use anyhow::Context as _;
+use mtxfleet_api::{EventFeed, HttpServer, HttpSettings, PlaybackSettings, backfill};
+use mtxfleet_archive::Archive;
+use mtxfleet_auth::revocation::Revocations;
+use mtxfleet_node::event::Event;
+use mtxfleet_registry::RegistryHandle;
+use mtxfleet_state_dir::availability_file::AvailabilityFile;
+use mtxfleet_tls::Identity;
+use mtxfleet_wire::Role;
+use tokio::sync::mpsc;
+
+use super::configuration::Configuration;
+use super::wiring::Wiring;
+use crate::adapter::forwarder::Forwarder;
+use crate::adapter::revocation::{self, Revoker};
+use crate::adapter::systemd::Systemd;
+use crate::adapter::webhook::Webhooks;
+use crate::adapter::{frames_lost, unauthenticated};
+use crate::auth;
+use crate::auth::AuthService;
+use crate::event_loop::adapters::{Api, Fleet, Server};
+
+impl Api {
+    pub(super) async fn start(
+        wiring: &mut Wiring,
+        configuration: &Configuration,
+        fleet: &Fleet,
+        Server { mediamtx, .. }: &Server,
+        availability: &AvailabilityFile,
+    ) -> anyhow::Result<(Self, HttpServer, AuthService)> {
+        let config = Arc::clone(&wiring.config);
+        let node = &config.node;
+        let cluster = &config.cluster;
+        let snapshots = wiring.snapshot.subscribe();
+        if let Some(systemd) = Systemd::from_env() {
+            tokio::spawn(systemd.follow(snapshots.clone()));
+        }
+
+        let auth = AuthService::start(&config).await?;
+        if auth.servers.iter().any(|server| !server.is_shared) {
+            tracing::warn!(
+                "`mtxfleet auth-fallback` is not running on this machine, so MediaMTX rejects \
+                 new connections whenever the agent is down; start that command alongside the \
+                 agent"
+            );
+        }
+
+        let authenticator = &auth.authenticator;
+        wiring.metrics.register_collector(authenticator.collector());
+        wiring.finders.push(authenticator.finder(node.id.clone()));
+        wiring.finders.push(unauthenticated::watch(
+            node.id.clone(),
+            Arc::clone(mediamtx),
+            Arc::clone(authenticator),
+            snapshots.clone(),
+        ));
+
+        let revocations = Arc::<Revocations>::default();
+        let (file, ledger) = wiring.file(revocation::FILE)?;
+        *revocations.ledger() = ledger.unwrap_or_default();
+        let revoker = Revoker {
+            revocations: Arc::clone(&revocations),
+            mediamtx: Arc::clone(mediamtx),
+            file,
+            access: wiring.watch(|config| config.access.clone()),
+            unwritten: wiring.unwritten.subscribe(),
+        };
+        tokio::spawn(revoker.run());
+
+        let records = node.role == Role::Ingestion;
+        let dir = config.mediamtx.recording_dir.clone().filter(|_| records);
+        let signer = || {
+            mtxfleet_cloud::role_of_machine(
+                config.cloud.as_ref().map(|cloud| &cloud.driver),
+                &cluster.name,
+                node.role,
+            )
+        };
+        let archive = config
+            .archive
+            .as_ref()
+            .map(|archive| Archive::new(archive, signer()?))
+            .transpose()?;
+
+        if let Some((archive, dir)) = archive.as_ref().zip(dir.clone()) {
+            let free = config.mediamtx.min_disk_free;
+            let pace = wiring.pace.subscribe();
+            wiring.add_event_source(
+                archive.follow(dir, Arc::clone(mediamtx), free, wiring.clock, pace),
+                identity,
+            );
+        }
+
+        let agent_login = auth::agent_credentials(&config);
+        let recordings_fetched = Arc::<AtomicU32>::default();
+        let settings = HttpSettings {
+            listen: config.http.listen,
+            identity: Identity::of(&cluster.key.agent_seed()),
+            tls: config.http.tls.clone(),
+            keys: auth::keys(&config, Some(Arc::clone(authenticator))),
+            playback: PlaybackSettings {
+                server: records.then(|| config.mediamtx.playback.clone()),
+                directory: dir,
+                archive: archive.clone(),
+                credentials: cluster.key.fleet_credentials(),
+                agent_login: agent_login.clone(),
+                fetched: Arc::clone(&recordings_fetched),
+            },
+            workers: fleet.registry.as_ref().map(RegistryHandle::worker_records),
+            record: availability.path.clone(),
+            reloads: configuration.reload.clone(),
+            settings: configuration.settings_handle(mediamtx, authenticator, revocations),
+        };
+
+        let feed = EventFeed::default();
+        let (requests_in, requests) = mpsc::channel(64);
+        let server = HttpServer::start(
+            settings,
+            snapshots.clone(),
+            requests_in,
+            feed.clone(),
+            Arc::clone(&wiring.metrics),
+        );
+        let listen_error = || {
+            format!(
+                "cannot serve HTTP on {address}; choose another address in http.listen",
+                address = config.http.listen
+            )
+        };
+        let server = server.await.with_context(listen_error)?;
+
+        wiring.on_reload(auth::reload_hook(&server, &agent_login));
+        wiring.add_problem_source(frames_lost::watch(
+            server.workers.clone(),
+            snapshots.clone(),
+        ));
+
+        let webhooks = Webhooks::default();
+        wiring.metrics.register_collector(webhooks.collector());
+        wiring.finders.push(webhooks.finder(node.id.clone()));
+        let hooks = webhooks.clone();
+        wiring.apply(move |config| hooks.follow(&config.webhooks));
+
+        let client = agent_login.client().build()?;
+        tokio::spawn(backfill::from_others(
+            client.clone(),
+            snapshots.clone(),
+            wiring.event_sender(1, Event::PeerAvailability),
+        ));
+        tokio::spawn(backfill::last_day(
+            client.clone(),
+            snapshots,
+            server.days.clone(),
+        ));
+
+        let forwarder = Forwarder {
+            client,
+            agent_credentials: agent_login,
+        };
+        Ok((
+            Self {
+                requests,
+                feed,
+                webhooks,
+                recordings_fetched,
+                forwarder,
+                archive,
+            },
+            server,
+            auth,
+        ))
+    }
+}

@@ -1,0 +1,138 @@
+//! Starts the components that manage this node's MediaMTX: polling its API, writing its
+//! configuration file and pulling cameras.
+
+use std::convert::identity;
+use std::sync::Arc;
+
+use mtxfleet_config::InventorySource;
+use mtxfleet_mediamtx::{PathsByFile, Pulls, RemovedPaths, poll_server};
+use mtxfleet_node::effect::DesiredPulls;
+use mtxfleet_node::event::Event;
+use mtxfleet_wire::Role;
+
+use super::settings::certificate_files;
+use super::wiring::Wiring;
+use crate::adapter::server_file::ServerFileWriter;
+use crate::adapter::system::MachineSampler;
+use crate::adapter::{certificates, inventory, server_version};
+use crate::event_loop::adapters::Server;
+use crate::tokens;
+
+impl Server {
+    pub(super) fn start(wiring: &mut Wiring) -> anyhow::Result<Self> {
+        let config = Arc::clone(&wiring.config);
+        let key = config.cluster.key;
+        let rendered = &config.mediamtx.rendered;
+        let (mediamtx, warmer) = config
+            .mediamtx
+            .start(&config.node.id, &key.fleet_credentials())?;
+        let (file, gone) = wiring.file("paths.json")?;
+        let removed_paths =
+            RemovedPaths::start(Arc::clone(&mediamtx), file, gone.unwrap_or_default());
+
+        // Start the puller on every ingestion node, because the fleet settings may add cameras
+        // later.
+        let pulls_here = config.node.role == Role::Ingestion;
+        let by_file = rendered
+            .file
+            .clone()
+            .map(|file| PathsByFile::new(file, rendered.program.clone()));
+        let (pulls, pull_events) = pulls_here
+            .then(|| Pulls::start(Arc::clone(&mediamtx), by_file))
+            .unzip();
+        pull_events
+            .into_iter()
+            .for_each(|events| wiring.add_event_source(events, identity));
+
+        if config.cameras.is_none() {
+            pulls
+                .iter()
+                .for_each(|pulls| pulls.set_desired(DesiredPulls::default()));
+        }
+
+        let inventory = match config.cameras.as_ref().map(|cameras| &cameras.inventory) {
+            Some(InventorySource::File(file)) => Some(inventory::watch_file(file.clone(), key)),
+            Some(InventorySource::Redis) => None,
+            Some(InventorySource::Fleet) | None => pulls_here
+                .then(|| inventory::watch_settings(wiring.fleet_settings.subscribe(), key)),
+        };
+        inventory
+            .into_iter()
+            .for_each(|updates| wiring.add_event_source(updates, Event::Inventory));
+
+        let passwords = config
+            .cameras
+            .as_ref()
+            .map(|cameras| cameras.password_dir.clone());
+        let inventory =
+            inventory::InventoryReader::for_registry(passwords.unwrap_or_default(), key);
+
+        // Write the certificate before the MediaMTX configuration that refers to it.
+        let path = wiring.path.clone();
+        wiring.apply(move |config| tokens::write_secret_files(&path, config));
+        if let Some(file) = rendered.file.clone() {
+            let unwritten = wiring.unwritten.clone();
+            wiring.apply(move |_| _ = unwritten.send_replace(true));
+            let configs = wiring.watch(|config| Arc::new(config.clone()));
+            let orders = pulls.as_ref().map(Pulls::subscribe);
+            tokio::spawn(
+                ServerFileWriter::new(file, configs, Arc::clone(&mediamtx), orders, wiring.clock)
+                    .run(wiring.unwritten.clone()),
+            );
+        }
+
+        wiring.add_problem_source(certificates::watch(
+            config.node.id.clone(),
+            certificate_files(&config),
+        ));
+
+        let is_orchestrator = wiring.watch(|config| config.orchestrator.enabled);
+        let samples = wiring.event_sender(1, Event::Server);
+        let interval = config.mediamtx.sample_every;
+        let needs_quick_polls = move || pulls_here || *is_orchestrator.borrow();
+        let pace = wiring.pace.subscribe();
+        tokio::spawn(poll_server(
+            Arc::clone(&mediamtx),
+            wiring.clock,
+            interval,
+            needs_quick_polls,
+            pace,
+            samples,
+        ));
+
+        if let Some(directory) = config.mediamtx.recording_dir.clone().filter(|_| pulls_here) {
+            tokio::spawn(mtxfleet_mediamtx::stored::watch(
+                directory,
+                wiring.event_sender(1, Event::Stored),
+            ));
+        }
+
+        wiring.add_problem_source(server_version::watch(
+            rendered.program.clone(),
+            wiring.snapshot.subscribe(),
+        ));
+
+        let mut machine = MachineSampler::new(config.mediamtx.recording_dir.clone());
+        if config.container.supervisor != mtxfleet_node::problems::Supervisor::Systemd {
+            let relay_usage = config
+                .node
+                .state_dir
+                .join(crate::adapter::relay_process::USAGE_FILE);
+            machine =
+                machine.in_container(config.container.mediamtx_usage_file.clone(), relay_usage);
+        }
+
+        let restart_command = config.mediamtx.restart_command.clone();
+        let checked = wiring.event_sender(8, Event::Checked);
+        Ok(Self {
+            mediamtx,
+            warmer,
+            removed_paths,
+            pulls,
+            inventory,
+            machine,
+            restart_command,
+            checked,
+        })
+    }
+}

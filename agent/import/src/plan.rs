@@ -1,0 +1,364 @@
+//! Applies a [`Source`] to the fleet settings and lists the differences. An import adds and updates
+//! entries. It never removes a camera or a user, and applying the same source again changes
+//! nothing.
+
+use std::collections::HashMap;
+
+use anyhow::bail;
+use mtxfleet_config::edit::{PERMISSIONS, describe_permissions, item_at, same, tables, text};
+use mtxfleet_config::url_secrets::HIDDEN;
+use mtxfleet_config::{password, units, url_secrets};
+use toml_edit::{Array, ArrayOfTables, DocumentMut, Item, Table, Value, value};
+
+use super::camera::{CameraEntry, validate};
+use super::{Source, UserEntry};
+
+/// The keys of a [`CameraEntry`] that are stored in `[[recording.camera]]`.
+const RECORDING_KEYS: [&str; 2] = ["retention", "segment_duration"];
+
+/// One difference between two versions of the settings. It contains no secrets.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Change {
+    pub verb: &'static str,
+    /// What kind of entry changes, such as `camera`.
+    pub kind: &'static str,
+    pub name: String,
+    pub details: String,
+}
+
+/// The entries that are invalid, one message each.
+#[derive(Debug, thiserror::Error)]
+#[error("{}", .0.join("\n"))]
+pub struct InvalidEntries(pub Vec<String>);
+
+/// Applies the imported entries to the fleet settings in `document`, and returns the changes.
+///
+/// # Errors
+///
+/// Fails with [`InvalidEntries`] if the source has errors. `document` must then be discarded.
+pub fn apply(source: &Source, document: &mut DocumentMut) -> anyhow::Result<Vec<Change>> {
+    let mut changes = Vec::new();
+    let mut errors = source.errors.clone();
+    for (key, new) in &source.settings {
+        let item = item_at(document, key)?;
+        let new = Item::Value(new.clone());
+        if !same(item, &new) {
+            let before = item
+                .as_value()
+                .map(|old| format!(" (was {})", show(old)))
+                .unwrap_or_default();
+            let details = format!("{}{before}", new.as_value().map(show).unwrap_or_default());
+            changes.push(Change {
+                verb: "set",
+                kind: "setting",
+                name: (*key).to_owned(),
+                details,
+            });
+            *item = new;
+        }
+    }
+
+    apply_users(&source.users, document, &mut changes)?;
+    apply_cameras(&source.cameras, document, &mut changes, &mut errors)?;
+    if !errors.is_empty() {
+        let line = |error: &String| {
+            error
+                .strip_prefix("line ")?
+                .split(':')
+                .next()?
+                .parse::<usize>()
+                .ok()
+        };
+        errors.sort_by_key(line);
+        bail!(InvalidEntries(errors));
+    }
+
+    Ok(changes)
+}
+
+/// Adds or updates cameras and their recording overrides.
+///
+/// # Errors
+/// Fails if the settings are not written as arrays of tables. Invalid entries are added to `errors`
+/// instead.
+pub fn apply_cameras(
+    entries: &[CameraEntry],
+    document: &mut DocumentMut,
+    changes: &mut Vec<Change>,
+    errors: &mut Vec<String>,
+) -> anyhow::Result<()> {
+    for (key, kind) in [("camera", "camera"), ("recording.camera", "recording of")] {
+        let is_stored_here = |field: &str| RECORDING_KEYS.contains(&field) == (kind != "camera");
+        let entries = entries.iter().filter_map(|entry| {
+            let fields: Vec<_> = entry
+                .fields
+                .iter()
+                .filter(|(field, _)| is_stored_here(field))
+                .cloned()
+                .collect();
+            (!fields.is_empty()).then(|| CameraEntry {
+                fields,
+                ..entry.clone()
+            })
+        });
+
+        let entries: Vec<CameraEntry> = entries.collect();
+        if !entries.is_empty() {
+            upsert(&entries, tables(document, key)?, kind, changes, errors);
+        }
+    }
+
+    Ok(())
+}
+
+fn upsert(
+    entries: &[CameraEntry],
+    all: &mut ArrayOfTables,
+    kind: &'static str,
+    changes: &mut Vec<Change>,
+    errors: &mut Vec<String>,
+) {
+    let position = |(index, table): (usize, &Table)| Some((text(table, "name")?.to_owned(), index));
+    let positions: HashMap<String, usize> = all.iter().enumerate().filter_map(position).collect();
+    let mut seen: HashMap<&str, &str> = HashMap::new();
+    for entry in entries {
+        if let Some(first) = seen.insert(&entry.name, &entry.place) {
+            let error = format!(
+                "{place}: the name {name} is already used on {first}; give each camera its own \
+                 name",
+                place = entry.place,
+                name = entry.name
+            );
+            errors.extend((kind == "camera").then_some(error));
+            continue;
+        }
+
+        let existing = positions
+            .get(&entry.name)
+            .and_then(|index| all.get_mut(*index));
+        let old = existing
+            .as_deref()
+            .cloned()
+            .unwrap_or_else(|| Table::from_iter([("name", &entry.name)]));
+        let checked = |new: Table| {
+            if kind == "camera" {
+                validate(&new).map(|_| new)
+            } else {
+                check_durations(new)
+            }
+        };
+
+        let new = match updated(&old, entry).and_then(checked) {
+            Ok(new) => new,
+            Err(problems) => {
+                errors.extend(
+                    problems
+                        .iter()
+                        .map(|problem| format!("{}: {problem}", entry.place)),
+                );
+                continue;
+            }
+        };
+        let details = differences(&old, &new);
+
+        if details.is_empty() {
+            continue;
+        }
+        let verb = if existing.is_some() { "change" } else { "add" };
+        changes.push(Change {
+            verb,
+            kind,
+            name: entry.name.clone(),
+            details,
+        });
+
+        match existing {
+            Some(existing) => *existing = new,
+            None => all.push(new),
+        }
+    }
+
+    // An override whose keys were all removed has only its name left.
+    all.retain(|table| table.len() > 1);
+}
+
+fn updated(old: &Table, entry: &CameraEntry) -> Result<Table, Vec<String>> {
+    let mut new = old.clone();
+    for (key, field) in &entry.fields {
+        match field {
+            Some(field) if *key == "password" && field.as_str() == Some(HIDDEN) => {
+                if !old.contains_key(key) || text(old, "user") != text(&new, "user") {
+                    let user = text(&new, "user").unwrap_or_default();
+                    return Err(vec![format!(
+                        "user {user:?} has no password; put it in a column named \"password\" \
+                         or in the URL"
+                    )]);
+                }
+            }
+            Some(Value::String(url))
+                if *key == "url" && url_secrets::has_placeholder(url.value()) =>
+            {
+                let Some(url) =
+                    text(old, key).and_then(|old| url_secrets::restore(url.value(), old))
+                else {
+                    return Err(vec![format!(
+                        "the fleet does not know the secret for {HIDDEN} in the URL; fill it in"
+                    )]);
+                };
+                if text(old, key) != Some(&url) {
+                    new[*key] = value(url);
+                }
+            }
+            Some(field)
+                if old
+                    .get(key)
+                    .is_some_and(|old| same(old, &Item::Value(field.clone()))) => {}
+            Some(field) => new[*key] = value(field.clone()),
+            None => _ = new.remove(key),
+        }
+    }
+
+    Ok(new)
+}
+
+/// Checks that the recording keys are valid durations. The agent checks their ranges later. This
+/// check exists so that the most common mistake is reported with its line in the imported file.
+fn check_durations(table: Table) -> Result<Table, Vec<String>> {
+    let problem = |key: &&str| {
+        let duration = text(&table, key).filter(|duration| *duration != "forever")?;
+        units::duration(duration)
+            .err()
+            .map(|_| format!("{key}: {duration:?} is not a duration; use for example 12h or 7d"))
+    };
+    let problems: Vec<String> = RECORDING_KEYS.iter().filter_map(problem).collect();
+    if problems.is_empty() {
+        Ok(table)
+    } else {
+        Err(problems)
+    }
+}
+
+/// Describes the keys that differ between two tables, without revealing a password.
+fn differences(old: &Table, new: &Table) -> String {
+    let changed = new
+        .iter()
+        .filter(|(key, item)| !old.get(key).is_some_and(|old| same(old, item)));
+    let changed = changed.filter_map(|(key, item)| match key {
+        "password" => old.contains_key(key).then(|| "new password".to_owned()),
+        "url" => item.as_value().map(show),
+        _ => item.as_value().map(|new| format!("{key} {}", show(new))),
+    });
+    let removed = old
+        .iter()
+        .filter(|(key, _)| !new.contains_key(key))
+        .map(|(key, _)| format!("{key} unset"));
+
+    changed.chain(removed).collect::<Vec<_>>().join(", ")
+}
+
+fn show(value: &Value) -> String {
+    match value {
+        Value::Boolean(flag) => if *flag.value() { "yes" } else { "no" }.to_owned(),
+        value => value
+            .as_str()
+            .map_or_else(|| value.to_string().trim().to_owned(), url_secrets::hide),
+    }
+}
+
+/// Replaces all entries of each imported user. Entries without a name are only ever added.
+fn apply_users(
+    users: &[UserEntry],
+    document: &mut DocumentMut,
+    changes: &mut Vec<Change>,
+) -> anyhow::Result<()> {
+    let name_of = |user: &UserEntry| user.credentials.as_ref().map(|(name, _)| name.clone());
+    for (index, user) in users.iter().enumerate() {
+        let name = name_of(user);
+        if name.is_some()
+            && users[..index]
+                .iter()
+                .any(|earlier| name_of(earlier) == name)
+        {
+            continue;
+        }
+
+        let entries: Vec<&UserEntry> = if name.is_some() {
+            users.iter().filter(|user| name_of(user) == name).collect()
+        } else {
+            vec![user]
+        };
+        let all = tables(document, "access.user")?;
+        let old: Vec<Table> = all
+            .iter()
+            .filter(|table| text(table, "name") == name.as_deref())
+            .cloned()
+            .collect();
+        let new = entries
+            .iter()
+            .map(|entry| user_table(entry, &old))
+            .collect::<anyhow::Result<Vec<_>>>()?;
+        let exists = |new: &Table| old.iter().any(|old| differences(old, new).is_empty());
+
+        if new.iter().all(exists) && (name.is_none() || old.len() == new.len()) {
+            continue;
+        }
+        let is_replaced = name.is_some() && !old.is_empty();
+        let keeps_password = new.iter().all(|new| {
+            old.iter()
+                .any(|old| text(old, "password") == text(new, "password"))
+        });
+        let mut details: Vec<String> = entries.into_iter().map(describe_user).collect();
+        details.extend(
+            (is_replaced && !keeps_password).then(|| "replaces the current password".to_owned()),
+        );
+        all.retain(|table| !is_replaced || text(table, "name") != name.as_deref());
+        all.extend(new);
+
+        let verb = if is_replaced { "change" } else { "add" };
+        let name = name.unwrap_or_else(|| "(no credentials)".to_owned());
+        changes.push(Change {
+            verb,
+            kind: "user",
+            name,
+            details: details.join("; "),
+        });
+    }
+
+    Ok(())
+}
+
+fn describe_user(user: &UserEntry) -> String {
+    let from = if user.networks.is_empty() {
+        String::new()
+    } else {
+        format!(", only from {}", user.networks.join(", "))
+    };
+    format!("may {}{from}", describe_permissions(&user.permissions))
+}
+
+/// Builds a user's table. If a hash in `old` matches the password, it is reused. A new hash would
+/// have a new salt, so the user would appear to have changed.
+fn user_table(user: &UserEntry, old: &[Table]) -> anyhow::Result<Table> {
+    let mut table = Table::new();
+    if let Some((name, secret)) = &user.credentials {
+        let mut known = old.iter().filter_map(|old| text(old, "password"));
+        table["name"] = value(name);
+        table["password"] = value(
+            match known.find(|hash| !password::is_hash(secret) && password::verify(hash, secret)) {
+                Some(hash) => hash.to_owned(),
+                None if password::is_hash(secret) => secret.clone(),
+                None => password::hash(secret)?,
+            },
+        );
+    }
+
+    for (key, list) in [("networks", &user.networks)]
+        .into_iter()
+        .chain(PERMISSIONS.into_iter().zip(&user.permissions))
+    {
+        if !list.is_empty() {
+            table[key] = value(list.iter().collect::<Array>());
+        }
+    }
+    Ok(table)
+}

@@ -1,0 +1,105 @@
+//! Reads the retention of each camera from the fleet settings, to find out which recordings a
+//! change would delete.
+
+use std::collections::{BTreeSet, HashMap};
+use std::time::Duration;
+
+use mtxfleet_config::units;
+use toml_edit::{DocumentMut, Item};
+
+use super::abbreviate;
+
+/// The retention of each camera that has an override, keyed by camera name. The key `None` holds
+/// the retention of all other cameras.
+#[derive(Debug)]
+pub struct Retentions(HashMap<Option<String>, Duration>);
+
+impl Retentions {
+    pub fn of(settings: &DocumentMut) -> Self {
+        let read = |table: &Item| match table.get("retention")?.as_str()? {
+            "forever" => Some(Duration::MAX),
+            text => units::duration(text).ok(),
+        };
+        let recording = settings.get("recording");
+        let overrides = recording.and_then(|recording| recording.get("camera"));
+        let overrides = (0..).map_while(|index: usize| overrides?.get(index));
+        let overrides = overrides.filter_map(|table| {
+            Some((Some(table.get("name")?.as_str()?.to_owned()), read(table)?))
+        });
+        Self(
+            overrides
+                .chain(recording.and_then(read).map(|retention| (None, retention)))
+                .collect(),
+        )
+    }
+
+    /// Returns the recording retention of `camera`, or the default retention if it has none of its
+    /// own.
+    ///
+    /// Returns `None` if neither is set. Agents then keep the retention that is in effect.
+    pub fn get(&self, camera: Option<&str>) -> Option<Duration> {
+        self.0
+            .get(&camera.map(str::to_owned))
+            .or(self.0.get(&None))
+            .copied()
+    }
+
+    /// Returns a warning if a change from `self` to `new` makes MediaMTX delete recordings that it
+    /// would have kept.
+    pub fn warning(&self, new: &Self) -> Option<String> {
+        let is_shorter = |camera: &Option<&str>| {
+            self.get(*camera)
+                .zip(new.get(*camera))
+                .is_some_and(|(old, new)| new < old)
+        };
+        let shorter: BTreeSet<_> = self
+            .0
+            .keys()
+            .chain(new.0.keys())
+            .map(Option::as_deref)
+            .filter(is_shorter)
+            .collect();
+
+        let names: Vec<&str> = shorter
+            .iter()
+            .map(|camera| camera.unwrap_or("all cameras without an override"))
+            .collect();
+        (!names.is_empty()).then(|| {
+            format!(
+                "WARNING: this shortens the retention, which deletes older recordings of \
+                 {cameras}.",
+                cameras = abbreviate(&names)
+            )
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_shorter_retention_is_a_reason_to_warn() {
+        let of = |text: &str| Retentions::of(&text.parse().expect("TOML"));
+        let old = of(
+            "[recording]\nretention = '7d'\n[[recording.camera]]\nname = 'vault'\n\
+             retention = 'forever'\n",
+        );
+        assert!(
+            old.warning(&of("recording.retention = '30d'"))
+                .is_some_and(|warning| warning.ends_with("of vault."))
+        );
+        assert!(
+            old.warning(&of("recording.retention = '1d'"))
+                .is_some_and(|warning| warning.contains("all cameras"))
+        );
+        assert_eq!(
+            (
+                old.warning(&old),
+                old.warning(&of("")),
+                of("").warning(&old)
+            ),
+            (None, None, None)
+        );
+    }
+}

@@ -1,0 +1,346 @@
+//! Tests of importing an existing MediaMTX configuration file.
+
+use mtxfleet_config::edit::tables;
+use mtxfleet_config::{Config, password};
+use toml_edit::DocumentMut;
+
+use super::*;
+
+const SERVER: &str = r#"
+authInternalUsers:
+- user: any
+  ips: ['127.0.0.1', '::1']
+  permissions: [{action: api}]
+- user: any
+  permissions: [{action: read, path: public}]
+- user: guard
+  pass: 012345
+  permissions: [{action: read}, {action: playback, path: '~^cam[0-9]+$'}]
+- user: desk
+  pass: sha256:6nHCWnpgIka0w5gkuFVniJSpb0O7m3ExnDlwCh4EUiI=
+  ips: [10.1.0.0/16]
+  permissions: [{action: publish, path: '~^desk/.*$'}]
+pathDefaults: {record: yes, recordDeleteAfter: 7d}
+paths:
+  gate: &udp
+    source: rtsp://admin:a%40b@10.0.0.9/1
+    rtspTransport: udp
+  office:
+    <<: *udp
+    source: rtsp://10.0.0.9/2
+    record: no
+  vault: {source: 'rtsp://10.0.0.9/3', recordDeleteAfter: 0s, runOnReady: notify}
+  web: {source: 'https://video.example/a.m3u8'}
+"#;
+
+/// Imports a file into `settings`. Returns the new settings and the changes, or the errors.
+fn import(settings: &str, file: impl AsRef<[u8]>) -> Result<(String, Vec<String>), String> {
+    let mut document: DocumentMut = settings.parse().expect("TOML");
+    let changes = plan::apply(&read(file.as_ref(), Options::default())?, &mut document)
+        .map_err(|error| error.to_string())?;
+    let changes = changes.iter().map(|change| {
+        format!(
+            "{} {} {}: {}",
+            change.verb, change.kind, change.name, change.details
+        )
+    });
+    Ok((document.to_string(), changes.collect()))
+}
+
+fn table(text: &str) -> toml::Table {
+    text.parse().expect("TOML")
+}
+
+#[test]
+fn server_configuration_becomes_valid_fleet_settings() {
+    let (text, _) = import("[access]\nbalancers = []\n", SERVER).expect("valid");
+    let mut settings = table(&text);
+    let hash = settings["access"]["user"][0]
+        .as_table_mut()
+        .and_then(|user| user.remove("password"))
+        .expect("a password");
+    assert!(password::verify(hash.as_str().expect("text"), "012345"));
+
+    let expected = r#"
+        camera = [
+            { name = "gate", url = "rtsp://10.0.0.9/1", user = "admin", password = "a@b", transport = "udp" },
+            { name = "office", url = "rtsp://10.0.0.9/2", transport = "udp", record = false },
+            { name = "vault", url = "rtsp://10.0.0.9/3" },
+        ]
+        recording = { retention = "7d", segment_duration = "1h", camera = [{ name = "vault", retention = "forever" }] }
+        access.balancers = []
+        [[access.user]]
+        name = "guard"
+        watch = ["*"]
+        recordings = ["~^cam[0-9]+$"]
+        [[access.user]]
+        name = "desk"
+        password = "sha256:6nHCWnpgIka0w5gkuFVniJSpb0O7m3ExnDlwCh4EUiI="
+        networks = ["10.1.0.0/16"]
+        publish = ["desk/*"]
+    "#;
+
+    assert_eq!(settings, table(expected));
+    Config::parse_with_settings(
+        include_str!("../../../docs/ref/agent.toml"),
+        "agent.toml",
+        &text,
+    )
+    .expect("agents accept them");
+}
+
+#[test]
+fn second_import_changes_nothing() {
+    let (once, _) = import("", SERVER).expect("valid");
+    assert_eq!(import(&once, SERVER), Ok((once.clone(), Vec::new())));
+    let (_, changes) = import(
+        &once,
+        SERVER.replace("012345", "other").replace("a%40b", "c"),
+    )
+    .expect("valid");
+    assert!(
+        changes[0].ends_with("replaces the current password"),
+        "{changes:?}"
+    );
+    assert_eq!(changes[1..], ["change camera gate: new password"]);
+}
+
+#[test]
+fn what_is_left_behind_is_named() {
+    let skipped = read(SERVER.as_bytes(), Options::default())
+        .expect("valid")
+        .skipped
+        .join("\n");
+    for part in [
+        "not a fixed RTSP URL: web",
+        "runOnReady of vault",
+        "--allow-anonymous",
+    ] {
+        assert!(skipped.contains(part), "{part}: {skipped}");
+    }
+
+    let users = read(
+        SERVER.as_bytes(),
+        Options {
+            allow_anonymous: true,
+            ..Options::default()
+        },
+    )
+    .expect("valid")
+    .users;
+    assert_eq!(
+        (&users[0].credentials, &users[0].permissions[1][..]),
+        (&None, &["public".to_owned()][..])
+    );
+}
+
+#[test]
+fn missing_keys_have_the_defaults_of_the_server_that_read_the_file() {
+    let file = "paths:\n  gate: {source: 'rtsp://10.0.0.9/1'}\n";
+    assert_eq!(
+        import("", file).expect("valid").1,
+        ["add camera gate: rtsp://10.0.0.9/1, record no"]
+    );
+
+    let (_, changes) = import("", format!("pathDefaults: {{record: yes}}\n{file}")).expect("valid");
+    assert_eq!(changes[0], "set setting recording.retention: 1d");
+    let own = read(
+        file.as_bytes(),
+        Options {
+            is_own_settings: true,
+            ..Options::default()
+        },
+    )
+    .expect("valid");
+    assert!(
+        own.settings.is_empty()
+            && own.cameras[0]
+                .fields
+                .iter()
+                .all(|(key, value)| *key != "record" || value.is_none())
+    );
+}
+
+#[test]
+fn credentials_in_paths_become_users() {
+    let file = "paths:\n  a: {readUser: anna, readPass: x, publishIPs: [10.0.0.7]}\n  b: {readUser: anna, readPass: x}\n";
+    let (_, changes) = import("", file).expect("valid");
+    assert_eq!(
+        changes,
+        [
+            "add user (no credentials): may publish a, only from 10.0.0.7/32",
+            "add user anna: may watch a, b"
+        ]
+    );
+}
+
+#[test]
+fn mistakes_that_would_widen_access_or_drop_a_camera_are_errors() {
+    for (from, to, error) in [
+        ("ips: [10.1", "ip: [10.1", "unknown key \"ip\""),
+        ("path: '~^desk", "paths: '~^desk", "unknown key \"paths\""),
+        ("10.1.0.0/16", "10.1.0.0/99", "user desk: "),
+        ("  vault: {", "vault: {", ""),
+        ("record: no", "record: 'no'", "paths.office: record must be"),
+        ("7d", "7 days", "is not a duration"),
+    ] {
+        let found = import("", SERVER.replace(from, to)).expect_err(to);
+        assert!(found.contains(error), "{found}");
+    }
+}
+
+#[test]
+fn spreadsheet_is_read_however_it_was_saved() {
+    let expected = table(
+        r#"camera = [{ name = "gate", url = "rtsp://10.0.0.9/1", user = "admin", password = "ä,b;c" }]"#,
+    );
+    let plain = "name,url,user,password\ngate,rtsp://10.0.0.9/1,admin,\"ä,b;c\"\n";
+    let utf16 = |text: &str| {
+        text.encode_utf16()
+            .flat_map(u16::to_le_bytes)
+            .collect::<Vec<u8>>()
+    };
+    let files: [Vec<u8>; 10] = [
+        plain.into(),
+        format!("\u{feff}{}", plain.replace('\n', "\r\n")).into(),
+        plain.replace('\n', "\r").into(),
+        utf16("\u{feff}Camera Name\tRTSP \
+             URL\tLogin\tPwd\r\ngate\trtsp://10.0.0.9/1\tadmin\tä,b;c\r\n"),
+        utf16(plain),
+        b"sep=;\nKameras, Werk 1;;;\n;;;\nNr;Name;Adresse;Benutzer;Kennwort\nHalle 1\n1;gate;rtsp://10.0.0.9/1;admin;\"\xe4,b;c\"\nSumme;1\n".into(),
+        "Address | Stream | Name (unique)\nMain St 1 | rtsp://admin:ä,b;c@10.0.0.9/1 | gate\n".into(),
+        "gate, rtsp://admin:%C3%A4%2Cb%3Bc@10.0.0.9/1\n".into(),
+        "Cam No.,Camera Name,RTSP Stream,Cam User,Device \
+         Password\n1,gate,rtsp://10.0.0.9/1,admin,\"ä,b;c\"\n".into(),
+        "id,name,url,password\n7,gate,rtsp://admin@10.0.0.9/1,\"ä,b;c\"\n".into(),
+    ];
+
+    for file in files {
+        let shown = String::from_utf8_lossy(&file).into_owned();
+        assert_eq!(
+            import("", &file).map(|(text, _)| table(&text)).as_ref(),
+            Ok(&expected),
+            "{shown}"
+        );
+    }
+}
+
+#[test]
+fn every_wrong_row_is_reported_with_its_line_and_without_its_password() {
+    let file = "Cameras\n\nname,url,user,password,record\nBack Door,rtsp://10.0.0.9/1,u,s3cret,\na,http://10.0.0.9/2,u,s3cret,\n\
+                b,rtsp://10.0.0.9/3,u,s3cret,maybe\nc,rtsp://10.0.0.9/4,,s3cret,\nd,rtsp://u:other@10.0.0.9/5,u,s3cret,\ne,,,,\n\
+                f,rtsp://10.0.0.9/6,u,s3,cret,no\ng,rtsp://10.0.0.9/7,,,\ng,rtsp://10.0.0.9/8,,,\nh,rtsp://10.0.0.9/9,u\n";
+    let errors = import("", file).expect_err("invalid");
+    let lines: Vec<&str> = errors
+        .lines()
+        .filter_map(|error| error.strip_prefix("line ")?.split(':').next())
+        .collect();
+    assert_eq!(
+        lines,
+        ["4", "5", "6", "7", "8", "9", "10", "12", "13"],
+        "{errors}"
+    );
+    assert!(
+        errors.contains("\"Back-Door\"") && !errors.contains("cret"),
+        "{errors}"
+    );
+}
+
+#[test]
+fn file_that_cannot_be_interpreted_says_why() {
+    for (file, error) in [
+        ("", "empty"),
+        ("PK\u{3}\u{4}", "save the sheet as CSV"),
+        ("name,url\n", "found no cameras"),
+        ("a,rtsp://10.0.0.9/1,u,p\n", "no header"),
+        (
+            "name,url,URL\na,rtsp://10.0.0.9/1,rtsp://10.0.0.9/2\n",
+            "rename one",
+        ),
+        ("place,url\na,rtsp://10.0.0.9/1\n", "the heading \"name\""),
+        (
+            "name,url,note\na,rtsp://10.0.0.9/1,\"x\nb,rtsp://10.0.0.9/2,y\"\n",
+            "closing quote",
+        ),
+    ] {
+        let found = import("", file).expect_err(file);
+        assert!(found.contains(error), "{file}: {found}");
+    }
+}
+
+#[test]
+fn exported_cameras_are_imported_unchanged() {
+    let (settings, _) = import("", SERVER).expect("valid");
+    let mut document: DocumentMut = settings.parse().expect("TOML");
+    let [cameras, overrides] = ["camera", "recording.camera"]
+        .map(|key| tables(&mut document, key).expect("tables").clone());
+    let hidden = spreadsheet::write(&cameras, &overrides, false);
+    let complete = spreadsheet::write(&cameras, &overrides, true);
+    assert!(!hidden.contains("a@b"));
+    assert_eq!(
+        import(&settings, &hidden),
+        Ok((settings.clone(), Vec::new()))
+    );
+    assert!(
+        import("", &hidden)
+            .expect_err("the password is unknown")
+            .contains("has no password")
+    );
+
+    let copy = table(&import("", complete).expect("valid").0);
+    let original = table(&settings);
+    assert_eq!(
+        (&copy["camera"], &copy["recording"]["camera"]),
+        (&original["camera"], &original["recording"]["camera"])
+    );
+}
+
+#[test]
+fn columns_that_a_spreadsheet_lacks_keep_their_values() {
+    let (settings, _) = import("", SERVER).expect("valid");
+    let (_, changes) = import(
+        &settings,
+        "name,url,Retention (days)\ngate,rtsp://10.0.0.8/1,30\n",
+    )
+    .expect("valid");
+    assert_eq!(
+        changes,
+        [
+            "change camera gate: rtsp://10.0.0.8/1",
+            "add recording of gate: retention 30d"
+        ]
+    );
+}
+
+#[test]
+fn export_has_no_formula_and_no_secret_from_a_url_and_imports_unchanged() {
+    let file =
+        "name,url,user,password\n-gate,rtsp://10.0.0.9/live?password=s3cret&ch=1,=1+1,@s3cret\n";
+    let (settings, changes) = import("", file).expect("valid");
+    let mut document: DocumentMut = settings.parse().expect("TOML");
+    let cameras = tables(&mut document, "camera").expect("tables");
+    let export = |with_secrets| spreadsheet::write(cameras, &Default::default(), with_secrets);
+
+    let hidden = export(false);
+    assert!(
+        hidden.contains("\n'-gate,rtsp://10.0.0.9/live?password=(hidden)&ch=1,'=1+1,(hidden),"),
+        "{hidden}"
+    );
+    assert!(!changes.concat().contains("s3cret"), "{changes:?}");
+    assert_eq!(
+        import(&settings, &hidden),
+        Ok((settings.clone(), Vec::new()))
+    );
+    assert_eq!(
+        import(&settings, hidden.replace("ch=1", "ch=2"))
+            .expect("valid")
+            .0,
+        settings.replace("ch=1", "ch=2")
+    );
+    assert!(
+        import("", &hidden)
+            .expect_err("the secret is unknown")
+            .contains("does not know the secret")
+    );
+    assert_eq!(import("", export(true)).expect("valid").0, settings);
+}

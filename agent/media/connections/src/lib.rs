@@ -1,0 +1,87 @@
+//! The connection handling that the camera side and the viewer side of the balancer share.
+//!
+//! | Job | Modules |
+//! |---|---|
+//! | Reading a client's requests | `target`, `http_tunnel` |
+//! | Admission and authentication | `admission`, `auth_failures`, `guess_limit`, `tickets`, `sessions` |
+//! | Connections to nodes | `node`, `node_tls`, `agent_client`, `load`, `exchange`, `passthrough` |
+//! | Handing connections to a new process | `successor`, `transfer` |
+//! | Media threads | `threads` |
+
+mod admission;
+mod agent_client;
+mod auth_failures;
+mod exchange;
+#[doc(hidden)]
+pub mod fuzzing;
+mod guess_limit;
+pub mod http_tunnel;
+mod keyframe_clock;
+mod load;
+pub mod node;
+mod node_tls;
+mod passthrough;
+mod sessions;
+mod successor;
+pub mod target;
+pub mod threads;
+mod tickets;
+pub mod transfer;
+mod unprotected;
+
+use std::io;
+use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
+
+pub use admission::{Admission, ClientKind, HANDSHAKE_TIMEOUT, Slot};
+pub use agent_client::AgentClient;
+pub use auth_failures::{AuthFailures, parse_basic_auth, user_of};
+pub use exchange::{Answer, exchange, request_bytes};
+pub use keyframe_clock::KeyframeClock;
+pub use load::{ConnectionGuard, Load};
+use mtxfleet_rtsp::Socket;
+pub use node_tls::TlsSnapshot;
+pub use passthrough::Passthrough;
+pub use sessions::{Registration, SessionInfo, Sessions};
+pub use successor::{HandoverConnection, HandoverKind, Successor};
+pub use tickets::Tickets;
+use tokio::net::TcpStream;
+pub use unprotected::{Fallback, Unprotected};
+
+/// Returns the 503 response for a client that gets no node or no connection slot. `request` is what
+/// the client has sent.
+pub fn unavailable(request: &[u8]) -> Vec<u8> {
+    let sequence = header_value(request, "cseq").and_then(|value| value.parse::<u32>().ok());
+    let header = sequence
+        .map(|sequence| format!("CSeq: {sequence}\r\n"))
+        .unwrap_or_default();
+    format!("RTSP/1.0 503 Service Unavailable\r\n{header}\r\n").into_bytes()
+}
+
+/// Finds a header among the complete lines of an RTSP or HTTP request, which need not be complete
+/// or valid itself.
+fn header_value<'a>(request: &'a [u8], name: &str) -> Option<&'a str> {
+    let lines = request
+        .split_inclusive(|byte| *byte == b'\n')
+        .filter(|line| line.ends_with(b"\n"));
+    let mut headers = lines.filter_map(|line| std::str::from_utf8(line).ok()?.split_once(':'));
+    headers
+        .find(|(key, _)| key.eq_ignore_ascii_case(name))
+        .map(|(_, value)| value.trim())
+}
+
+/// Returns the file descriptor of a plain TCP connection, which can be passed to another process.
+/// Returns `None` for TLS connections, which need [`transfer`].
+pub fn plain_fd(socket: &Socket) -> Option<BorrowedFd<'_>> {
+    match socket {
+        Socket::Tcp(plain) => Some(plain.as_fd()),
+        Socket::Tls(_) | Socket::Layered { .. } => None,
+    }
+}
+
+/// Wraps the file descriptor of a TCP connection that another process has handed over.
+///
+/// # Errors
+/// Fails if the file descriptor is not a socket.
+pub fn adopt(file: OwnedFd) -> io::Result<TcpStream> {
+    TcpStream::from_std(file.into())
+}

@@ -1,0 +1,159 @@
+//! `mtxfleet require-auth` makes an open fleet require authentication. It first lists the clients
+//! that would be unable to reconnect.
+
+use std::io::IsTerminal as _;
+
+use mtxfleet_wire::{SettingsView, UnauthenticatedClientView};
+use reqwest::Method;
+use toml_edit::{DocumentMut, value};
+
+use super::api::{AgentAccess, Api};
+use super::exit::Exit;
+use super::input;
+use super::output::print_text;
+use super::settings_change::{change, document};
+use super::table::Table;
+use super::user::is_open;
+
+/// First lists the connected clients that have no valid credentials. They stay connected, but
+/// cannot reconnect.
+#[derive(Debug, clap::Args)]
+pub struct RequireAuth {
+    /// Do not ask for confirmation, even if unauthenticated clients are connected.
+    #[arg(long)]
+    yes: bool,
+    #[command(flatten)]
+    access: AgentAccess,
+}
+
+impl RequireAuth {
+    pub async fn run(self) -> anyhow::Result<()> {
+        let api = Api::new(&self.access)?;
+        let current = api.settings(None).await?;
+        let was_open = is_open(&current, &document(&current)?)?;
+        let report = unauthenticated_clients(&api).await?;
+        let shown = if report.is_empty() {
+            "All connected clients are authenticated.\n"
+        } else {
+            &report
+        };
+        if !was_open {
+            return print_text(format!(
+                "The fleet already requires authentication.\n{shown}"
+            ));
+        }
+
+        print_text(shown)?;
+        if !self.yes && !report.is_empty() && !confirmed()? {
+            return Err(Exit::Refused.with(
+                "nothing was changed; create credentials with `mtxfleet user add`, or pass \
+                 --yes to require authentication anyway",
+            ));
+        }
+
+        let close = |current: &SettingsView, document: &mut DocumentMut| {
+            is_open(current, document)?;
+            if !document.contains_key("access") {
+                document["access"] = toml_edit::table();
+            }
+            document["access"]["open"] = value(false);
+            Ok(())
+        };
+        let ((), rollout) = change(&api, "authentication required", close).await?;
+        let until = if report.is_empty() {
+            ""
+        } else {
+            " `mtxfleet status` lists the unauthenticated clients until they have all disconnected."
+        };
+
+        print_text(format!(
+            "New connections now require authentication. {rollout}{until}\n"
+        ))
+    }
+}
+
+/// Returns a table of the unauthenticated clients on all nodes, followed by the nodes that could
+/// not be queried. The text is empty if there are neither.
+async fn unauthenticated_clients(api: &Api) -> anyhow::Result<String> {
+    let mut table = Table::new(&["STREAM", "ACTION", "ADDRESS", "PROTOCOL", "NODE", "USER"]);
+    let mut heading = None;
+    let mut failures = String::new();
+
+    // Use the former name of the route, which agents of every release have.
+    let ask = async |agent: Api| {
+        agent
+            .with_token::<Vec<UnauthenticatedClientView>>(Method::GET, "/v1/strangers")
+            .await
+    };
+    for (node, answer) in api.call_all(ask).await? {
+        let clients = answer.inspect_err(|error| {
+            failures += &format!("cannot list the clients of {node}: {error:#}\n")
+        });
+        for UnauthenticatedClientView {
+            stream,
+            publishes,
+            address,
+            protocol,
+            user,
+        } in clients.unwrap_or_default()
+        {
+            let does = if publishes { "publishes" } else { "watches" };
+            let user_name = if user.is_empty() {
+                "none".to_owned()
+            } else {
+                user
+            };
+            table.row(vec![
+                stream,
+                does.to_owned(),
+                address,
+                protocol,
+                node.to_string(),
+                user_name,
+            ]);
+
+            heading = Some(
+                "These clients are connected now, but cannot reconnect once authentication is \
+                 required:",
+            );
+        }
+    }
+
+    Ok(heading
+        .map(|heading| format!("{heading}\n\n{table}\n"))
+        .unwrap_or_default()
+        + &failures)
+}
+
+fn confirmed() -> anyhow::Result<bool> {
+    let is_yes = |line: String| line.trim().eq_ignore_ascii_case("y");
+    Ok(std::io::stdin().is_terminal()
+        && input::answer("Require authentication? [y/N] ")?.is_some_and(is_yes))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::command::settings_change::tests::agent;
+
+    #[tokio::test]
+    async fn unresponsive_node_does_not_block_close() {
+        let (access, text) = agent("").await;
+        let output = unauthenticated_clients(&Api::new(&access).expect("made"))
+            .await
+            .expect("the fleet is listed");
+        assert!(
+            output.starts_with("cannot list the clients of d1: "),
+            "{output}"
+        );
+
+        RequireAuth { yes: true, access }
+            .run()
+            .await
+            .expect("closed");
+        assert_eq!(
+            *text.lock().expect("not poisoned"),
+            "[access]\nopen = false\n"
+        );
+    }
+}
