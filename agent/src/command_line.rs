@@ -76,7 +76,7 @@ pub(crate) enum Command {
     Unprotect(NodeArgs),
     /// Show the uptime of roles, nodes and streams over the last day, week and month.
     Availability(Listing),
-    /// Stop reporting a decommissioned camera or load balancer as missing.
+    /// Stop reporting a decommissioned camera, node or load balancer as missing.
     Forget(forget::Forget),
     /// Run a local RTSP server whose streams continue through drains, for clients such as ffmpeg or
     /// OpenCV.

@@ -4,9 +4,11 @@
 use crate::retention::overridden_stream;
 use crate::yaml::{self, Map, Yaml};
 
+mod expiry;
 mod needs;
 mod recording;
 
+pub use expiry::Expiry;
 pub use needs::Need;
 
 /// Settings that the fleet depends on, each with the reason why it cannot be overridden. A `*`
@@ -79,11 +81,19 @@ const RPI_CAMERA_CHANGED_IN_PLACE: [&str; 18] = [
 pub struct Document {
     heading: &'static str,
     settings: Map,
+    expiry: Option<Expiry>,
+    /// Whether paths that are added must not record.
+    is_paused: bool,
 }
 
 impl Document {
     pub(crate) const fn new(heading: &'static str, settings: Map) -> Self {
-        Self { heading, settings }
+        Self {
+            heading,
+            settings,
+            expiry: None,
+            is_paused: false,
+        }
     }
 
     /// Parses a `mediamtx.yml`.
@@ -91,7 +101,10 @@ impl Document {
     /// # Errors
     /// Returns the syntax error and its line number.
     pub fn parse(text: &str) -> Result<Self, String> {
-        Ok(Self::new("", yaml::parse(text)?))
+        Ok(Self {
+            expiry: Expiry::parse(text),
+            ..Self::new("", yaml::parse(text)?)
+        })
     }
 
     /// Returns the top-level mapping.
@@ -151,6 +164,9 @@ impl Document {
             if paths.get(&name).is_none() {
                 let mut path = yaml::parse(&settings)?;
                 recording::apply_override(self.settings.map("paths"), &name, &mut path);
+                if self.is_paused {
+                    path.set_or_remove("record", None);
+                }
                 paths.put(&name, Yaml::Map(path));
             }
         }
@@ -160,7 +176,7 @@ impl Document {
 
     /// Whether both documents have the same settings, ignoring comments.
     pub fn has_settings_of(&self, other: &Self) -> bool {
-        self.settings == other.settings
+        self.settings == other.settings && self.expiry == other.expiry
     }
 
     /// Returns the paths whose setting `key` starts with `mark`, in the form that
@@ -204,6 +220,8 @@ impl Document {
         Some(Self {
             heading: new.heading,
             settings,
+            expiry: self.expiry.clone(),
+            is_paused: self.is_paused,
         })
     }
 
@@ -276,7 +294,10 @@ impl Document {
 
 impl std::fmt::Display for Document {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}{}", self.heading, self.settings.document())
+        write!(f, "{}{}", self.heading, self.settings.document())?;
+        self.expiry
+            .as_ref()
+            .map_or(Ok(()), |expiry| write!(f, "{expiry}"))
     }
 }
 

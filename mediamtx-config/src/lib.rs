@@ -34,13 +34,14 @@ mod yaml;
 pub use auth::{Action, Auth, Permission, User};
 pub use common::{Common, Credential, FleetWide, RtspEncryption};
 pub use distribution::{DistributionServer, Hls, WebRtc};
-pub use document::{Document, Need};
+pub use document::{Document, Expiry, Need};
 pub use haproxy::{DistributionFrontends, Frontend, Haproxy, RtmpFrontends, Server, Tls};
 pub use ingestion::{IngestionServer, Recording};
 pub use network::Network;
 pub use protocols::Protocols;
 pub use retention::{
-    ARCHIVE_BUFFER, RecordingPolicy, RecordingRule, Retention, overridden_stream, override_path,
+    ARCHIVE_BUFFER, DEFAULT_RETENTION, RecordingPolicy, RecordingRule, Retention,
+    overridden_stream, override_path,
 };
 pub use setting::InvalidSetting;
 pub use yaml::{Map, Yaml};

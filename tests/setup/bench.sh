@@ -9,6 +9,7 @@ shift
 names=("$@")
 if [ ${#names[@]} -eq 0 ]; then
     mapfile -t names < <(sed -n 's/^        "\(.*\)" => .*/\1/p' benches/src/main.rs)
+    names+=(recordings)
 fi
 
 # The benchmarks in `waiting` count frames or wait for timers and use about half of two cores, so the rows of that array
@@ -22,11 +23,15 @@ trap 'rm -r "$results"' EXIT
 
 # run NICENESS NAMES: runs the requested benchmarks among NAMES, one after another.
 run() {
-    local name began
+    local name began command
     for name in $2; do
         [[ " ${names[*]} " == *" $name "* ]] || continue
         began=$SECONDS
-        nice -n "$1" "$target/release/mtxfleet-bench" "$name" 2>&1 >"$results/$name.json" | sed -u "s/^/$name: /" >&2 ||
+        command=("$target/release/mtxfleet-bench" "$name")
+        if [ "$name" = recordings ]; then
+            command=(env MEDIAMTX_BIN="$("$target/release/mtxfleet-find-server")" python3 -B tests/differential/recordings_bench.py "$target/release")
+        fi
+        nice -n "$1" "${command[@]}" 2>&1 >"$results/$name.json" | sed -u "s/^/$name: /" >&2 ||
             echo "$name" >>"$results/failed"
         echo "== $name took $((SECONDS - began)) s" >&2
     done

@@ -37,6 +37,14 @@ async fn fleet_refuses_what_mediamtx_refuses_for_a_fixed_seed() {
         .expect("no case differs");
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn recordings_expire_and_are_exported_or_their_node_is_named() {
+    let _turn = cluster::turn().await;
+    run("recordings.py", &[], Duration::from_secs(300))
+        .await
+        .expect("the scenario passes");
+}
+
 pub async fn run(script: &str, arguments: &[&str], timeout: Duration) -> Result<()> {
     let server = match tokio::task::spawn_blocking(server_binary::find_real).await?? {
         Ok(server) => server,

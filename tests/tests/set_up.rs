@@ -274,7 +274,7 @@ async fn extend_retention(node: &Path) -> Result<()> {
         TIMEOUT,
         async || -> Result<()> {
             let file = std::fs::read_to_string(node.join("mediamtx.yml"))?;
-            ensure!(file.contains("recordDeleteAfter: \"30d\""), "{file}");
+            ensure!(file.contains("# retention 30d\n"), "{file}");
             Ok(())
         },
     )

@@ -1,4 +1,5 @@
-//! Finds and compares items in the TOML of the fleet settings, for edits that keep the operator's comments.
+//! Finds and compares items in the TOML of the fleet settings, for edits that keep the operator's
+//! comments.
 
 use anyhow::Context as _;
 use toml_edit::{ArrayOfTables, DocumentMut, Item, Table};

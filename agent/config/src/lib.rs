@@ -86,6 +86,7 @@ pub struct Config {
     /// deletes them.
     pub archive: Option<Archive>,
     pub recording: RecordingPolicy,
+    pub storage: mediamtx::recording::Storage,
     pub orchestrator: OrchestratorSection,
     /// The scaling policies from `[ingestion]` and `[distribution]`, with `orchestrator.dry_run`
     /// applied.
@@ -454,6 +455,7 @@ fn sections(
         has_recordings,
     );
     let recording = mediamtx::recording::recording(&root.table("recording"));
+    let storage = mediamtx::recording::storage(&root.table("storage"));
 
     if cloud.is_some() {
         registry::lease_outlasts_calls(&registry_table, &registry);
@@ -540,6 +542,7 @@ fn sections(
         cloud,
         archive,
         recording,
+        storage,
         orchestrator,
         policies,
         cameras,

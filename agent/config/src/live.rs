@@ -129,7 +129,8 @@ const LIVE_KEYS: [(&[&str], ApplyFn); 11] = [
             live.mediamtx.rtsp_readers = new.mediamtx.rtsp_readers;
         },
     ),
-    (&["recording"], |live, new| {
+    (&["recording", "storage"], |live, new| {
+        live.storage = new.storage;
         live.recording.clone_from(&new.recording)
     }),
     (&["webhook"], |live, new| {

@@ -13,7 +13,7 @@ use super::section::{Reader, plain};
 /// Architecture invariant: none of these keys names a program or a file. Otherwise anyone who can
 /// change the settings could run commands on every machine, or exfiltrate any file that the agent
 /// can read.
-pub const FLEET_KEYS: [&str; 31] = [
+pub const FLEET_KEYS: [&str; 32] = [
     "access.balancers",
     "access.http",
     "access.jwks",
@@ -44,6 +44,7 @@ pub const FLEET_KEYS: [&str; 31] = [
     "mediamtx.rtsp_readers",
     "orchestrator",
     "recording",
+    "storage",
     "webhook",
 ];
 

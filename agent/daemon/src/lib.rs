@@ -1,5 +1,6 @@
-//! The running agent. `mtxfleet-node` makes every decision and performs no I/O. [`adapter`] contains
-//! the I/O code, `event_loop` passes events and effects between the two, and `start` creates them.
+//! The running agent. `mtxfleet-node` makes every decision and performs no I/O. [`adapter`]
+//! contains the I/O code, `event_loop` passes events and effects between the two, and `start`
+//! creates them.
 
 #![expect(
     missing_debug_implementations,

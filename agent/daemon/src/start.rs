@@ -4,6 +4,7 @@
 mod api;
 mod configuration;
 mod fleet;
+mod recordings;
 mod server;
 mod settings;
 mod shutdown;

@@ -360,6 +360,23 @@ impl Api {
         successful(self.authorised(request).await?).await
     }
 
+    /// Like [`Self::download`], but returns `None` for status 404.
+    pub async fn download_if_found(
+        &self,
+        path: &str,
+        query: &impl Serialize,
+    ) -> anyhow::Result<Option<Response>> {
+        let request = self
+            .client
+            .get(self.url(path))
+            .query(query)
+            .timeout(DOWNLOAD_TIMEOUT);
+        match self.authorised(request).await? {
+            response if response.status() == reqwest::StatusCode::NOT_FOUND => Ok(None),
+            response => successful(response).await.map(Some),
+        }
+    }
+
     /// Sends an authenticated POST request with a JSON body and parses the response.
     pub async fn post<T: DeserializeOwned>(
         &self,

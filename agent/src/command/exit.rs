@@ -11,6 +11,8 @@ pub enum Exit {
     Warning = 4,
     /// `status --check` found that frames are being lost or that streams are unavailable.
     Critical = 5,
+    /// Recordings may be missing from the result, because a node or the archive could not be asked.
+    Incomplete = 6,
     /// The agent is temporarily unable to respond. This is `EX_TEMPFAIL` from `sysexits.h`, as used
     /// in `docs/ref/cloud.md`.
     Busy = 75,

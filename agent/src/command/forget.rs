@@ -1,5 +1,5 @@
-//! `mtxfleet forget` tells all agents to stop reporting a decommissioned camera or load balancer as
-//! missing.
+//! `mtxfleet forget` tells all agents to stop reporting a decommissioned camera, node or load
+//! balancer as missing.
 
 use anyhow::ensure;
 use mtxfleet_wire::{ForgetCommand, Forgotten, StreamName};
@@ -12,7 +12,7 @@ use super::output::print_result;
 /// that is down learns of the change from its peers when it starts.
 #[derive(Debug, clap::Args)]
 pub struct Forget {
-    /// The camera or load balancer, as named by `mtxfleet status`.
+    /// The camera, node or load balancer, as named by `mtxfleet status`.
     // Stream names cannot contain colons, so a balancer that is identified by an IPv6 address uses
     // `~` in their place.
     #[arg(value_parser = |name: &str| name.replace(':', "~").parse::<StreamName>())]
@@ -58,7 +58,7 @@ impl Forget {
         );
         ensure!(
             knew > 0,
-            "no agent knows a camera or load balancer named {name}; run `mtxfleet status` to \
+            "no agent knows a camera, node or load balancer named {name}; run `mtxfleet status` to \
              see the names that are reported as missing"
         );
 

@@ -4,11 +4,12 @@
 use std::ops::Range;
 
 use anyhow::ensure;
-use mtxfleet_api::timeline::Timeline;
+use mtxfleet_recordings::timeline::Timeline;
 use mtxfleet_sys::clock::Clock;
 use mtxfleet_wire::{RecordingsView, StreamName, UnixMillis};
 
 use super::api::{Api, Listing};
+use super::exit::Exit;
 use super::local_time::{LocalTime, length};
 use super::output::{print_json, print_text};
 use super::table::Table;
@@ -43,7 +44,12 @@ impl Recordings {
         if self.listing.json {
             return print_json(&view);
         }
-        print_text(describe(&view, start, end, &local))
+        print_text(describe(&view, start, end, &local))?;
+
+        let period = start.unwrap_or_default()..end.unwrap_or(local.now).min(local.now);
+        let mut timeline = Timeline::of(&view.spans, period);
+        timeline.ignore_unwritten(local.now);
+        check_complete(&view, &timeline)
     }
 }
 
@@ -57,24 +63,45 @@ pub(super) async fn list(
     let query =
         [("start", start), ("end", end)].map(|(key, time)| (key, time.map(UnixMillis::to_rfc3339)));
     Ok(api
-        .download(&format!("/v1/recordings/{stream}"), &query)
+        .download(&format!("/v1/recordings/{stream}?segments=false"), &query)
         .await?
         .json()
         .await?)
 }
 
-/// Returns one line for each node that did not list its recordings.
-pub(super) fn unanswered(view: &RecordingsView) -> String {
-    view.unanswered
-        .iter()
-        .map(|node| {
-            format!(
-                "Recordings on {node} may be missing: {reason}.\n",
-                node = node.node,
-                reason = node.why
-            )
-        })
-        .collect()
+/// Returns one line for each source that did not list its recordings, and for the first damaged
+/// files.
+pub(super) fn warnings(view: &RecordingsView) -> String {
+    const MAX_LISTED: usize = 5;
+    let mut lines = String::new();
+    for source in &view.unanswered {
+        lines += &format!(
+            "Recordings on {} may be missing: {}.\n",
+            source.node, source.why
+        );
+    }
+    for file in view.damaged.iter().take(MAX_LISTED) {
+        lines += &format!(
+            "The file {} on {} is damaged: {}.\n",
+            file.file, file.node, file.why
+        );
+    }
+    if view.damaged.len() > MAX_LISTED {
+        lines += &format!(
+            "More files are damaged; `mtxfleet recordings {} --json` lists them.\n",
+            view.stream
+        );
+    }
+    lines
+}
+
+/// Fails with [`Exit::Incomplete`] if a source that was not asked could fill a gap.
+pub(super) fn check_complete(view: &RecordingsView, timeline: &Timeline) -> anyhow::Result<()> {
+    if view.unanswered.is_empty() || timeline.gaps.is_empty() {
+        Ok(())
+    } else {
+        Err(Exit::Incomplete.with(""))
+    }
 }
 
 pub(super) fn file_size(bytes: u64) -> String {
@@ -112,18 +139,25 @@ fn describe(
         } else {
             ""
         };
-        return format!(
-            "{} has no recordings{when}.\n{}",
-            view.stream,
-            unanswered(view)
-        );
+        let stream = &view.stream;
+        let verdict = if view.unanswered.is_empty() {
+            format!("{stream} has no recordings{when}.\n")
+        } else {
+            format!("It is unknown whether {stream} was recorded{when}.\n")
+        };
+        return verdict + &warnings(view);
     }
 
     let mut rows: Vec<(&Range<UnixMillis>, &str)> = pieces
         .iter()
         .map(|piece| (&piece.time, piece.source.as_str()))
         .collect();
-    rows.extend(gaps.iter().map(|gap| (gap, "(gap)")));
+    let missing = if view.unanswered.is_empty() {
+        "(gap)"
+    } else {
+        "(unknown)"
+    };
+    rows.extend(gaps.iter().map(|gap| (gap, missing)));
     rows.sort_by_key(|(time, _)| time.start);
 
     let table = Table::of(&rows)
@@ -152,6 +186,6 @@ fn describe(
     format!(
         "{table}\n{recorded} recorded, {missing}. Times are local ({zone}).\n{warnings}",
         table = table.table,
-        warnings = unanswered(view)
+        warnings = warnings(view)
     )
 }

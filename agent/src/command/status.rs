@@ -138,6 +138,16 @@ fn render(fleet: &FleetView) -> String {
         })
         .column("DRAIN", |member| or_dash(drain(member)));
 
+    let shown = if fleet
+        .members
+        .iter()
+        .any(|member| member.load.as_ref().and_then(recorded).is_some())
+    {
+        shown.column("RECORDED", |member| metric(member, recorded))
+    } else {
+        shown
+    };
+
     let nodes = mtxfleet_wire::counted(fleet.members.len(), "node");
     format!(
         "The fleet \"{fleet}\" has {nodes}, as seen by {node}.\n\n{table}",
@@ -145,6 +155,16 @@ fn render(fleet: &FleetView) -> String {
         node = fleet.seen_by,
         table = shown.table
     )
+}
+
+/// Returns how far back a node's recordings go, unless they are only a short buffer.
+fn recorded(load: &LoadReport) -> Option<String> {
+    let report = load.recording.as_ref()?;
+    let retention = mediamtx_config::Retention::of_delete_after(Duration::from_secs(
+        report.longest_retention_seconds?,
+    ));
+    let days = load.sampled.since(report.oldest?).as_secs_f64() / 86_400.0;
+    retention.is_long_term().then(|| format!("{days:.1} days"))
 }
 
 /// Formats one metric of a node. A dead node's last report is stale, so its metrics are shown as

@@ -63,12 +63,12 @@ const LIMITS: [(&str, &str, &[&str]); 27] = [
     ),
     (
         "Concurrent downloads of recordings | 128 |",
-        include_str!("../../server/api/src/recordings.rs"),
+        include_str!("../../server/recordings/src/lib.rs"),
         &["const MAX_CONCURRENT_PLAYBACKS: usize = 128;"],
     ),
     (
         "Length of one playback request | 3,600 s |",
-        include_str!("../../server/api/src/recordings/query.rs"),
+        include_str!("../../server/recordings/src/query.rs"),
         &["const MAX_DURATION_SECONDS: f64 = 3600.0;"],
     ),
     (
@@ -189,7 +189,7 @@ const LIMITS: [(&str, &str, &[&str]); 27] = [
     ),
     (
         "Recording segments listed for a request without a time range | 2,880 |",
-        include_str!("../../server/api/src/recordings/directories.rs"),
+        include_str!("../../server/recordings/src/disk/directory.rs"),
         &["const MAX_NEWEST_SEGMENTS: usize = 2_880;"],
     ),
 ];

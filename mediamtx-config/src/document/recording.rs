@@ -7,7 +7,7 @@ use crate::retention::{
 };
 use crate::yaml::{Map, Yaml};
 
-const DELETE_AFTER: &str = "recordDeleteAfter";
+pub(super) const DELETE_AFTER: &str = "recordDeleteAfter";
 const SEGMENT_DURATION: &str = "recordSegmentDuration";
 
 /// The path that streams use unless a more specific one matches.
@@ -116,7 +116,7 @@ pub(super) fn apply_override(paths: &Map, stream: &str, path: &mut Map) {
     }
 }
 
-fn duration_in(settings: &Map, key: &str) -> Option<Retention> {
+pub(super) fn duration_in(settings: &Map, key: &str) -> Option<Retention> {
     match settings.get(key)? {
         Yaml::Text(text) | Yaml::Number(text) => Retention::of_mediamtx(text),
         _ => None,

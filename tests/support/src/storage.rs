@@ -111,6 +111,11 @@ async fn answer(
                 .insert(key.trim_start_matches('/').to_owned(), body);
             (StatusCode::OK, Bytes::new())
         }
+        // S3 may return an empty page before the last one, so this store always does.
+        (Method::GET, Some("")) if !query.contains_key("continuation-token") => {
+            let text = "<ListBucketResult><IsTruncated>true</IsTruncated><NextContinuationToken>a/b=</NextContinuationToken></ListBucketResult>";
+            (StatusCode::OK, text.into())
+        }
         (Method::GET, Some("")) => {
             let prefix = &query["prefix"];
             let after = &query["start-after"];

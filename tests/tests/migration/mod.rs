@@ -63,7 +63,7 @@ fn write_old_server(dir: &Path, machine: &Machine, cameras: &CameraBox) -> Resul
 async fn wait_for_week_of_retention(machine: &Machine) -> Result<()> {
     wait_for("a week of retention", TIMEOUT, async || -> Result<()> {
         let file = std::fs::read_to_string(machine.file("mediamtx.yml"))?;
-        ensure!(file.contains("recordDeleteAfter: \"604800s\""), "{file}");
+        ensure!(file.contains("# retention 7d\n"), "{file}");
         Ok(())
     })
     .await

@@ -20,8 +20,8 @@ use crate::runtime::runtime;
 
 type Wait = Pin<Box<dyn Future<Output = Result<(), Error>> + Send>>;
 
-/// Signals asyncio when a Rust future may be ready. A `Notifier` tracks one future at a time and can be
-/// reused. Dropping it cancels that future.
+/// Signals asyncio when a Rust future may be ready. A `Notifier` tracks one future at a time and
+/// can be reused. Dropping it cancels that future.
 #[pyclass(frozen, module = "mtxfleet")]
 pub(crate) struct Notifier {
     read_end: UnixStream,

@@ -113,8 +113,8 @@ impl Source {
         self.wait(python, None, Wait::Open)
     }
 
-    /// Starts opening the stream for asyncio. Returns true if it is already open. Otherwise `notifier`
-    /// signals the outcome.
+    /// Starts opening the stream for asyncio. Returns true if it is already open. Otherwise
+    /// `notifier` signals the outcome.
     fn open_async(&self, notifier: &Notifier) -> PyResult<bool> {
         let state = Arc::clone(&self.0);
         notifier.after(async move { state.reach(Wait::Open).await })

@@ -240,6 +240,17 @@ impl Storage {
         after: &str,
     ) -> Result<Vec<Object>, StorageError> {
         const LIST: &str = "s3:ListBucket";
+        const MAX_EMPTY_PAGES: usize = 1_000;
+        let invalid = |what: &str| {
+            StorageError::Refused(
+                LIST,
+                ErrorResponse {
+                    status: StatusCode::OK,
+                    code: what.to_owned(),
+                },
+            )
+        };
+
         let mut url: Url = location
             .bucket
             .parse()
@@ -254,27 +265,41 @@ impl Storage {
         ];
 
         url.query_pairs_mut().extend_pairs(parameters);
-        let answer = self
-            .call(LIST, Method::GET, url.as_str(), |request| {
-                request.timeout(STALL)
-            })
-            .await?;
-        let status = answer.status();
-        let text = answer
-            .text()
-            .await
-            .map_err(|error| unreachable_error(LIST, error))?;
-        let none = || {
-            StorageError::Refused(
-                LIST,
-                ErrorResponse {
-                    status,
-                    code: "without a bucket listing".to_owned(),
-                },
-            )
-        };
 
-        objects(&text, &location.prefix).ok_or_else(none)
+        // A page may be empty although more follow, for example after many objects have expired.
+        let mut page_url = url.clone();
+        for _ in 0..MAX_EMPTY_PAGES {
+            let answer = self
+                .call(LIST, Method::GET, page_url.as_str(), |request| {
+                    request.timeout(STALL)
+                })
+                .await?;
+            let text = answer
+                .text()
+                .await
+                .map_err(|error| unreachable_error(LIST, error))?;
+            let page =
+                page(&text, &location.prefix).ok_or_else(|| invalid("without a bucket listing"))?;
+            if page
+                .objects
+                .last()
+                .is_some_and(|last| format!("{}{}", location.prefix, last.key) <= after)
+            {
+                return Err(invalid("with a listing that ignores start-after"));
+            }
+            if !page.objects.is_empty() || !page.is_truncated {
+                return Ok(page.objects);
+            }
+
+            let token = page
+                .continuation
+                .ok_or_else(|| invalid("with a truncated listing and no continuation token"))?;
+            page_url.clone_from(&url);
+            page_url
+                .query_pairs_mut()
+                .append_pair("continuation-token", &token);
+        }
+        Err(invalid("with too many empty pages"))
     }
 
     /// Returns an object's URL. Stream and recording names contain no characters that need
@@ -348,17 +373,35 @@ impl Storage {
     }
 }
 
+#[derive(Default)]
+struct Page {
+    objects: Vec<Object>,
+    is_truncated: bool,
+    continuation: Option<String>,
+}
+
 /// Parses a `ListBucketResult`. Returns `None` for any other document, such as the list of all
 /// buckets.
-fn objects(text: &str, prefix: &str) -> Option<Vec<Object>> {
+fn page(text: &str, prefix: &str) -> Option<Page> {
     let mut document = Document::new(text);
     let mut root = document
         .root_element()
         .ok()
         .filter(|root| root.start_el().local() == "ListBucketResult")?;
-    let mut objects = Vec::new();
+    let mut page = Page::default();
     while let Some(mut listed) = root.next_tag() {
-        if listed.start_el().local() != "Contents" {
+        let name = listed.start_el().local().to_owned();
+        if name != "Contents" {
+            let mut value = || {
+                aws_smithy_xml::decode::try_data(&mut listed)
+                    .ok()
+                    .map(String::from)
+            };
+            match name.as_str() {
+                "IsTruncated" => page.is_truncated = value()? == "true",
+                "NextContinuationToken" => page.continuation = value(),
+                _ => {}
+            }
             continue;
         }
         let mut key = None;
@@ -373,13 +416,13 @@ fn objects(text: &str, prefix: &str) -> Option<Vec<Object>> {
             }
         }
 
-        objects.push(Object {
+        page.objects.push(Object {
             key: key?,
             size: size?,
         });
     }
 
-    Some(objects)
+    Some(page)
 }
 
 fn unreachable_error(action: &'static str, error: reqwest::Error) -> StorageError {

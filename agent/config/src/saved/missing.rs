@@ -1,4 +1,5 @@
-//! Keeps the operator's token valid in a fleet that has lost its settings, so that a backup can be restored.
+//! Keeps the operator's token valid in a fleet that has lost its settings, so that a backup can be
+//! restored.
 
 use std::path::Path;
 

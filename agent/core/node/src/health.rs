@@ -134,7 +134,7 @@ impl Health {
             .server
             .machine
             .disk_free
-            .map(|free| free >= view.settings.min_disk_free);
+            .map(|_| !view.others_record_better());
         HealthSignals {
             server,
             unexpected_response: odd,

@@ -491,16 +491,24 @@ fn a_path_that_is_only_listed_is_not_carried() {
 }
 
 #[test]
-fn a_node_with_a_full_disk_is_not_ready_and_load_balancers_send_nothing_new() {
-    let mut world = World::serving(Role::Ingestion);
-    assert_eq!(world.node.readiness(world.now), Ok(()));
-    let effects = world.apply(Event::Machine(MachineSample {
-        disk_free: Some(0),
-        ..MachineSample::default()
-    }));
-    assert_eq!(backend_state(&effects), Some(BackendState::Down));
-    let reasons = world.node.readiness(world.now).expect_err("no room");
-    assert_eq!(reasons, ["0.0 GiB free at /recordings, 0.0 GiB required"]);
+fn full_disk_turns_cameras_away_only_while_another_node_has_space() {
+    for (free_elsewhere, is_open) in [(1 << 30, false), (0, true)] {
+        let mut world = World::serving(Role::Ingestion);
+        let mut other = peer("b", Role::Ingestion);
+        other.load.as_mut().expect("set").disk_free = Some(free_elsewhere);
+        world.apply(Event::Peers(vec![other]));
+        let effects = world.apply(Event::Machine(MachineSample {
+            disk_free: Some(0),
+            ..MachineSample::default()
+        }));
+
+        assert_eq!(backend_state(&effects) != Some(BackendState::Down), is_open);
+        let reasons = vec!["0.0 GiB free at /recordings, 0.0 GiB required".to_owned()];
+        assert_eq!(
+            world.node.readiness(world.now).err(),
+            (!is_open).then_some(reasons)
+        );
+    }
 }
 
 fn drain_report(streams: &[(&str, &[u8])], moving: &[&str]) -> DrainReport {

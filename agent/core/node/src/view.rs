@@ -53,6 +53,16 @@ impl View<'_> {
             .filter(|free| *free < self.settings.min_disk_free)
     }
 
+    /// Whether new cameras should go elsewhere because of the disk. If no other node has space
+    /// either, live video matters more than recording.
+    pub fn others_record_better(&self) -> bool {
+        let has_space = |member: &Member| {
+            let free = member.peer.load.as_ref().and_then(|load| load.disk_free);
+            free.is_none_or(|free| free >= self.settings.min_disk_free)
+        };
+        self.too_little_disk().is_some() && self.fleet.others_serving(self.role()).any(has_space)
+    }
+
     /// Describes the shortage on the recording disk, if there is one.
     pub fn full_disk(&self) -> Option<String> {
         let gib = |bytes: u64| format!("{:.1} GiB", bytes as f64 / f64::from(1 << 30));

@@ -33,6 +33,22 @@ pub struct RecordingsView {
     /// Ingestion nodes that could not be queried. Their recordings are missing from this response.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unanswered: Vec<UnansweredNode>,
+    /// Files that cannot be read completely, up to 100 per node. A list of more than 256 files
+    /// checks only the last files of each recording, and those in which playback has found damage.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub damaged: Vec<DamagedFile>,
+}
+
+/// A recording file that cannot be read completely. Its readable parts are still served.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct DamagedFile {
+    /// The node that has the file.
+    pub node: NodeId,
+    /// The file's name in the stream's directory.
+    pub file: String,
+    /// What is wrong with the file.
+    pub why: String,
 }
 
 /// One recording file. Frames are contiguous within a file, and across consecutive files that have
@@ -71,7 +87,7 @@ impl RecordedSpan {
         UnixMillis(
             self.start
                 .0
-                .saturating_add((self.seconds.max(0.0) * 1000.0) as u64),
+                .saturating_add((self.seconds.max(0.0) * 1000.0).round() as u64),
         )
     }
 }
@@ -111,6 +127,13 @@ pub struct RecordingReport {
     /// The recordings that an operator asked to keep and that exist only on this node.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub kept: Option<KeptRecordings>,
+    /// The longest retention of any camera. 0 means forever. Absent if unknown.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub longest_retention_seconds: Option<u64>,
+    /// The start of the oldest recording on the disk. Absent if there is none, or if the agent
+    /// cannot read the files.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub oldest: Option<UnixMillis>,
 }
 
 /// A summary of the recordings that would be lost with a node.

@@ -1,19 +1,15 @@
-//! Starts the components that serve operators and client programs: authentication, the archive, the
+//! Starts the components that serve operators and client programs: authentication,  the
 //! HTTP API, webhooks and systemd notifications.
 
-use std::convert::identity;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU32;
 
 use anyhow::Context as _;
-use mtxfleet_api::{EventFeed, HttpServer, HttpSettings, PlaybackSettings, backfill};
-use mtxfleet_archive::Archive;
+use mtxfleet_api::{EventFeed, HttpServer, HttpSettings, backfill};
 use mtxfleet_auth::revocation::Revocations;
 use mtxfleet_node::event::Event;
 use mtxfleet_registry::RegistryHandle;
 use mtxfleet_state_dir::availability_file::AvailabilityFile;
 use mtxfleet_tls::Identity;
-use mtxfleet_wire::Role;
 use tokio::sync::mpsc;
 
 use super::configuration::Configuration;
@@ -74,45 +70,17 @@ impl Api {
         };
         tokio::spawn(revoker.run());
 
-        let records = node.role == Role::Ingestion;
-        let dir = config.mediamtx.recording_dir.clone().filter(|_| records);
-        let signer = || {
-            mtxfleet_cloud::role_of_machine(
-                config.cloud.as_ref().map(|cloud| &cloud.driver),
-                &cluster.name,
-                node.role,
-            )
-        };
-        let archive = config
-            .archive
-            .as_ref()
-            .map(|archive| Archive::new(archive, signer()?))
-            .transpose()?;
+        let playback = super::recordings::start(wiring, mediamtx)?;
+        let archive = playback.archive.clone();
+        let agent_login = playback.agent_login.clone();
+        let recordings_fetched = Arc::clone(&playback.fetched);
 
-        if let Some((archive, dir)) = archive.as_ref().zip(dir.clone()) {
-            let free = config.mediamtx.min_disk_free;
-            let pace = wiring.pace.subscribe();
-            wiring.add_event_source(
-                archive.follow(dir, Arc::clone(mediamtx), free, wiring.clock, pace),
-                identity,
-            );
-        }
-
-        let agent_login = auth::agent_credentials(&config);
-        let recordings_fetched = Arc::<AtomicU32>::default();
         let settings = HttpSettings {
             listen: config.http.listen,
             identity: Identity::of(&cluster.key.agent_seed()),
             tls: config.http.tls.clone(),
             keys: auth::keys(&config, Some(Arc::clone(authenticator))),
-            playback: PlaybackSettings {
-                server: records.then(|| config.mediamtx.playback.clone()),
-                directory: dir,
-                archive: archive.clone(),
-                credentials: cluster.key.fleet_credentials(),
-                agent_login: agent_login.clone(),
-                fetched: Arc::clone(&recordings_fetched),
-            },
+            playback,
             workers: fleet.registry.as_ref().map(RegistryHandle::worker_records),
             record: availability.path.clone(),
             reloads: configuration.reload.clone(),

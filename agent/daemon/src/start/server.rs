@@ -75,10 +75,11 @@ impl Server {
             wiring.apply(move |_| _ = unwritten.send_replace(true));
             let configs = wiring.watch(|config| Arc::new(config.clone()));
             let orders = pulls.as_ref().map(Pulls::subscribe);
-            tokio::spawn(
-                ServerFileWriter::new(file, configs, Arc::clone(&mediamtx), orders, wiring.clock)
-                    .run(wiring.unwritten.clone()),
-            );
+            let mut writer =
+                ServerFileWriter::new(file, configs, Arc::clone(&mediamtx), orders, wiring.clock);
+            writer.disk = (pulls_here && config.mediamtx.recording_dir.is_some())
+                .then(|| wiring.disk_state.subscribe());
+            tokio::spawn(writer.run(wiring.unwritten.clone()));
         }
 
         wiring.add_problem_source(certificates::watch(
@@ -99,13 +100,6 @@ impl Server {
             pace,
             samples,
         ));
-
-        if let Some(directory) = config.mediamtx.recording_dir.clone().filter(|_| pulls_here) {
-            tokio::spawn(mtxfleet_mediamtx::stored::watch(
-                directory,
-                wiring.event_sender(1, Event::Stored),
-            ));
-        }
 
         wiring.add_problem_source(server_version::watch(
             rendered.program.clone(),

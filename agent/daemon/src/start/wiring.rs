@@ -36,6 +36,7 @@ pub(super) struct Wiring {
     /// True while the agent has yet to write the configured users to the MediaMTX configuration
     /// file that it manages.
     pub unwritten: watch::Sender<bool>,
+    pub disk_state: watch::Sender<mtxfleet_recordings::DiskState>,
     pub events: Events,
     /// Sources of the problems that appear in the health summary.
     pub finders: Vec<Finder>,
@@ -63,6 +64,7 @@ impl Wiring {
             pace: watch::Sender::new(Pace::Normal),
             fleet_settings: watch::Sender::new(None),
             unwritten: watch::Sender::new(false),
+            disk_state: watch::Sender::default(),
             events: Events::new(),
             finders: Vec::new(),
             reload_hooks: Vec::new(),

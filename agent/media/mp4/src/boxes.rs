@@ -9,7 +9,7 @@ use crate::fmp4::Fmp4Error;
 
 /// The maximum box size in bytes. MediaMTX writes one fragment per second, so real boxes are much
 /// smaller.
-const MAX_BOX_BYTES: usize = 64 << 20;
+pub(crate) const MAX_BOX_BYTES: usize = 64 << 20;
 
 pub(crate) const MDAT: FourCC = FourCC::new(b"mdat");
 

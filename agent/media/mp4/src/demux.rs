@@ -7,6 +7,7 @@ use std::mem::Discriminant;
 use bytes::{Bytes, BytesMut};
 use mp4_atom::{Atom as _, Codec as SampleEntry, FourCC, Moof, Moov, Trak};
 
+use crate::boxes::boxes;
 use crate::boxes::{MDAT, next_box, track_samples, without_user_data, write_box};
 use crate::fmp4::{Fmp4Error, Segment, VideoTrack, nal_units, video_track};
 use crate::segment::frame_hash;
@@ -39,22 +40,20 @@ pub(crate) struct Track {
     codec: Option<Discriminant<SampleEntry>>,
     /// How to split the track's samples into NAL units. `None` unless the codec is H.264 or H.265.
     nal_format: Option<VideoTrack>,
+    /// The decoder configuration of a track other than video. Its samples do not repeat it.
+    configuration: Option<SampleEntry>,
 }
 
 impl Track {
     fn of(trak: &Trak) -> Self {
+        let is_video = trak.mdia.hdlr.handler == FourCC::new(b"vide");
+        let entry = trak.mdia.minf.stbl.stsd.codecs.first();
         Self {
             id: trak.tkhd.track_id,
             timescale: trak.mdia.mdhd.timescale.max(1),
-            is_video: trak.mdia.hdlr.handler == FourCC::new(b"vide"),
-            codec: trak
-                .mdia
-                .minf
-                .stbl
-                .stsd
-                .codecs
-                .first()
-                .map(std::mem::discriminant),
+            is_video,
+            codec: entry.map(std::mem::discriminant),
+            configuration: entry.filter(|_| !is_video).cloned(),
             nal_format: video_track(trak),
         }
     }
@@ -64,6 +63,16 @@ impl Track {
     pub(crate) fn is_compatible(&self, other: &Self) -> bool {
         (self.is_video, self.codec, self.timescale)
             == (other.is_video, other.codec, other.timescale)
+            && self.configuration == other.configuration
+    }
+
+    /// Whether the sample has the structure of this codec. Zeroed or foreign data does not.
+    pub(crate) fn is_plausible(&self, sample: &MediaSample) -> bool {
+        self.nal_format.is_none_or(|video| {
+            sample.data.is_empty()
+                || nal_units(sample.data.clone(), video.length_size)
+                    .is_ok_and(|units| !units.is_empty())
+        })
     }
 
     /// Returns a hash that is the same for the same frame on every node.
@@ -110,6 +119,40 @@ pub struct Init {
     /// The time at which the file's timeline starts, in nanoseconds since the Unix epoch, if the
     /// file states it.
     pub(crate) origin: Option<i128>,
+}
+
+impl Init {
+    /// Returns this description without the segment's own metadata and duration.
+    pub(crate) fn for_excerpt(&self) -> Self {
+        let mut bytes = Vec::new();
+        for (kind, body) in boxes(&self.bytes) {
+            if kind != b"moov" {
+                write_box(&mut bytes, kind, body);
+                continue;
+            }
+            let mut moov = Vec::new();
+            for (kind, body) in boxes(body).filter(|(kind, _)| kind != b"udta") {
+                let mut body = body.to_vec();
+                let duration = if body.first() == Some(&1) {
+                    24..32
+                } else {
+                    16..20
+                };
+                if kind == b"mvhd"
+                    && let Some(duration) = body.get_mut(duration)
+                {
+                    duration.fill(0);
+                }
+                write_box(&mut moov, kind, &body);
+            }
+            write_box(&mut bytes, kind, &moov);
+        }
+        Self {
+            bytes: bytes.into(),
+            origin: None,
+            ..self.clone()
+        }
+    }
 }
 
 #[derive(Debug, Default)]

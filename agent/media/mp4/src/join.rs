@@ -45,7 +45,7 @@ const MAX_PENDING_BYTES: usize = 64 << 20;
 pub enum JoinError {
     #[error(transparent)]
     Invalid(#[from] Fmp4Error),
-    #[error("the camera's codec changes at this point, so the rest needs a separate clip")]
+    #[error("the camera's tracks change at this point, so the rest needs a separate clip")]
     CodecChanged,
 }
 
@@ -63,6 +63,8 @@ pub struct Joiner {
     /// next recording continues the output.
     history: VecDeque<u64>,
     piece: Piece,
+    /// Whether a track that the output lacks is an error. Otherwise it is left out.
+    needs_all_tracks: bool,
 }
 
 #[derive(Debug, Default)]
@@ -83,9 +85,35 @@ struct Piece {
     /// The nanoseconds to add to this input recording's times to place them on the output's
     /// timeline. `None` until the frame at which it continues the output is found.
     shift: Option<i128>,
+    /// Whether this recording contains the last frames of the output.
+    is_matched: bool,
 }
 
 impl Joiner {
+    /// Creates a joiner that fails with [`JoinError::CodecChanged`] instead of leaving a track out.
+    pub fn with_all_tracks() -> Self {
+        Self {
+            needs_all_tracks: true,
+            ..Self::default()
+        }
+    }
+
+    /// Whether the content of the current input recording proves that no frame is missing before
+    /// it.
+    pub const fn is_seamless(&self) -> bool {
+        self.piece.is_matched
+    }
+
+    /// Whether a recording from `start` would leave a longer pause in a track than an MP4 index can
+    /// express. That is about six and a half hours for video.
+    pub fn is_too_far(&self, start: UnixMillis) -> bool {
+        let start = i128::from(start.0) * 1_000_000 - self.origin + 6 * OVERLAP.as_nanos() as i128;
+        let tracks = self.init.iter().flat_map(|init| &init.tracks);
+        tracks.zip(&self.ends).any(|(track, end)| {
+            end.is_some_and(|end| track.ticks(start).saturating_sub(end) > i32::MAX.into())
+        })
+    }
+
     /// Starts the next input recording. `start` is the time from which it was requested, which is
     /// where the timeline of MediaMTX's playback starts.
     pub fn begin(&mut self, start: UnixMillis) {
@@ -103,6 +131,12 @@ impl Joiner {
     /// [`OVERLAP`] past `end`, or the clip ends early.
     pub fn end_at(&mut self, end: UnixMillis) {
         self.piece.end = Some(i128::from(end.0) * 1_000_000);
+    }
+
+    /// States that the current input recording follows a known gap, so that a scene that repeats is
+    /// not mistaken for an overlap.
+    pub fn after_gap(&mut self) {
+        self.history.clear();
     }
 
     /// Returns the output's tracks, once it has a sample.
@@ -172,7 +206,7 @@ impl Joiner {
             tracks.push(found);
         }
 
-        if !tracks.contains(&Some(output.main)) {
+        if !tracks.contains(&Some(output.main)) || self.needs_all_tracks && tracks.contains(&None) {
             return Err(JoinError::CodecChanged);
         }
         self.piece.tracks = tracks;
@@ -224,7 +258,11 @@ impl Joiner {
                     .iter()
                     .filter(|sample| sample.track == init.main)
                     .collect();
-                let Some((mut skipped, shift)) = self.find_join(init, &frames) else {
+                let by_content = self.find_join(init, &frames);
+                self.piece.is_matched = by_content.is_some();
+                let Some((mut skipped, shift)) =
+                    by_content.or_else(|| self.join_by_clock(init, &frames))
+                else {
                     return Vec::new();
                 };
 
@@ -274,12 +312,16 @@ impl Joiner {
     /// Finds where the current input recording continues the output.
     ///
     /// Returns how many of its `frames` to skip, and the nanoseconds to add to their times. Returns
-    /// `None` if no frame can continue the output.
+    /// `None` if it does not contain the output's last frames.
     fn find_join(&self, init: &Init, frames: &[&MediaSample]) -> Option<(usize, i128)> {
         let track = &init.tracks[init.main];
         let end = track.nanos(self.ends[init.main].unwrap_or_default());
         let by_clock = self.shift_by_clock();
         let hashes: Vec<u64> = frames.iter().map(|frame| track.hash(frame)).collect();
+        if self.history.is_empty() {
+            return None;
+        }
+
         let shift_after = |count: usize| end - track.nanos(frames[count - 1].end());
         let clock_error = |count: &usize| (shift_after(*count) - by_clock).abs();
 
@@ -298,10 +340,24 @@ impl Joiner {
             }
         }
 
+        None
+    }
+
+    /// Like [`Self::find_join`], for a recording that does not contain the output's last frames.
+    fn join_by_clock(&self, init: &Init, frames: &[&MediaSample]) -> Option<(usize, i128)> {
+        let track = &init.tracks[init.main];
+        let end = track.nanos(self.ends[init.main].unwrap_or_default());
+        let by_clock = self.shift_by_clock();
+
         // This input recording may end before the output does, and then has no new frames.
         let known: HashSet<&u64> = self.history.iter().collect();
         let start = |index: &usize| track.nanos(frames[*index].dts) + by_clock;
-        if frames.is_empty() || start(&0) < end && hashes.iter().all(|hash| known.contains(hash)) {
+        if frames.is_empty()
+            || start(&0) < end
+                && frames
+                    .iter()
+                    .all(|frame| known.contains(&track.hash(frame)))
+        {
             return None;
         }
 

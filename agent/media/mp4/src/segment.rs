@@ -3,6 +3,8 @@
 //! file is read as far as possible.
 
 mod cut;
+mod excerpt;
+mod file;
 
 use std::io::{self, Read, Seek, SeekFrom};
 
@@ -13,6 +15,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::fmp4::{Parser, Sample};
 pub use cut::Cut;
+pub use excerpt::Excerpt;
+pub use file::{SegmentFile, Tail};
 
 /// An upper bound on the size of a file's header, which is everything before the first fragment.
 pub const MAX_HEAD_BYTES: usize = 64 << 10;
@@ -39,6 +43,11 @@ pub struct Head {
 }
 
 impl Head {
+    /// Whether the file states its own position. Old versions of MediaMTX wrote files that do not.
+    pub fn is_numbered(&self) -> bool {
+        !self.run.starts_with(file::UNNUMBERED)
+    }
+
     /// Parses the first [`MAX_HEAD_BYTES`] bytes of a file. Returns `None` if the file is empty or
     /// is not a segment.
     #[must_use]

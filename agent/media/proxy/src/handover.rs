@@ -3,8 +3,8 @@
 //!
 //! The new process takes the listening sockets first, so no connecting client is refused. It then
 //! takes over `rtsp.sock`, and the old process hands over its connections one by one
-//! ([`mtxfleet_connections::Successor`]). Clients' TLS connections cannot be handed over, so the old
-//! process keeps running until the last of them closes.
+//! ([`mtxfleet_connections::Successor`]). Clients' TLS connections cannot be handed over, so the
+//! old process keeps running until the last of them closes.
 
 use std::fs::Permissions;
 use std::io;

@@ -103,8 +103,8 @@ pub(crate) struct Assembly {
     /// track, or the first track if there is no video.
     main_track: usize,
     pace: Pace,
-    /// Inserts recorded frames into the gaps of the `main_track` track. If a `Splice` method produces
-    /// frames, call it only through `Assembly`, which collects those frames.
+    /// Inserts recorded frames into the gaps of the `main_track` track. If a `Splice` method
+    /// produces frames, call it only through `Assembly`, which collects those frames.
     pub splice: Splice<Frame>,
     /// True if recordings or checkpoints are in use, so that frames pass through `splice`, which
     /// fills gaps. Otherwise frames are queued directly and need no content hash.

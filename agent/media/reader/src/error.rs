@@ -44,7 +44,8 @@ impl Error {
 
     pub(crate) fn open_timed_out(after: Duration, last_error: &str) -> Self {
         let why = format!(
-            "it did not open in {after:.1?}; check that the camera is publishing and the stable URL is correct. Last error: {last_error}"
+            "it did not open in {after:.1?}; check that the camera is publishing and the stable \
+             URL is correct. Last error: {last_error}"
         );
         Self::NotOpened { after, why }
     }

@@ -7,12 +7,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mtxfleet_node::health::availability::Record;
+use mtxfleet_recordings::fetch;
 use mtxfleet_state_dir::availability_file::ADDRESS;
 use mtxfleet_state_dir::state_dir;
 use mtxfleet_wire::Liveness;
 use tokio::sync::{mpsc, watch};
 
-use super::recordings::fetch;
 use super::{Days, Snapshot};
 
 /// How long to wait after discovering the first other node. Gossip delivers the remaining nodes

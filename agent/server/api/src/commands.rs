@@ -181,9 +181,11 @@ pub(super) async fn forget(
     }
 
     app.balancers.forget(stream.as_str());
-    send_to_event_loop(&app, |answer| HttpRequest::Forget { stream, answer })
-        .await
-        .map(Json)
+    let held_recordings = app.recordings.holders().forget(stream.as_str());
+    let mut forgotten =
+        send_to_event_loop(&app, |answer| HttpRequest::Forget { stream, answer }).await?;
+    forgotten.was_known |= held_recordings;
+    Ok(Json(forgotten))
 }
 
 pub(super) async fn worker_report(

@@ -64,9 +64,9 @@ pub use auth::{Auth, Keys};
 pub use certificate::CertificateFiles;
 pub use feed::EventFeed;
 pub use metrics::{Metrics, metric_definitions};
+use mtxfleet_recordings::PlaybackSettings;
 pub use openapi::document;
 pub use page::live::Days;
-pub use recordings::{PlaybackSettings, timeline};
 pub use reference::page as reference;
 
 use std::net::SocketAddr;
@@ -296,10 +296,7 @@ impl HttpServer {
             .client()
             .build()
             .map_err(std::io::Error::other)?;
-        let recordings = Arc::new(recordings::Recordings::new(
-            settings.playback,
-            budget.clone(),
-        ));
+        let recordings = Arc::new(mtxfleet_recordings::Recordings::new(settings.playback));
         let workers = WorkerRecords::new(
             settings.workers,
             snapshot.clone(),
@@ -327,7 +324,8 @@ impl HttpServer {
             workers: workers.clone(),
             record: Arc::new(cache::CachedFile::new(settings.record, budget.clone())),
             live: Arc::new(page::live::Live::new(days.clone(), budget.clone())),
-            answers: cache::ResponseCache::new(budget),
+            answers: cache::ResponseCache::new(budget.clone()),
+            budget,
             settings: settings.settings,
         });
 

@@ -9,6 +9,7 @@ use axum::http::StatusCode;
 use axum::middleware;
 use axum::response::Response;
 use axum::{Json, Router};
+use mtxfleet_recordings::{ListQuery, PlaybackQuery, Recordings};
 use mtxfleet_state_dir::availability_file;
 use mtxfleet_wire::{
     Control, ControlCommand, DecisionView, DrainCommand, DrainRefusal, DrainView, ForgetCommand,
@@ -25,7 +26,7 @@ use super::budget::json;
 use super::cache::{CachedFile, ResponseCache};
 use super::error::{ApiError, NotReady, render_errors};
 use super::page::live::{Live, UpdateQuery};
-use super::recordings::{self, Recordings};
+use super::recordings;
 use super::{
     EventFeed, HttpRequest, Metrics, ReloadRequest, Snapshot, commands, events, fleet_settings,
     openapi, page,
@@ -41,6 +42,7 @@ pub(super) struct App {
     pub metrics: Arc<Metrics>,
     pub auth: Arc<Auth>,
     pub recordings: Arc<Recordings>,
+    pub budget: super::budget::Budget,
     pub workers: WorkerRecords,
     pub balancers: super::balancers::Balancers,
     pub record: Arc<CachedFile>,
@@ -259,7 +261,7 @@ pub(super) fn api() -> Routes {
              for the next request.",
         )
         .needs(RequiredAuth::Reader)
-        .query::<recordings::ListQuery>()
+        .query::<ListQuery>()
         .returns::<RecordingsView>();
 
     api.get("/v1/playback/{*stream}", recordings::playback)
@@ -268,7 +270,7 @@ pub(super) fn api() -> Routes {
             "Playback starts at the last keyframe at or before `start` and covers what MediaMTX has written \
              so far, which lags by 200 ms. Without `node`, the recordings of all nodes and the archive are \
              joined, with every frame once. With `node`, playback ends where recording was restarted. Returns 404 if \
-             nothing was recorded in that time.\n\nThe header `mtxfleet-gaps` lists the parts that were not recorded, as \
+             nothing was recorded in that time, and 502 if a source that may have it cannot be asked.\n\nThe header `mtxfleet-gaps` lists the parts that were not recorded, as \
              comma-separated `START/END` times, and ends with `...` if there are more than 60. `mtxfleet-unanswered` \
              lists the nodes whose recordings could not be considered. `mtxfleet-start` is the time at which the \
              recording starts within the range. If a source fails or the codec changes within the range, the response \
@@ -278,7 +280,7 @@ pub(super) fn api() -> Routes {
              no data for 10 s.",
         )
         .needs(RequiredAuth::Reader)
-        .query::<recordings::PlaybackQuery>()
+        .query::<PlaybackQuery>()
         .returns_media("video/mp4")
         .returns::<serde_json::Value>()
         .fails_with(&[StatusCode::NOT_FOUND, StatusCode::BAD_GATEWAY]);

@@ -87,7 +87,8 @@ fn no_playback() -> PlaybackSettings {
     };
     PlaybackSettings {
         server: None,
-        directory: None,
+        disk: None,
+        holders: Default::default(),
         archive: None,
         credentials,
         agent_login: AgentCredentials {
@@ -160,16 +161,14 @@ fn app(
         metrics: Arc::default(),
         workers,
         auth,
-        recordings: Arc::new(super::recordings::Recordings::new(
-            no_playback(),
-            budget.clone(),
-        )),
+        recordings: Arc::new(mtxfleet_recordings::Recordings::new(no_playback())),
         record: Arc::new(CachedFile::new(PathBuf::from("/nowhere"), budget.clone())),
         live: Arc::new(super::page::live::Live::new(
             super::Days::default(),
             budget.clone(),
         )),
-        answers: ResponseCache::new(budget),
+        answers: ResponseCache::new(budget.clone()),
+        budget,
         settings: crate::example::settings_handle(),
     }
 }

@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures::future::join_all;
+use mtxfleet_recordings::fetch;
 use mtxfleet_registry::RecordsInRedis;
 use mtxfleet_sys::clock::Clock;
 use mtxfleet_wire::{
@@ -18,7 +19,6 @@ use mtxfleet_wire::{
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::recordings::fetch;
 use super::{Auth, Snapshot};
 
 /// How long a result, including a failure, is cached. This limits the load on Redis and other

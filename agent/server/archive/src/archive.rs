@@ -3,11 +3,9 @@
 //!
 //! ```text
 //!  MediaMTX --files--> upload --> STREAM/BEGIN-END-RUN-NUMBER.mp4 --> playback by stream and time, on any agent
-//!        ^                +-----> Event::Archived: files still to upload, which a drain waits for
-//!        +----- cleanup <-------- uploaded files are deleted locally after a while
+//!                         +-----> Event::Archived: files still to upload, which a drain waits for
 //! ```
 
-mod cleanup;
 mod on_disk;
 mod playback;
 mod settings_copy;
@@ -36,6 +34,9 @@ const MAX_LOOKBACK: Duration = Duration::from_secs(25 * 3600);
 
 /// The largest gap between two segments that still counts as continuous, to allow for rounding.
 const MAX_GAP: Duration = Duration::from_millis(100);
+/// How far the clock may jump between two consecutive segments. Beyond this, MediaMTX starts a new
+/// run.
+const MAX_CLOCK_STEP: Duration = Duration::from_secs(5);
 
 /// The maximum number of segments in one listing. It covers a [`MONTH`] of 30-second segments.
 const MAX_SEGMENTS: usize = 100_000;
@@ -53,6 +54,8 @@ pub struct Archive {
     storage: Storage,
     /// The maximum number of segments in one listing.
     max_segments: usize,
+    /// The files on this node's disk, once their upload has started.
+    disk: std::sync::Arc<std::sync::OnceLock<on_disk::Disk>>,
 }
 
 /// A segment in the archive.
@@ -75,6 +78,13 @@ struct Segments {
 }
 
 impl Segment {
+    /// Whether no frame is missing between `earlier` and this segment.
+    fn continues(&self, earlier: &Self) -> bool {
+        let is_next = earlier.number.checked_add(1) == Some(self.number);
+        self.run == earlier.run
+            && self.begin.since(earlier.end) <= if is_next { MAX_CLOCK_STEP } else { MAX_GAP }
+    }
+
     /// Returns the object key. Keys sort in chronological order.
     fn key(&self, stream: &StreamName) -> String {
         let Self {
@@ -147,6 +157,7 @@ impl Archive {
         Ok(Self {
             storage: Storage::new(&archive.url, region, keys, Clock::wall)?,
             max_segments: MAX_SEGMENTS,
+            disk: std::sync::Arc::default(),
         })
     }
 
@@ -195,9 +206,7 @@ impl Archive {
         let mut found: BTreeMap<(UnixMillis, String, u64), Segment> = BTreeMap::new();
         while continues_at.is_none() {
             let objects = self.storage.list(stream.as_str(), &after).await?;
-            // Stop if the listing makes no progress, or a faulty storage would cause an endless
-            // loop.
-            let Some(last) = objects.last().filter(|last| last.key > after) else {
+            let Some(last) = objects.last() else {
                 break;
             };
 
@@ -270,10 +279,9 @@ impl Archive {
         for segment in listed.found {
             match spans.last_mut() {
                 Some(last) if segment.end <= last.end => {}
-                Some(last)
-                    if segment.run == last.run && segment.begin.since(last.end) <= MAX_GAP =>
-                {
+                Some(last) if segment.continues(last) => {
                     last.end = segment.end;
+                    last.number = segment.number;
                 }
                 // The old and new nodes' recordings can overlap when a camera moves between them.
                 // Start the new time span where the previous one ends, so that a request for its

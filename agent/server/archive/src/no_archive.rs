@@ -3,12 +3,10 @@
 
 use std::io;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream::Empty;
-use mtxfleet_mediamtx::MediaMtx;
 use mtxfleet_node::effect::Pace;
 use mtxfleet_node::event::Event;
 use mtxfleet_sys::clock::Clock;
@@ -75,14 +73,11 @@ impl Archive {
         match *self {}
     }
 
-    pub fn follow(
-        &self,
-        _: PathBuf,
-        _: Arc<MediaMtx>,
-        _: u64,
-        _: Clock,
-        _: watch::Receiver<Pace>,
-    ) -> mpsc::Receiver<Event> {
+    pub async fn has_files(&self, _: &[PathBuf]) -> Vec<bool> {
+        match *self {}
+    }
+
+    pub fn follow(&self, _: PathBuf, _: Clock, _: watch::Receiver<Pace>) -> mpsc::Receiver<Event> {
         match *self {}
     }
 }

@@ -14,7 +14,7 @@
 //! - Pulled cameras: `pulls`, `paths_by_file`, `removed_paths` and `camera` (diagnosis).
 //! - Configuration: `settings`, `file`, `reload` and `security`.
 //! - RTSP requests: `rtsp`, `checks` (health checks), `warmer` and `warm_reader`.
-//! - Recordings: `stored` and `recorded`.
+//! - Recordings: `recording_rules` and `recorded`.
 
 pub mod camera;
 mod certificate;
@@ -32,12 +32,12 @@ mod paths_by_file;
 mod poller;
 mod pulls;
 pub mod recorded;
+pub mod recording_rules;
 mod reload;
 mod removed_paths;
 pub mod rtsp;
 mod security;
 pub mod settings;
-pub mod stored;
 pub mod version;
 mod warm_reader;
 mod warmer;
@@ -65,7 +65,7 @@ pub use mtxfleet_sys::rfc3339;
 pub use paths_by_file::PathsByFile;
 pub use poller::poll_server;
 pub use pulls::{MARK, MARK_KEY, Pulls, camera_path};
-pub use recorded::Deletable;
+
 pub use removed_paths::{Configurations, RemovedPaths};
 pub use warmer::{Warmer, WarmerSettings};
 
@@ -112,6 +112,8 @@ pub struct MediaMtx {
     /// change.
     pub reload_cooldown: Arc<Mutex<()>>,
     pub file_status: watch::Sender<FileStatus>,
+    /// The retentions that the configuration file leaves to the agent.
+    pub expiry: watch::Sender<Option<mediamtx_config::Expiry>>,
     /// The paths that the operator has removed from the configuration file. The end of a drain must
     /// not restore them.
     pub dropped_paths: watch::Sender<BTreeSet<String>>,
@@ -171,6 +173,7 @@ impl MediaMtx {
             configuring: Mutex::default(),
             reload_cooldown: Arc::default(),
             file_status: watch::Sender::default(),
+            expiry: watch::Sender::default(),
             dropped_paths: watch::Sender::default(),
             starts: watch::Sender::default(),
             marks,
@@ -188,9 +191,9 @@ impl MediaMtx {
     /// Lists all paths, and all sessions of the enabled protocols.
     ///
     /// # Errors
-    /// Returns [`ServerProblem::Unreachable`] if the connection fails or the sample times out. Returns
-    /// [`ServerProblem::UnexpectedResponse`] for an unexpected response, or for a timeout shortly after one. The
-    /// next call starts from scratch.
+    /// Returns [`ServerProblem::Unreachable`] if the connection fails or the sample times out.
+    /// Returns [`ServerProblem::UnexpectedResponse`] for an unexpected response, or for a timeout
+    /// shortly after one. The next call starts from scratch.
     pub async fn sample(&self, clock: &Clock) -> Result<ServerSample, ServerProblem> {
         let at = clock.mono();
         let poll = async {
@@ -217,6 +220,10 @@ impl MediaMtx {
                     Ordering::Relaxed,
                 );
 
+                if let Some(expiry) = self.expiry_for(&sample.own_file) {
+                    Arc::make_mut(&mut sample.own_file).retentions =
+                        recording_rules::retentions(&expiry);
+                }
                 let status = self.file_status.borrow();
                 if *status != FileStatus::default() {
                     Arc::make_mut(&mut sample.own_file)

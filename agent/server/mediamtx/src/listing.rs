@@ -469,7 +469,7 @@ pub(super) struct ConfiguredPath {
     source: Option<String>,
     #[serde(default)]
     source_fingerprint: String,
-    record: Option<bool>,
+    pub(super) record: Option<bool>,
     #[serde(default)]
     record_path: String,
     #[serde(default)]

@@ -5,8 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mtxfleet_api::{
-    EventFeed, HttpServer, HttpSettings, Metrics, PlaybackSettings, ReloadRequest, Snapshot,
-    example,
+    EventFeed, HttpServer, HttpSettings, Metrics, ReloadRequest, Snapshot, example,
 };
 use mtxfleet_config::Config;
 use mtxfleet_daemon::auth::AuthService;
@@ -14,6 +13,7 @@ use mtxfleet_daemon::reloader::*;
 use mtxfleet_daemon::{auth, tokens};
 use mtxfleet_node::NodeSettings;
 use mtxfleet_node::event::Event;
+use mtxfleet_recordings::PlaybackSettings;
 use mtxfleet_tls::Identity;
 use mtxfleet_wire::{NodeId, ReloadView, Role, UnixMillis};
 use reqwest::StatusCode;
@@ -46,7 +46,8 @@ async fn serve(
         keys: auth::keys(config, None),
         playback: PlaybackSettings {
             server: None,
-            directory: None,
+            disk: None,
+            holders: Default::default(),
             archive: None,
             credentials: config.cluster.key.fleet_credentials(),
             agent_login: auth::agent_credentials(config),

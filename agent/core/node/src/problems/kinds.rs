@@ -324,7 +324,8 @@ kinds! {
         "on NAME: grep -v '^#' /etc/mtxfleet/own.yml, to compare these MediaMTX settings with \
          those of the other nodes";
     /// The disk that holds the recordings has less free space than `mediamtx.min_disk_free`.
-    /// Impact: The node gets no new connections. After ten minutes, the node asks to be replaced.
+    /// Impact: While another node has space, this node gets no new cameras, and asks to be replaced
+    /// after ten minutes. Recording pauses if the disk fills further.
     /// Diagnosis: Check the free space and the size of the recordings.
     /// $ df -h /var/lib/mediamtx
     /// $ du -sh /var/lib/mediamtx/recordings
@@ -332,6 +333,43 @@ kinds! {
     /// time](../connect/recordings.md).
     DISK_FULL = "disk_full", Warning, 0,
         "The recording disk is nearly full.",
+        "on NAME: df -h";
+    /// The free space has fallen below a quarter of `mediamtx.min_disk_free`.
+    /// Impact: Live video continues, but this node records nothing until half of that amount is
+    /// free.
+    /// Diagnosis: Check what fills the disk.
+    /// $ du -sh /var/lib/mediamtx/recordings
+    /// Fix: Free some space, or let the node [delete its oldest
+    /// recordings](../connect/recordings.md#when-the-disk-is-full).
+    /// $ mtxfleet settings edit
+    RECORDING_PAUSED = "recording_paused", Critical, 0,
+        "The recording disk is full, so nothing is recorded.",
+        "on NAME: df -h, then free space or set storage.delete_oldest";
+    /// The stream is live, but its files contain little or none of the last minute.
+    /// Impact: Clips of this time will be missing, and frames cannot be recovered after a crash.
+    /// Diagnosis: MediaMTX logs the reason on the stream's ingestion node.
+    /// $ journalctl --unit mediamtx --grep recorder
+    /// Fix: Correct the permissions of the recording directory, or change the codec that the log
+    /// names. With GStreamer, send AAC through `rtpmp4gpay`.
+    STREAM_NOT_RECORDED = "stream_not_recorded", Warning, 0,
+        "MediaMTX is not recording a live stream.",
+        "on the node that has NAME: journalctl --unit mediamtx --grep recorder";
+    /// Impact: Recordings may stay on the disk beyond their retention, and fill it.
+    /// Diagnosis: `mtxfleet status` shows the error. The agent must be able to read the directory,
+    /// and MediaMTX to delete from it.
+    /// $ ls -ld /var/lib/mediamtx/recordings
+    /// Fix: Correct the permissions, or repair the file system.
+    RECORDINGS_NOT_EXPIRED = "recordings_not_expired", Warning, 0,
+        "Old recordings cannot be deleted.",
+        "on NAME: ls -ld /var/lib/mediamtx/recordings";
+    /// The node has deleted recordings in the last day because its disk was nearly full.
+    /// Impact: Recordings are kept for less time than their retention.
+    /// Diagnosis: The column `RECORDED` shows how far back each node's recordings go. The agent's
+    /// log names every deleted file.
+    /// $ mtxfleet status
+    /// Fix: Add disk space or another ingestion node, if you need the whole retention.
+    RECORDINGS_DELETED_EARLY = "recordings_deleted_early", Note, 0,
+        "Recordings were deleted early to free disk space.",
         "on NAME: df -h";
     /// Impact: The agent cannot see the node's viewers and cannot drain the node.
     /// Diagnosis: Read the agent's log. Common causes are a wrong `mediamtx.password`, a

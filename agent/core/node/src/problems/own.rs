@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use mtxfleet_leader::{Member, Note};
 use mtxfleet_wire::{
-    DrainView, HealthFault, HealthReport, LegEnd, LegOutcome, Mono, NodeState, Phase,
-    ProblemReport, Role, ServerHealth, StreamName, WorkerId,
+    DrainView, HealthReport, LegEnd, LegOutcome, Mono, NodeState, Phase, ProblemReport, Role,
+    ServerHealth, StreamName, WorkerId,
 };
 
 use super::{ProblemTracker, kinds, names};
@@ -131,8 +131,7 @@ impl ProblemTracker {
 /// Reports a full disk with its directory and free space. Other nodes know only that the disk check
 /// failed.
 fn disk(view: View<'_>, health: &HealthReport) -> Option<ProblemReport> {
-    let is_reported =
-        view.state != NodeState::Offline && health.faults.contains(&HealthFault::Disk);
+    let is_reported = view.state != NodeState::Offline;
     let why = view.full_disk().filter(|_| is_reported)?;
     let asks = if health.needs_replacement {
         "; the node has asked for its machine to be replaced"

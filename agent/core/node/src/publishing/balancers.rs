@@ -332,7 +332,7 @@ impl Balancers {
             .unhealthy_since
             .is_some_and(|since| now.since(since) >= DOWN_AFTER);
         let finds_streams = health.probing.finds_streams(view);
-        let takes_nothing = view.too_little_disk().is_some()
+        let takes_nothing = view.others_record_better()
             || health.delivers_nothing()
             || finds_streams == Some(false);
         if takes_nothing || is_down && !api_fails_on_most_nodes(view) {

@@ -197,7 +197,8 @@ impl Node {
             ));
         }
 
-        reasons.extend(self.view(now).full_disk());
+        let view = self.view(now);
+        reasons.extend(view.full_disk().filter(|_| view.others_record_better()));
         if reasons.is_empty() {
             Ok(())
         } else {

@@ -32,6 +32,10 @@ pub struct Retentions {
 }
 
 impl Retentions {
+    fn longest(&self) -> Option<Retention> {
+        self.streams.values().copied().chain(self.default).max()
+    }
+
     pub fn of(&self, stream: &StreamName) -> Option<Retention> {
         self.streams.get(stream.as_str()).copied().or(self.default)
     }
@@ -48,6 +52,17 @@ impl Server {
                 .map(|retention| retention.delete_after().as_secs()),
             fleet_retention: settings.has_retention,
             kept: self.kept.clone(),
+            longest_retention_seconds: self
+                .own_file
+                .retentions
+                .longest()
+                .map(|retention| retention.delete_after().as_secs()),
+            oldest: self
+                .stored
+                .iter()
+                .flat_map(BTreeMap::values)
+                .map(|stored| stored.oldest)
+                .min(),
         })
     }
 

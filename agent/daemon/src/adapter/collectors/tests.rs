@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mtxfleet_api::example::{full_snapshot, node};
-use mtxfleet_api::{EventFeed, HttpServer, HttpSettings, Keys, PlaybackSettings, Snapshot};
+use mtxfleet_api::{EventFeed, HttpServer, HttpSettings, Keys, Snapshot};
 use mtxfleet_auth::Authenticator;
 use mtxfleet_cloud::CloudStats;
 use mtxfleet_config::webhook::WebhookSettings;
@@ -15,6 +15,7 @@ use mtxfleet_config_reader::section::{self, Section};
 use mtxfleet_leader::cloud::{CloudCall, CloudResponse};
 use mtxfleet_leader::scaler::LaunchTimes;
 use mtxfleet_mediamtx::Credentials;
+use mtxfleet_recordings::PlaybackSettings;
 use mtxfleet_sys::agent_credentials::AgentCredentials;
 use mtxfleet_sys::tls::install_crypto;
 use mtxfleet_wire::{MemberView, NodeId, StreamName, StreamReport, UnixMillis};
@@ -58,7 +59,8 @@ async fn every_metric_of(snapshot: &Snapshot) -> String {
     let metrics = Arc::new(Metrics::default());
     let playback = PlaybackSettings {
         server: None,
-        directory: None,
+        disk: None,
+        holders: Default::default(),
         archive: None,
         credentials: Credentials {
             user: "fleet".to_owned(),

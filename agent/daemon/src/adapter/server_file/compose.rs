@@ -12,6 +12,9 @@ use mtxfleet_auth::ticket;
 use mtxfleet_config::{Access, ClusterKey, ClusterTls, Config};
 use mtxfleet_config_reader::file::read_text;
 use mtxfleet_mediamtx::Credentials;
+use mtxfleet_mediamtx::{MARK, MARK_KEY};
+use mtxfleet_recordings::DiskState;
+use mtxfleet_sys::clock::Clock;
 use mtxfleet_tls::Identity;
 use mtxfleet_wire::Role;
 use url::Url;
@@ -85,6 +88,23 @@ pub fn compose(config: &Config) -> anyhow::Result<Composed> {
 }
 
 impl Composed {
+    /// Lets the agent expire the recordings if it can read them, and pauses recording on a full
+    /// disk. `old` is the current file.
+    pub fn adapt_to(&mut self, disk: DiskState, old: Option<&Document>) {
+        // Once the agent has the retentions it keeps them, or a brief failure would lose those of
+        // removed cameras.
+        if disk.is_readable || old.is_some_and(|old| old.expiry().is_some()) {
+            let old = old.map(|old| old.without_marked(MARK_KEY, MARK));
+            self.document.leave_expiry_to_agent(
+                old.as_ref(),
+                Clock::wall().since(mtxfleet_wire::UnixMillis(0)),
+            );
+        }
+        if disk.is_full {
+            self.document.pause_recording();
+        }
+    }
+
     /// Keeps the long-term retentions from `old`, the current MediaMTX file, if the configuration
     /// no longer sets a retention.
     ///

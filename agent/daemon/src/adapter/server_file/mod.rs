@@ -28,6 +28,7 @@ pub use mtxfleet_mediamtx::file::{
 use mtxfleet_mediamtx::{MARK, MARK_KEY, MediaMtx, camera_path};
 use mtxfleet_node::effect::DesiredPulls;
 use mtxfleet_node::server::sample::{FileStatus, ServerProblem, ServerSample};
+use mtxfleet_recordings::DiskState;
 use mtxfleet_sys::clock::Clock;
 use tokio::sync::watch;
 
@@ -66,6 +67,8 @@ pub struct ServerFileWriter {
     /// True if the file had the configured users after the last sync, even if other settings were
     /// deferred.
     has_users: bool,
+    /// The state of the recording disk, if the agent looks after it.
+    pub disk: Option<watch::Receiver<DiskState>>,
 }
 
 /// The outcome of one sync.
@@ -110,6 +113,7 @@ impl ServerFileWriter {
             down,
             needs_rewrite,
             has_users,
+            disk: None,
         }
     }
 
@@ -194,10 +198,18 @@ impl ServerFileWriter {
         self.warnings.clear();
         let config = self.config();
         let old = read_existing(&self.file).await?;
+        self.mediamtx
+            .expiry
+            .send_replace(old.as_ref().and_then(Document::expiry).cloned());
+        let disk = self.disk.as_ref().map(|disk| *disk.borrow());
+
         let compose = move || {
             let mut composed = compose(&config)?;
             old.iter()
-                .for_each(|old| composed.keep_retentions_of(old, &config));
+                .for_each(|old| composed.keep_retentions_of(&old.with_own_retentions(), &config));
+            if let Some(disk) = disk {
+                composed.adapt_to(disk, old.as_ref());
+            }
             anyhow::Ok((composed, old))
         };
         let (
@@ -325,6 +337,9 @@ impl ServerFileWriter {
             dropped.extend(old_paths);
             document.paths().for_each(|kept| _ = dropped.remove(kept));
         });
+        self.mediamtx
+            .expiry
+            .send_replace(document.expiry().cloned());
         self.write(text).await?;
         self.needs_rewrite = !matches!(server_state, ServerState::Up(_));
         Ok(if deferred.is_empty() {

@@ -27,6 +27,8 @@ pub struct Cut {
     /// The start of the output, in nanoseconds since MediaMTX last started recording.
     origin: Option<i128>,
     is_over: bool,
+    /// The rest of the current segment cannot be parsed. Its listed time ends at that point too.
+    is_damaged: bool,
 }
 
 #[derive(Debug)]
@@ -54,6 +56,7 @@ impl Cut {
             held,
             origin: None,
             is_over: false,
+            is_damaged: false,
         }
     }
 
@@ -62,6 +65,7 @@ impl Cut {
         self.parser = Parser::default();
         self.at = 0;
         self.raw.clear();
+        self.is_damaged = false;
     }
 
     /// Returns whether the end of the range has been reached.
@@ -76,10 +80,16 @@ impl Cut {
     /// Fails if the input is not a valid segment.
     pub fn push(&mut self, piece: &[u8]) -> io::Result<Vec<Bytes>> {
         let invalid = |why: String| io::Error::new(io::ErrorKind::InvalidData, why);
+        if self.is_damaged {
+            return Ok(Vec::new());
+        }
+
         self.raw.extend_from_slice(piece);
-        self.parser
-            .push(piece)
-            .map_err(|error| invalid(error.to_string()))?;
+        match self.parser.push(piece) {
+            Ok(()) => {}
+            Err(_) if self.parser.is_described() => self.is_damaged = true,
+            Err(error) => return Err(invalid(error.to_string())),
+        }
 
         // Discard the parsed samples. Cutting uses only fragment times.
         while self.parser.next().is_some() {}

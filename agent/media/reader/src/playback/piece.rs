@@ -231,6 +231,7 @@ mod tests {
             segments: Vec::new(),
             clocks: Vec::new(),
             unanswered: Vec::new(),
+            damaged: Vec::new(),
         };
 
         let pieces = Piece::all(&view, Duration::ZERO, Duration::ZERO);
@@ -267,6 +268,7 @@ mod tests {
                 now: UnixMillis(now),
             }],
             unanswered: Vec::new(),
+            damaged: Vec::new(),
         };
 
         let began = Instant::now();

@@ -9,12 +9,11 @@ use anyhow::Context as _;
 use mtxfleet_config_reader::ClusterKey;
 use mtxfleet_fleet_settings::{History, Version};
 use mtxfleet_gossip_cipher::{Cipher, NONCE, TAG};
+use mtxfleet_recordings::fetch;
 use mtxfleet_sys::agent_credentials::AgentCredentials;
 use mtxfleet_wire::SettingsId;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-
-use crate::recordings::fetch;
 
 pub const ADDRESS: &str = "/v1/settings/versions";
 

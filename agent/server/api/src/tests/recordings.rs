@@ -1,5 +1,7 @@
 //! Tests of the recordings routes, with a mock playback server behind the agents.
 
+use std::collections::HashMap;
+
 use axum::Router;
 use axum::body::Body;
 use axum::extract::Query;
@@ -7,7 +9,6 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
 use mtxfleet_wire::RecordingsView;
-use std::collections::HashMap;
 
 use super::*;
 
@@ -375,8 +376,8 @@ async fn invalid_or_missing_recordings_return_the_right_status() {
             format!("/v1/playback/site/cam1?{time}&duration=2&node=i3"),
             404,
         ),
-        (format!("/v1/playback/site/cam1?{time}&duration=2"), 404),
-        (format!("/v1/playback/site/cam2?{time}&duration=2.5"), 404),
+        (format!("/v1/playback/site/cam1?{time}&duration=2"), 502),
+        (format!("/v1/playback/site/cam2?{time}&duration=2.5"), 502),
         (
             format!("/v1/playback/site/cam1?{time}&duration=2&here=true"),
             404,
@@ -427,7 +428,7 @@ async fn playback_over_the_limit_gets_503_with_retry_after() {
     };
 
     // Open them concurrently, because each is aborted after 10 s without data.
-    let in_flight = (0..crate::recordings::MAX_CONCURRENT_PLAYBACKS).map(|_| ask(&ingestion));
+    let in_flight = (0..mtxfleet_recordings::MAX_CONCURRENT_PLAYBACKS).map(|_| ask(&ingestion));
     let in_flight = futures::future::join_all(in_flight).await;
     for api in [&ingestion, &distribution] {
         let answer = ask(api).await;
@@ -468,7 +469,10 @@ async fn segments_are_read_in_order_despite_misleading_names_and_corrupt_files()
     }
     let settings = tokens();
     let playback = PlaybackSettings {
-        directory: Some(temp_dir.path().to_owned()),
+        disk: Some(Arc::new(mtxfleet_recordings::Disk::new(
+            temp_dir.path().to_owned(),
+            true,
+        ))),
         ..settings.playback.clone()
     };
     let api = api_with(

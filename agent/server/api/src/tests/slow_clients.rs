@@ -120,7 +120,10 @@ async fn every_large_response_counts_against_the_budget() {
     std::fs::write(stream_dir.join("2026-11-23_15-22-33-000000.mp4"), long).expect("written");
 
     let mut settings = HttpSettings { record, ..tokens() };
-    settings.playback.directory = Some(temp_dir.path().to_owned());
+    settings.playback.disk = Some(Arc::new(mtxfleet_recordings::Disk::new(
+        temp_dir.path().to_owned(),
+        true,
+    )));
     settings.playback.server = Some(recorded(2_000).await);
 
     let run = "07".repeat(16);

@@ -27,7 +27,7 @@ const MAX_LISTING_AGE: Duration = Duration::from_secs(60);
 /// open regardless of its age.
 const OPEN_FILE_WINDOW: Duration = Duration::from_secs(60);
 
-/// The disk index that the upload and cleanup tasks share. It is cheap to clone.
+/// The disk index that the upload tasks share. It is cheap to clone.
 #[derive(Debug, Clone)]
 pub(super) struct Disk(Arc<Mutex<OnDisk>>);
 
@@ -126,14 +126,10 @@ impl OnDisk {
     }
 
     /// Returns the matching files, oldest first.
-    pub(super) fn files(
-        &self,
-        of: impl Fn(&StreamName) -> bool,
-        is_wanted: impl Fn(&SegmentFile) -> bool,
-    ) -> Vec<Recorded> {
+    pub(super) fn files(&self, is_wanted: impl Fn(&SegmentFile) -> bool) -> Vec<Recorded> {
         let mut found = Vec::new();
         for (path, dir) in &self.dirs {
-            let Some(stream) = dir.stream.as_ref().filter(|stream| of(stream)) else {
+            let Some(stream) = &dir.stream else {
                 continue;
             };
             let wanted = dir.files.iter().filter(|(_, file)| is_wanted(file));
@@ -157,6 +153,11 @@ impl OnDisk {
 
         found.sort_unstable();
         found
+    }
+
+    pub(super) fn is_saved(&self, path: &Path) -> bool {
+        let file = || self.dirs.get(path.parent()?)?.files.get(path.file_name()?);
+        file().is_some_and(|file| file.is_saved)
     }
 
     pub(super) fn all(&self) -> impl Iterator<Item = &SegmentFile> {

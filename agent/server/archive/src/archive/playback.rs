@@ -95,12 +95,15 @@ impl Playback {
                 let Some(key) = self.left.pop_front() else {
                     return Ok(None);
                 };
-                self.segment = self
+                let object = self
                     .archive
                     .storage
                     .get(&key)
                     .await
                     .map_err(io::Error::other)?;
+                self.segment = Some(object.ok_or_else(|| {
+                    io::Error::other(format!("{key} has disappeared from the archive"))
+                })?);
                 self.cut.next_segment();
                 continue;
             };

@@ -1,19 +1,13 @@
 //! Tests the archive against an in-memory storage that returns short listing pages.
 
-use std::sync::{Arc, Mutex};
-
-use axum::Router;
 use axum::body::Bytes;
-use axum::http::{Method, Uri};
 use futures::TryStreamExt as _;
 use mtxfleet_drain::Archived;
-use mtxfleet_mediamtx::{MediaMtx, MediaMtxSettings};
 use mtxfleet_mp4::segment::Index;
 use mtxfleet_node::event::Event;
 use mtxfleet_test_support::storage::Store;
 use tokio::sync::mpsc;
 
-use super::cleanup::Cleanup;
 use super::on_disk::Disk;
 use super::*;
 
@@ -31,6 +25,7 @@ fn archive_at(address: std::net::SocketAddr) -> Archive {
     };
     let storage = Storage::new(&url, "eu-central-1".to_owned(), keys, Clock::wall);
     Archive {
+        disk: Default::default(),
         storage: storage.expect("on this machine"),
         max_segments: MAX_SEGMENTS,
     }
@@ -484,7 +479,7 @@ async fn directory_is_relisted_on_change_on_expiry_and_during_a_drain() {
     let sizes = async |after: u64, is_draining: bool| {
         let known = disk.scan(UnixMillis(began.0 + after), is_draining).await;
         known
-            .files(|_| true, |_| true)
+            .files(|_| true)
             .iter()
             .map(|file| file.size)
             .collect::<Vec<_>>()
@@ -510,86 +505,4 @@ async fn directory_is_relisted_on_change_on_expiry_and_during_a_drain() {
     assert_eq!(sizes(62_000, false).await, [2, 5, 7]);
     std::fs::remove_file(stream_dir.join("1.mp4")).expect("it was there");
     assert_eq!(sizes(62_100, false).await, [5, 7]);
-}
-
-/// Starts a mock MediaMTX that serves its path configuration. Returns a client and the list of
-/// delete requests.
-async fn mediamtx(kept_for: &'static str) -> (Arc<MediaMtx>, Arc<Mutex<Vec<String>>>) {
-    let deleted = Arc::<Mutex<Vec<String>>>::default();
-    let recorded = Arc::clone(&deleted);
-    let answer = move |method: Method, uri: Uri| {
-        if method == Method::DELETE {
-            recorded
-                .lock()
-                .expect("no test panicked in it")
-                .push(uri.query().unwrap_or_default().to_owned());
-        }
-        let path = format!(r#"{{"name":"all_others","recordDeleteAfter":"{kept_for}"}}"#);
-        std::future::ready(format!(
-            r#"{{"itemCount":1,"pageCount":1,"items":[{path}]}}"#
-        ))
-    };
-
-    let router = Router::new().fallback(answer);
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0")
-        .await
-        .expect("a port");
-    let api = format!("http://{}", listener.local_addr().expect("bound"))
-        .parse()
-        .expect("a URL");
-    tokio::spawn(async move { axum::serve(listener, router).await });
-
-    let settings = MediaMtxSettings {
-        api,
-        credentials: None,
-        timeout: Duration::from_secs(5),
-    };
-    (Arc::new(MediaMtx::new(settings).expect("valid")), deleted)
-}
-
-#[tokio::test]
-async fn archived_files_are_deleted_later_and_others_only_on_low_space() {
-    let folder = tempfile::tempdir().expect("a directory");
-    let stream_dir = folder.path().join("site/cam1");
-    std::fs::create_dir_all(&stream_dir).expect("a directory");
-    let file = |minute: u32| stream_dir.join(format!("2026-10-25_02-{minute:02}-30-000000.mp4"));
-    (0..3).for_each(|minute| std::fs::write(file(minute), [0; 10]).expect("a file"));
-
-    let disk = Disk::new(folder.path().to_owned());
-    {
-        let mut known = disk.scan(Clock::wall(), false).await;
-        let mut files = known.files(|_| true, |_| true);
-        // Simulate a file that has grown since its upload.
-        files[1].size = 9;
-        files[..2].iter().for_each(|file| known.note_saved(file));
-    }
-
-    let asked = |minute: u32| format!("path=site/cam1&start=2026-10-25T02:{minute:02}:30.000000Z");
-    let soon = UnixMillis(Clock::wall().0 + 60_000);
-    for (kept_for, min_free, keep, expected) in [
-        ("1d5m0s", 0, 300, vec![]),
-        ("1d5m0s", 0, 10, vec![asked(0)]),
-        ("30d", 0, 10, vec![]),
-        (
-            "1d5m0s",
-            u64::MAX / 4,
-            300,
-            vec![asked(0), asked(1), asked(2)],
-        ),
-    ] {
-        let (mediamtx, deleted) = mediamtx(kept_for).await;
-        let cleanup = Cleanup {
-            dir: folder.path().to_owned(),
-            disk: disk.clone(),
-            mediamtx,
-            min_free,
-        };
-        cleanup.run_once(soon, Duration::from_secs(keep)).await;
-
-        let deleted = deleted.lock().expect("no test panicked in it").clone();
-        assert_eq!(
-            deleted, expected,
-            "{kept_for}, {min_free} bytes to be free, kept for {keep} s"
-        );
-    }
 }

@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use mtxfleet_aws::StorageError;
 use mtxfleet_drain::Archived;
-use mtxfleet_mediamtx::MediaMtx;
 use mtxfleet_mediamtx::recorded::head;
 use mtxfleet_mp4::segment;
 use mtxfleet_node::effect::Pace;
@@ -21,7 +20,6 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::cleanup::Cleanup;
 use super::on_disk::{Disk, Recorded};
 use super::{Archive, Segment};
 
@@ -90,33 +88,27 @@ fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Archive {
-    /// Starts uploading and cleaning up, until the receiver is dropped. After each round, an event
-    /// reports how many files remain. `min_free` is the free space in bytes below which the node
-    /// accepts no more cameras.
+    /// Starts uploading, until the receiver is dropped. After each round, an event reports how many
+    /// files remain.
     pub fn follow(
         &self,
         dir: PathBuf,
-        mediamtx: Arc<MediaMtx>,
-        min_free: u64,
         clock: Clock,
         pace: watch::Receiver<Pace>,
     ) -> mpsc::Receiver<Event> {
         let (events, receiver) = mpsc::channel(1);
-        let disk = Disk::new(dir.clone());
-        let uploads = Uploads::new(self.clone(), disk.clone(), pace);
-        let tidying = Cleanup {
-            dir,
-            disk,
-            mediamtx,
-            min_free,
-        };
-        tokio::spawn(async move {
-            tokio::select! {
-                () = uploads.run(clock, ENDED_AFTER, events) => {}
-                () = tidying.run() => {}
-            }
-        });
+        let disk = self.disk.get_or_init(|| Disk::new(dir)).clone();
+        tokio::spawn(Uploads::new(self.clone(), disk, pace).run(clock, ENDED_AFTER, events));
         receiver
+    }
+
+    /// Returns, for each of these local files, whether the archive has all of it.
+    pub async fn has_files(&self, paths: &[PathBuf]) -> Vec<bool> {
+        let Some(disk) = self.disk.get() else {
+            return vec![false; paths.len()];
+        };
+        let disk = disk.known().await;
+        paths.iter().map(|path| disk.is_saved(path)).collect()
     }
 
     #[cfg(test)]
@@ -208,10 +200,8 @@ impl Uploads {
                  unreachable for too long or the disk was nearly full");
         }
 
-        let mut left = disk.files(
-            |_| true,
-            |file| !file.is_saved && scanned_at.since(file.written) >= ended_after,
-        );
+        let mut left =
+            disk.files(|file| !file.is_saved && scanned_at.since(file.written) >= ended_after);
         drop(disk);
         left.retain(|file| !lock(&self.shared.busy).contains(&file.path));
         left.sort_by_key(|file| self.refused.contains(&file.path));

@@ -17,7 +17,7 @@ const SEGMENT_DURATIONS: RangeInclusive<Duration> =
 
 pub fn recording(section: &Section<'_>) -> RecordingPolicy {
     section.about(
-        "How long ingestion nodes keep recordings on their disks. A change restarts the \
+        "How long ingestion nodes keep recordings on their disks. A change can restart the \
          recording of the affected cameras at their next keyframe. An archive keeps its copies \
          for as long as its bucket does.",
     );
@@ -41,6 +41,39 @@ pub fn recording(section: &Section<'_>) -> RecordingPolicy {
     }
 
     policy
+}
+
+/// What an ingestion node does when its recording disk is nearly full.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Storage {
+    pub deletes_oldest: bool,
+    pub min_age: Duration,
+}
+
+pub fn storage(section: &Section<'_>) -> Storage {
+    section.about(
+        "What an ingestion node does when its [recording disk is nearly \
+         full](../connect/recordings.md#when-the-disk-is-full).",
+    );
+    let deletes_oldest = section
+        .key(
+            "delete_oldest",
+            "Delete the oldest recordings before their retention has passed if space runs out. \
+         Archived files are deleted first.",
+        )
+        .flag(false);
+    let min_age = section
+        .key(
+            "min_age",
+            "`delete_oldest` keeps every recording for at least this long, from `1s` to `3650d`.",
+        )
+        .text("1h", |text| {
+            duration(text, &(Duration::from_secs(1)..=*RETENTIONS.end()))
+        });
+    Storage {
+        deletes_oldest,
+        min_age,
+    }
 }
 
 fn rule(section: &Section<'_>, default_retention: &str, default_segment: &str) -> RecordingRule {

@@ -643,7 +643,14 @@ async fn recording_is_deleted_by_name_and_retention_marks_it_deletable() {
         };
         let mediamtx = MediaMtx::new(settings(server.api)).unwrap();
         assert_eq!(
-            mediamtx.deletable().await.unwrap().has(&cam1),
+            mediamtx
+                .recording_rules()
+                .await
+                .unwrap()
+                .of("cam1")
+                .unwrap()
+                .retention
+                == mediamtx_config::Retention::For(mediamtx_config::ARCHIVE_BUFFER),
             is_ours,
             "{kept_for}"
         );

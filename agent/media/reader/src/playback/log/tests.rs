@@ -141,6 +141,7 @@ impl World {
             segments,
             clocks,
             unanswered,
+            damaged: Vec::new(),
         }
     }
 
@@ -576,6 +577,7 @@ fn new_piece_is_probed_before_remaining_old_ones() {
             segments,
             clocks: Vec::new(),
             unanswered: Vec::new(),
+            damaged: Vec::new(),
         }
     };
 

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use mtxfleet_node::drain::summary;
+use mtxfleet_recordings::fetch;
 use mtxfleet_wire::{
     BalancerRecord, DrainOutcome, DrainRecord, DrainView, Liveness, MemberView, NodeId, NodeState,
     UnixMillis,
@@ -16,7 +17,6 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use crate::Snapshot;
-use crate::recordings::fetch;
 use crate::workers::WorkerRecords;
 
 const MAX_DRAINS: usize = 10;

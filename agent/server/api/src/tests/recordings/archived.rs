@@ -95,7 +95,10 @@ async fn worker_gets_a_partial_list_when_a_node_and_the_archive_hang() {
     let storage = listen().await;
     let address = |listener: &TcpListener| listener.local_addr().expect("bound");
     let mut settings = tokens();
-    settings.playback.directory = Some(temp_dir.path().to_owned());
+    settings.playback.disk = Some(Arc::new(mtxfleet_recordings::Disk::new(
+        temp_dir.path().to_owned(),
+        true,
+    )));
     settings.playback.archive = Some(archive_at(address(&storage)));
 
     let api = api_with(settings, Limits::default()).await;

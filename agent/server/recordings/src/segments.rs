@@ -6,22 +6,18 @@
 
 use std::fs::File;
 use std::io;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
-use axum::body::Bytes;
-use axum::response::{IntoResponse as _, Response};
+use bytes::Bytes;
 use futures::StreamExt as _;
 use mtxfleet_mediamtx::recorded::head;
-use mtxfleet_mp4::segment::{self, Head, Index};
-use mtxfleet_wire::{NodeId, RecordedSegment, StreamName, UnixMillis};
+use mtxfleet_mp4::segment;
+use mtxfleet_mp4::segment::Index;
+use mtxfleet_wire::{StreamName, UnixMillis};
 use tokio::io::{AsyncReadExt as _, AsyncSeekExt as _};
-use tokio::sync::OwnedSemaphorePermit;
 
-use super::directories::{Directories, Selection};
-use super::{InFlightGuard, Recordings, mp4};
-use crate::budget::json;
+use crate::disk::if_exists;
+use crate::{Disk, Media, Recordings, blocking};
 
 /// The number of bytes read from disk at a time.
 const READ_SIZE: u64 = 256 << 10;
@@ -51,39 +47,26 @@ struct Remainder {
 }
 
 impl Recordings {
-    /// Returns the stream's recording directory. The MediaMTX configurations that mtxfleet
-    /// generates record each stream to its own directory.
-    fn directory(&self, stream: &StreamName) -> Option<PathBuf> {
-        self.settings
-            .directory
-            .as_ref()
-            .map(|directory| directory.join(stream.as_str()))
-    }
-
-    pub(super) async fn own_segments(
+    pub(super) async fn own_index(
         &self,
         stream: &StreamName,
-        own: &NodeId,
-        selection: Selection,
-    ) -> Vec<RecordedSegment> {
-        let Some(directory) = self.directory(stream) else {
-            return Vec::new();
-        };
-        let directories = Arc::clone(&self.directories);
-        let found =
-            tokio::task::spawn_blocking(move || directories.segments(&directory, selection))
-                .await
-                .unwrap_or_default();
-        let to_view = |Head {
-                           run, number, start, ..
-                       }| RecordedSegment {
-            node: own.clone(),
-            run,
-            number,
-            start,
-        };
+        position: &Position,
+    ) -> io::Result<Option<Index>> {
+        self.on_disk(stream, position, index).await
+    }
 
-        found.into_iter().map(to_view).collect()
+    async fn on_disk<T: Send + 'static>(
+        &self,
+        stream: &StreamName,
+        position: &Position,
+        read: fn(&Disk, &StreamName, &Position) -> io::Result<Option<T>>,
+    ) -> io::Result<Option<T>> {
+        let Some(disk) = self.settings.disk.clone() else {
+            return Ok(None);
+        };
+        let stream = stream.clone();
+        let position = position.clone();
+        blocking(move || read(&disk, &stream, &position)).await
     }
 
     /// Serves a segment file from this node's disk. Returns `None` if neither that segment nor a
@@ -92,22 +75,8 @@ impl Recordings {
         &self,
         stream: &StreamName,
         position: &Position,
-        held: (OwnedSemaphorePermit, InFlightGuard),
-    ) -> io::Result<Option<Response>> {
-        let Some(directory) = self.directory(stream) else {
-            return Ok(None);
-        };
-        let directories = Arc::clone(&self.directories);
-        let position = position.clone();
-        if position.index {
-            let index =
-                tokio::task::spawn_blocking(move || index(&directories, &directory, &position))
-                    .await??;
-            return Ok(index.map(|index| self.budget.write(&index).map(json).into_response()));
-        }
-
-        let rest = tokio::task::spawn_blocking(move || rest(&directories, &directory, &position))
-            .await??;
+    ) -> io::Result<Option<Media>> {
+        let rest = self.on_disk(stream, position, rest).await?;
         let Some(Remainder {
             head,
             file,
@@ -127,19 +96,20 @@ impl Recordings {
                 let left = left - piece.len() as u64;
                 Ok::<_, io::Error>((!piece.is_empty()).then(|| (Bytes::from(piece), (file, left))))
             });
-        Ok(Some(mp4(
-            futures::stream::once(async { Ok(Bytes::from(head)) }).chain(fragments),
-            held,
-        )))
+        Ok(Some(
+            futures::stream::iter([Ok(Bytes::from(head))])
+                .chain(fragments)
+                .boxed(),
+        ))
     }
 }
 
-fn index(
-    directories: &Directories,
-    directory: &Path,
-    position: &Position,
-) -> io::Result<Option<Index>> {
-    let Some(path) = directories.segment(directory, &position.run, position.segment) else {
+fn index(disk: &Disk, stream: &StreamName, position: &Position) -> io::Result<Option<Index>> {
+    let of_run = disk.of_run(stream, &position.run, position.segment)?;
+    let Some((path, _)) = of_run
+        .into_iter()
+        .find(|(_, head)| head.number == position.segment)
+    else {
         return Ok(None);
     };
     let Some(mut file) = if_exists(File::open(&path))? else {
@@ -167,17 +137,13 @@ fn index(
     index.map(Some)
 }
 
-fn rest(
-    directories: &Directories,
-    directory: &Path,
-    position: &Position,
-) -> io::Result<Option<Remainder>> {
+fn rest(disk: &Disk, stream: &StreamName, position: &Position) -> io::Result<Option<Remainder>> {
     let mut found = None;
     let mut number = position.segment;
     loop {
         // List the later segments before reading where this segment ends. MediaMTX finishes a
         // segment before it starts the next one, so this order misses no data.
-        let of_run = directories.of_run(directory, &position.run, number);
+        let of_run = disk.of_run(stream, &position.run, number)?;
         let last = of_run.last().map_or(number, |(_, head)| head.number);
         for (path, of) in of_run {
             let (Some(mut file), Some(Some((_, head)))) =
@@ -208,13 +174,5 @@ fn rest(
             return Ok(found);
         }
         number = last;
-    }
-}
-
-/// Maps "not found" to `None`, because MediaMTX may delete old files at any time.
-fn if_exists<T>(opened: io::Result<T>) -> io::Result<Option<T>> {
-    match opened {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        opened => opened.map(Some),
     }
 }

@@ -1,16 +1,15 @@
 //! Serves recordings from the archive in object storage. These are recordings that nodes have
 //! already deleted, or whose node no longer exists.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use axum::response::Response;
 use mtxfleet_archive::Archive;
 use mtxfleet_wire::{NodeId, RecordedSpan, StreamName, UnansweredNode, UnixMillis};
 use tokio::time::timeout;
 
-use super::{ListQuery, PlaybackRange, Recordings, WORKER_LIST_TIMEOUT, busy, gateway, mp4};
-use crate::error::ApiError;
+use crate::playback::holding;
+use crate::query::PlaybackRange;
+use crate::{Error, ListQuery, Media, Recordings, WORKER_LIST_TIMEOUT};
 
 impl Recordings {
     /// Lists the archived spans of `stream`. The second value is set if the list may be incomplete,
@@ -48,29 +47,30 @@ impl Recordings {
         (spans, why.map(|why| UnansweredNode { node: node(), why }))
     }
 
-    /// Plays a time range from the archive. Returns `None` if the archive has nothing for that
-    /// range.
-    ///
-    /// The response starts up to `overlap` before the range, within the same recording run (a
-    /// series of segments without gaps). Requests by segment number also return `None`, because
-    /// workers use them only for streams that are still being recorded.
+    /// Plays a time range from the archive, starting up to `overlap` earlier within the same run.
+    /// Workers ask for segments by number only while they are on a node.
     pub(super) async fn archived(
         &self,
         stream: &StreamName,
         wanted: &PlaybackRange,
         overlap: Duration,
-    ) -> Result<Option<Response>, ApiError> {
-        let (Some(archive), Some(range)) = (&self.settings.archive, wanted.times()) else {
-            return Ok(None);
-        };
-        let permit = Arc::clone(&self.playback_slots)
-            .try_acquire_owned()
-            .map_err(|_| busy())?;
-        let playing = archive
+    ) -> Result<Media, Error> {
+        let (archive, range) = self
+            .settings
+            .archive
+            .as_ref()
+            .zip(wanted.times())
+            .ok_or_else(|| Error::not_recorded(stream))?;
+        let permit = self.playback_slot()?;
+        match archive
             .play(stream, range.start, range.end.since(range.start), overlap)
-            .await;
-        let playing =
-            playing.map_err(|why| gateway(&format!("cannot read from the archive: {why}")))?;
-        Ok(playing.map(|playing| mp4(playing, permit)))
+            .await
+        {
+            Ok(Some(media)) => Ok(holding(media, permit)),
+            Ok(None) => Err(Error::not_recorded(stream)),
+            Err(why) => Err(Error::Failed(format!(
+                "cannot read from the archive: {why}"
+            ))),
+        }
     }
 }

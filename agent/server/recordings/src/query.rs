@@ -3,20 +3,20 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use mtxfleet_sys::rfc3339;
 use mtxfleet_wire::UnixMillis;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-use super::directories::Selection;
-use super::segments::Position;
-use super::{RESPONSE_TIMEOUT, WORKER_LIST_TIMEOUT, rfc3339};
-use crate::error::ApiError;
+use crate::disk::Selection;
+use crate::segments::Position;
+use crate::{Error, READ_TIMEOUT, WORKER_LIST_TIMEOUT};
 
 /// The maximum duration of one playback request, in seconds.
 pub(super) const MAX_DURATION_SECONDS: f64 = 3600.0;
 
 #[derive(Debug, Default, Deserialize, JsonSchema)]
-pub(crate) struct ListQuery {
+pub struct ListQuery {
     /// Lists only recordings after this time.
     #[schemars(extend("format" = "date-time"))]
     pub(super) start: Option<String>,
@@ -24,8 +24,10 @@ pub(crate) struct ListQuery {
     #[schemars(extend("format" = "date-time"))]
     pub(super) end: Option<String>,
     /// Lists only segments that started about this many seconds ago, by each node's clock. Nodes
-    /// without such segments list spans instead.
+    /// whose agent cannot read the files list spans instead.
     pub(super) ago: Option<u64>,
+    /// With `false`, lists only spans and not the files, which is faster.
+    pub(super) segments: Option<bool>,
     /// Lists only this node's own recordings.
     #[serde(default)]
     pub(super) here: bool,
@@ -36,6 +38,7 @@ impl ListQuery {
         Self {
             start: Some(range.start.to_rfc3339()),
             end: Some(range.end.to_rfc3339()),
+            segments: Some(false),
             ..Self::default()
         }
     }
@@ -52,16 +55,31 @@ impl ListQuery {
         if self.ago.is_some() {
             WORKER_LIST_TIMEOUT
         } else {
-            RESPONSE_TIMEOUT
+            READ_TIMEOUT
         }
     }
 
-    pub(super) fn segments(&self, now: UnixMillis) -> Selection {
+    pub(super) fn check(&self) -> Result<(), Error> {
+        [&self.start, &self.end]
+            .into_iter()
+            .flatten()
+            .try_for_each(|time| check_time(time))
+    }
+
+    pub(super) fn period(&self) -> Range<UnixMillis> {
         let (from, to) = self.times();
-        let near =
-            |ago: u64| Selection::Near(UnixMillis(now.0.saturating_sub(ago.saturating_mul(1_000))));
-        self.ago
-            .map_or(Selection::Between(from.unwrap_or(UnixMillis(0)), to), near)
+        from.unwrap_or_default()..to
+    }
+
+    /// Returns which files to list.
+    pub(super) fn selection(&self, now: UnixMillis) -> Option<Selection> {
+        match self.ago {
+            Some(ago) => Some(Selection::Near(UnixMillis(
+                now.0.saturating_sub(ago.saturating_mul(1_000)),
+            ))),
+            None if self.segments == Some(false) => None,
+            None => Some(Selection::Between(self.period())),
+        }
     }
 
     /// Returns the time range as query parameters. Those that are `None` are omitted from the
@@ -75,7 +93,7 @@ impl ListQuery {
 }
 
 #[derive(Debug, Deserialize, JsonSchema)]
-pub(crate) struct PlaybackQuery {
+pub struct PlaybackQuery {
     /// The node to play from. By default, the recordings of all nodes and the archive are joined.
     pub(super) node: Option<String>,
     /// Plays only from this node's own recordings.
@@ -100,6 +118,19 @@ pub(crate) struct PlaybackQuery {
     /// frames near that time are listed.
     #[serde(default)]
     index: bool,
+    /// With `node=archive`, also returns up to ten seconds of the same recording before `start`.
+    #[serde(default)]
+    overlap: bool,
+}
+
+impl PlaybackQuery {
+    pub(super) const fn overlap(&self) -> Duration {
+        if self.overlap {
+            mtxfleet_mp4::join::OVERLAP
+        } else {
+            Duration::ZERO
+        }
+    }
 }
 
 /// The requested part of a recording.
@@ -125,7 +156,7 @@ impl PlaybackRange {
             .map(|start| start..UnixMillis(start.0 + (duration * 1e3).ceil() as u64))
     }
 
-    pub(super) fn of(query: &PlaybackQuery) -> Result<Self, ApiError> {
+    pub(super) fn of(query: &PlaybackQuery) -> Result<Self, Error> {
         if let (Some(run), Some(segment)) = (&query.run, query.segment) {
             let near = query.start.as_deref().and_then(rfc3339::parse);
             let run = run.clone();
@@ -141,12 +172,12 @@ impl PlaybackRange {
         }
 
         let (Some(start), Some(duration)) = (query.start.clone(), query.duration) else {
-            return Err(ApiError::bad(PLAYBACK_USAGE));
+            return Err(Error::Invalid(PLAYBACK_USAGE.to_owned()));
         };
         check_time(&start)?;
 
         if !(duration > 0.0 && duration <= MAX_DURATION_SECONDS) {
-            return Err(ApiError::bad(format!(
+            return Err(Error::Invalid(format!(
                 "`duration` must be greater than 0 and at most {MAX_DURATION_SECONDS} seconds: \
                  use several requests for a longer range"
             )));
@@ -179,13 +210,13 @@ impl PlaybackRange {
     }
 }
 
-pub(super) const PLAYBACK_USAGE: &str = "invalid query: use ?start=RFC3339&duration=SECONDS or ?run=RUN&segment=NUMBER, and add \
+pub const PLAYBACK_USAGE: &str = "invalid query: use ?start=RFC3339&duration=SECONDS or ?run=RUN&segment=NUMBER, and add \
      &node=ID to select a node";
 
-pub(super) fn check_time(time: &str) -> Result<(), ApiError> {
+pub(super) fn check_time(time: &str) -> Result<(), Error> {
     match rfc3339::is_time(time) {
         true => Ok(()),
-        false => Err(ApiError::bad(format!(
+        false => Err(Error::Invalid(format!(
             "{time:?} is not a valid time: use RFC 3339, such as 2026-01-31T12:00:00.5Z"
         ))),
     }

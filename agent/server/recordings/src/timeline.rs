@@ -21,6 +21,9 @@ pub const START_HEADER: &str = "mtxfleet-start";
 /// Two spans count as continuous if the gap between them is shorter than this. Small gaps arise
 /// because span times are rounded, and because audio and video end at different times.
 const GAP_TOLERANCE: Duration = Duration::from_millis(100);
+/// MediaMTX writes frames to disk with a short delay. Missing video that is more recent than this
+/// is therefore not reported as a gap.
+const WRITE_DELAY: Duration = Duration::from_secs(1);
 
 /// A part of the timeline that one source provides.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,6 +34,47 @@ pub struct Piece {
     /// The time from which the source has this recording. It is earlier than the start of `time` if
     /// the recording overlaps the previous part of the timeline.
     pub available_from: UnixMillis,
+}
+
+impl Piece {
+    /// Returns the range to request from this piece's source for a clip that ends at `end`. It
+    /// extends by up to `overlap` before the piece, and after the clip. Only the longest clips get
+    /// less, because a request is limited to an hour.
+    pub fn request(&self, end: UnixMillis, overlap: Duration) -> Range<UnixMillis> {
+        let longest = crate::query::MAX_DURATION_SECONDS as u64 * 1_000;
+        let before = overlap.as_millis() as u64;
+        let after = if self.time.end < end {
+            GAP_TOLERANCE
+        } else {
+            overlap
+        }
+        .as_millis() as u64;
+        let start = match self.source.as_str() {
+            // The archive chooses the recording by the start, and adds the overlap itself.
+            Archive::NAME => self.time.start.0,
+            _ => self
+                .time
+                .start
+                .0
+                .saturating_sub(before)
+                .max(self.available_from.0)
+                .max(self.time.end.0.saturating_sub(longest)),
+        };
+        UnixMillis(start)..UnixMillis((self.time.end.0 + after).min(start + longest))
+    }
+
+    /// Whether the piece is so short that it may contain no keyframe, as after a damaged part.
+    pub fn may_be_empty(&self) -> bool {
+        self.time.end.since(self.time.start) < mtxfleet_mp4::join::OVERLAP
+    }
+
+    /// Whether the same node recorded `earlier`, and then nothing for a while. The two then share
+    /// no frame.
+    pub fn follows_a_gap_after(&self, earlier: &Self) -> bool {
+        self.source == earlier.source
+            && self.source.as_str() != Archive::NAME
+            && self.time.start.since(earlier.time.end) > GAP_TOLERANCE
+    }
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -86,6 +130,15 @@ impl Timeline {
 
         timeline.note_gap(position..range.end);
         timeline
+    }
+
+    /// Drops a last gap that only means that the newest frames were not on disk at the time of the
+    /// listing.
+    pub fn ignore_unwritten(&mut self, listed_at: UnixMillis) {
+        let recorded_until = self.pieces.last().map(|piece| piece.time.end);
+        self.gaps.pop_if(|gap| {
+            Some(gap.start) == recorded_until && listed_at.since(gap.start) <= WRITE_DELAY
+        });
     }
 
     fn note_gap(&mut self, gap: Range<UnixMillis>) {
@@ -154,5 +207,21 @@ mod tests {
             timeline(&[("a", 150, 210), ("archive", 0, 170)]),
             "archive 100-170, a 170-200"
         );
+    }
+
+    #[test]
+    fn piece_is_requested_with_overlap_at_both_ends_but_never_for_more_than_an_hour() {
+        let at = |seconds: u64| UnixMillis(seconds * 1_000);
+        let requested = |start: u64, end: u64| {
+            let piece = Piece {
+                source: NodeId::new("i2").expect("valid"),
+                time: at(start)..at(end),
+                available_from: at(50),
+            };
+            piece.request(at(end), mtxfleet_mp4::join::OVERLAP)
+        };
+        assert_eq!(requested(105, 124), at(95)..at(134));
+        assert_eq!(requested(52, 124), at(50)..at(134));
+        assert_eq!(requested(105, 3_700), at(100)..at(3_700));
     }
 }

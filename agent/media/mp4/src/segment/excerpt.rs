@@ -1,0 +1,132 @@
+//! Writes a time range of one run's segment files in the format of MediaMTX's playback server. Time
+//! 0 is the requested start, and the frames from the keyframe before it have no duration.
+
+use std::io::{self, Read, Seek};
+use std::ops::Range;
+
+use bytes::Bytes;
+use mtxfleet_wire::UnixMillis;
+
+use super::SegmentFile;
+use crate::demux::{Init, MediaSample, NANOS};
+use crate::fragmented::FragmentWriter;
+
+/// Tracks reach the recorder up to this many nanoseconds apart, so reading continues for so long
+/// after the end.
+const TRACK_SKEW: i128 = 2 * NANOS;
+
+#[derive(Debug)]
+pub struct Excerpt {
+    /// The requested range in nanoseconds since the Unix epoch.
+    range: Range<i128>,
+    /// The output's tracks, and the position of its time 0 on the run's timeline.
+    output: Option<(Init, i128)>,
+    writer: FragmentWriter,
+    /// The samples that are not written yet. Before the start, these are the frames since the last
+    /// keyframe.
+    pending: Vec<MediaSample>,
+    /// The end of the last decodable frame, in the main track's ticks.
+    decoded_until: Option<i64>,
+    has_started: bool,
+    is_over: bool,
+}
+
+impl Excerpt {
+    pub fn new(range: Range<UnixMillis>) -> Self {
+        let nanos = |time: UnixMillis| i128::from(time.0) * 1_000_000;
+        Self {
+            range: nanos(range.start)..nanos(range.end),
+            output: None,
+            writer: FragmentWriter::default(),
+            pending: Vec::new(),
+            decoded_until: None,
+            has_started: false,
+            is_over: false,
+        }
+    }
+
+    pub const fn is_over(&self) -> bool {
+        self.is_over
+    }
+
+    /// Returns the next output from `file`, or `None` if the file has no more. Pass the run's files
+    /// in order, and then call [`Self::finish`].
+    pub fn read(&mut self, file: &mut SegmentFile<impl Read + Seek>) -> io::Result<Option<Bytes>> {
+        let (init, zero) = self.output.get_or_insert_with(|| {
+            (
+                file.init.for_excerpt(),
+                file.in_run + self.range.start - file.wall,
+            )
+        });
+        if init.tracks.len() != file.init.tracks.len() {
+            return Err(io::Error::other("the tracks change within one recording"));
+        }
+        let shift = file.in_run - *zero;
+
+        while !self.is_over
+            && let Some(samples) = file.next_fragment()?
+        {
+            for mut sample in samples {
+                let wall = file.wall_of(&sample);
+                self.is_over |=
+                    sample.track == file.init.main && wall >= self.range.end + TRACK_SKEW;
+                if wall >= self.range.end {
+                    continue;
+                }
+
+                sample.dts = sample
+                    .dts
+                    .saturating_add(file.init.tracks[sample.track].ticks(shift));
+                if sample.track == file.init.main {
+                    self.push_frame(sample);
+                } else if sample.dts >= 0 {
+                    self.pending.push(sample);
+                }
+            }
+            if self.has_started && !self.pending.is_empty() {
+                return self.write();
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the frame that lasts through the whole range, if no other frame begins in it.
+    pub fn finish(&mut self) -> io::Result<Option<Bytes>> {
+        if self.decoded_until.is_some_and(|end| end > 0) {
+            self.write()
+        } else {
+            Ok(None)
+        }
+    }
+
+    fn push_frame(&mut self, frame: MediaSample) {
+        // After a damaged part, frames cannot be decoded until the next keyframe. Times of
+        // different files may differ by a rounding error.
+        let tolerance = u64::from(frame.duration / 2).max(2);
+        let continues = self
+            .decoded_until
+            .is_some_and(|end| end.abs_diff(frame.dts) <= tolerance);
+        if !continues && !frame.keyframe {
+            return;
+        }
+
+        let earlier_frame_is_shown = frame.dts > 0 && self.decoded_until.is_some_and(|end| end > 0);
+        if !self.has_started && frame.keyframe && !earlier_frame_is_shown {
+            self.pending.retain(|sample| sample.track != frame.track);
+        }
+        self.has_started |= frame.dts >= 0;
+        self.decoded_until = Some(frame.end());
+        self.pending.push(frame);
+    }
+
+    fn write(&mut self) -> io::Result<Option<Bytes>> {
+        let samples = std::mem::take(&mut self.pending);
+        let Some((init, _)) = self.output.as_ref().filter(|_| !samples.is_empty()) else {
+            return Ok(None);
+        };
+        self.writer
+            .write(init, &samples)
+            .map(Some)
+            .map_err(io::Error::other)
+    }
+}

@@ -1,0 +1,189 @@
+//! Which streams the running MediaMTX records, and how long their recordings must be kept.
+
+use std::collections::BTreeMap;
+
+use mediamtx_config::{Expiry, Retention, overridden_stream, override_path};
+use mtxfleet_node::server::retention::Retentions;
+use mtxfleet_node::server::sample::{OwnFile, ServerProblem};
+use mtxfleet_wire::UnixMillis;
+use regex_lite::Regex;
+
+use crate::MediaMtx;
+use crate::listing::is_wildcard;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Rule {
+    pub records: bool,
+    pub retention: Retention,
+    /// Whether MediaMTX leaves the deletion of expired files to the agent.
+    pub agent_expires: bool,
+    /// The retention that a removed path had, and the time of its removal.
+    pub former: Option<(Retention, UnixMillis)>,
+}
+
+#[derive(Debug, Default)]
+pub struct Rules {
+    paths: BTreeMap<String, Rule>,
+    former: Vec<(String, (Retention, UnixMillis))>,
+}
+
+impl Rules {
+    /// Returns the rule of the path that MediaMTX uses for the stream. If several regular
+    /// expressions may match, the longest retention counts.
+    pub fn of(&self, stream: &str) -> Option<Rule> {
+        let matching = self
+            .paths
+            .iter()
+            .filter(|(path, _)| path.starts_with('~') && may_match(path, stream));
+        let rule = self
+            .paths
+            .get(stream)
+            .or(self.paths.get(&override_path(stream)))
+            .or_else(|| {
+                matching
+                    .map(|(_, rule)| rule)
+                    .max_by_key(|rule| rule.retention)
+            })
+            .or(self.paths.get("all_others"))
+            .or(self.paths.get("all"))?;
+
+        let former = self
+            .former
+            .iter()
+            .filter(|(path, _)| may_match(path, stream))
+            .map(|(_, former)| *former);
+        Some(Rule {
+            former: former.reduce(|a, b| (a.0.max(b.0), a.1.max(b.1))),
+            ..*rule
+        })
+    }
+}
+
+/// An expression that this agent cannot evaluate may match anything.
+fn may_match(path: &str, stream: &str) -> bool {
+    match (overridden_stream(path), path.strip_prefix('~')) {
+        (Some(name), _) => name == stream,
+        (None, Some(pattern)) => Regex::new(pattern).map_or(true, |regex| regex.is_match(stream)),
+        (None, None) => path == stream || is_wildcard(path),
+    }
+}
+
+impl MediaMtx {
+    /// Reads the rules from the running configuration.
+    ///
+    /// # Errors
+    /// The same as for [`MediaMtx::sample`].
+    pub async fn recording_rules(&self) -> Result<Rules, ServerProblem> {
+        let configured = self.configured().await?;
+        let expiry = self.expiry_for(&self.poller.lock().await.own_file);
+
+        let mut rules = Rules::default();
+        for path in configured {
+            let own = Retention::of_mediamtx(&path.record_delete_after);
+            let by_agent = expiry
+                .as_ref()
+                .filter(|_| own == Some(Retention::Forever))
+                .map(|expiry| expiry.of_path(&path.name));
+            // The agent must not apply a short retention to a stream that the path may not match.
+            let is_understood = path.name.strip_prefix('~').is_none_or(|pattern| {
+                overridden_stream(&path.name).is_some() || Regex::new(pattern).is_ok()
+            });
+            let retention = by_agent
+                .or(own)
+                .filter(|_| is_understood)
+                .unwrap_or(Retention::Forever);
+            rules.paths.insert(
+                path.name,
+                Rule {
+                    records: path.record == Some(true),
+                    retention,
+                    agent_expires: by_agent.is_some(),
+                    former: None,
+                },
+            );
+        }
+        for (path, (retention, removed)) in expiry.into_iter().flat_map(|expiry| expiry.former) {
+            rules
+                .former
+                .push((path, (retention, UnixMillis(removed.as_millis() as u64))));
+        }
+        Ok(rules)
+    }
+
+    /// Returns the agent's retentions, but only if MediaMTX is known to run the agent's file.
+    /// Another server's recordings must not be deleted.
+    pub(crate) fn expiry_for(&self, running: &OwnFile) -> Option<Expiry> {
+        let is_in_effect =
+            !running.lacks_fleet && running.retentions.default == Some(Retention::Forever);
+        self.expiry.borrow().clone().filter(|_| is_in_effect)
+    }
+}
+
+/// Summarizes the agent's retentions for the node, including those of removed paths.
+pub(crate) fn retentions(expiry: &Expiry) -> Retentions {
+    let mut default = expiry.default;
+    let mut streams = BTreeMap::new();
+    let current = expiry
+        .paths
+        .iter()
+        .map(|(path, retention)| (path, *retention));
+    let former = expiry
+        .former
+        .iter()
+        .map(|(path, (retention, _))| (path, expiry.default.max(*retention)));
+
+    for (path, retention) in current.chain(former) {
+        match overridden_stream(path) {
+            None if is_wildcard(path) => default = default.max(retention),
+            stream => {
+                _ = streams
+                    .entry(stream.unwrap_or_else(|| path.clone()))
+                    .or_insert(retention)
+            }
+        }
+    }
+    Retentions {
+        default: Some(default),
+        streams,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn most_specific_path_decides() {
+        let kept = |seconds| Retention::For(Duration::from_secs(seconds));
+        let paths = [
+            ("all_others", 5),
+            ("~^site/", 2),
+            ("~door$", 3),
+            ("site/gate", 1),
+            ("~^(?:site/yard)$", 4),
+        ];
+        let rule = |seconds| Rule {
+            records: true,
+            retention: kept(seconds),
+            agent_expires: true,
+            former: None,
+        };
+        let former = (kept(9), UnixMillis(1));
+        let rules = Rules {
+            paths: paths
+                .map(|(path, seconds)| (path.to_owned(), rule(seconds)))
+                .into(),
+            former: vec![(override_path("hall"), former)],
+        };
+
+        let streams = ["site/gate", "site/roof", "site/door", "site/yard", "hall"];
+        let found = streams.map(|stream| rules.of(stream).unwrap());
+        assert_eq!(found.map(|rule| rule.retention), [1, 2, 3, 4, 5].map(kept));
+        assert_eq!(
+            found.map(|rule| rule.former),
+            [None, None, None, None, Some(former)]
+        );
+    }
+}

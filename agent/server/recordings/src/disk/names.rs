@@ -1,0 +1,129 @@
+//! The sorted file names of one directory, at eight bytes per file.
+
+use std::fmt;
+
+use mtxfleet_wire::UnixMillis;
+
+/// The names that the generated configuration gives to files. Each `0` stands for a digit.
+const PATTERN: &[u8] = b"2000-00-00_00-00-00-000000.mp4";
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) enum Name {
+    Other(String),
+    /// The 19 variable digits of a name that follows [`PATTERN`].
+    Digits(u64),
+}
+
+impl Name {
+    /// Returns `None` for a file that is not a recording.
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        let digits = || {
+            text.bytes()
+                .zip(PATTERN)
+                .try_fold(0, |digits, (byte, expected)| match expected {
+                    b'0' => byte
+                        .is_ascii_digit()
+                        .then(|| digits * 10 + u64::from(byte - b'0')),
+                    _ => (byte == *expected).then_some(digits),
+                })
+        };
+        match (text.len() == PATTERN.len()).then(digits).flatten() {
+            Some(digits) => Some(Self::Digits(digits)),
+            None => (text.ends_with(".mp4") || text.ends_with(".ts"))
+                .then(|| Self::Other(text.to_owned())),
+        }
+    }
+
+    /// Returns the time in the name. It is right if MediaMTX runs in UTC, and for imported files.
+    pub(crate) fn as_utc(&self) -> Option<UnixMillis> {
+        let name = self.to_string();
+        let part = |from, to| name.get(from..to);
+        mtxfleet_sys::rfc3339::parse(&format!(
+            "{}T{}:{}:{}.{}Z",
+            part(0, 10)?,
+            part(11, 13)?,
+            part(14, 16)?,
+            part(17, 19)?,
+            part(20, 23)?
+        ))
+    }
+}
+
+impl fmt::Display for Name {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut digits = match self {
+            Self::Other(name) => return f.write_str(name),
+            Self::Digits(digits) => *digits,
+        };
+        let mut name = PATTERN.to_vec();
+        for place in name.iter_mut().rev().filter(|place| **place == b'0') {
+            *place += (digits % 10) as u8;
+            digits /= 10;
+        }
+        f.write_str(&String::from_utf8_lossy(&name))
+    }
+}
+
+/// The order is chronological, except where the clock was set back.
+#[derive(Debug, Default)]
+pub(super) struct Names {
+    other: Vec<String>,
+    digits: Vec<u64>,
+}
+
+impl Names {
+    pub(super) const fn len(&self) -> usize {
+        self.other.len() + self.digits.len()
+    }
+
+    pub(super) fn get(&self, at: usize) -> Name {
+        match self.other.get(at) {
+            Some(name) => Name::Other(name.clone()),
+            None => Name::Digits(self.digits[at - self.other.len()]),
+        }
+    }
+
+    pub(super) fn position(&self, name: &Name) -> Option<usize> {
+        match name {
+            Name::Other(name) => self.other.binary_search(name).ok(),
+            Name::Digits(digits) => {
+                Some(self.other.len() + self.digits.binary_search(digits).ok()?)
+            }
+        }
+    }
+
+    pub(super) fn set(&mut self, name: Name, exists: bool) {
+        match name {
+            Name::Other(name) => set(&mut self.other, name, exists),
+            Name::Digits(digits) => set(&mut self.digits, digits, exists),
+        }
+    }
+
+    /// Adds a name without keeping the order. Call [`Self::sort`] afterwards.
+    pub(super) fn push(&mut self, name: Name) {
+        match name {
+            Name::Other(name) => self.other.push(name),
+            Name::Digits(digits) => self.digits.push(digits),
+        }
+    }
+
+    pub(super) fn sort(&mut self) {
+        self.other.sort_unstable();
+        self.digits.sort_unstable();
+        self.digits.shrink_to_fit();
+    }
+}
+
+fn set<T: Ord>(sorted: &mut Vec<T>, item: T, exists: bool) {
+    match (sorted.binary_search(&item), exists) {
+        (Ok(at), false) => _ = sorted.remove(at),
+        (Err(at), true) => {
+            // Doubling the capacity would double the agent's memory.
+            if sorted.len() == sorted.capacity() {
+                sorted.reserve_exact(sorted.len() / 16 + 16);
+            }
+            sorted.insert(at, item);
+        }
+        _ => {}
+    }
+}

@@ -1,0 +1,74 @@
+"""Writes recordings as MediaMTX does, without waiting for them to be recorded."""
+
+import argparse
+import asyncio
+import os
+import struct
+import subprocess
+import tempfile
+import time
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+
+from servers import NODES, Servers
+
+SECONDS = 30
+FRAMES = 60
+
+
+def encode(*options: str) -> bytes:
+    """Returns one segment of tiny video. `options` can add an input."""
+    video = ["-f", "lavfi", "-i", f"testsrc=size=64x64:rate={FRAMES // SECONDS}"]
+    codec = ["-t", str(SECONDS), "-pix_fmt", "yuv420p", "-c:v", "libx264", "-bf", "0", "-g", "20", "-crf", "45"]
+    layout = ["-video_track_timescale", "90000", "-movflags", "frag_keyframe+empty_moov+default_base_moof+skip_trailer"]
+    command = ["ffmpeg", "-v", "error", *video, *options, *codec, *layout, "-f", "mp4", "-"]
+    return subprocess.run(command, stdout=subprocess.PIPE, check=True, timeout=60).stdout
+
+
+def box(kind: bytes, body: bytes) -> bytes:
+    return struct.pack(">I4s", len(body) + 8, kind) + body
+
+
+def write(directory: Path, model: bytes, start: int, numbers: range) -> list[Path]:
+    """Writes these segments of the uninterrupted recording that began at the Unix time `start`."""
+    moov, user_data, fragments = (model.index(kind) - 4 for kind in (b"moov", b"udta", b"moof"))
+    tracks = bytearray(model[moov + 8 : user_data])
+    struct.pack_into(">II", tracks, 20, 1000, SECONDS * 1000)
+    directory.mkdir(parents=True, exist_ok=True)
+    paths = []
+    for number in numbers:
+        offset = number * SECONDS
+        position = struct.pack(">12xQQqq", start, number, offset * 10**9, (start + offset) * 10**9)
+        head = model[:moov] + box(b"moov", bytes(tracks) + box(b"udta", box(b"mtxi", position)))
+        paths.append(directory / time.strftime("%Y-%m-%d_%H-%M-%S-000000.mp4", time.gmtime(start + offset)))
+        paths[-1].write_bytes(head + model[fragments:])
+    return paths
+
+
+def stamp(at: float) -> str:
+    return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(at))
+
+
+def with_fleet(retention: str, scenario: Callable[[Servers], Awaitable[None]]) -> None:
+    """Runs a scenario on one node of each role, with the programs that the command line names."""
+    parser = argparse.ArgumentParser()
+    parser.add_argument("binaries", type=Path, help="the directory that contains mtxfleet")
+    programs = dict.fromkeys((*NODES, "balancer"), parser.parse_args().binaries.resolve() / "mtxfleet")
+    mediamtx = os.environ.get("MEDIAMTX_BIN", "mediamtx")
+
+    async def run(directory: Path) -> None:
+        servers = Servers(directory, mediamtx, programs, [f"recording.retention={retention}"], NODES[:2])
+        try:
+            await servers.start()
+            await scenario(servers)
+        finally:
+            servers.stop()
+
+    with tempfile.TemporaryDirectory() as temporary:
+        asyncio.run(run(Path(temporary)))
+
+
+def restart_agent(servers: Servers, node: str) -> None:
+    servers.processes[f"{node}-agent"].kill()
+    servers.processes[f"{node}-agent"].wait(10)
+    servers.spawn(f"{node}-agent", servers.programs[node], "agent", "--config", servers.directory / node / "agent.toml")
