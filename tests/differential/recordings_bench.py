@@ -75,7 +75,7 @@ async def watch_live(servers):
     await asyncio.sleep(3)
     frames = ["-c", "copy", "-flush_packets", "1", "-f", "framecrc", "-"]
     command = ["ffmpeg", "-nostdin", "-v", "error", *tcp, "-i", f"rtsp://{servers.fleet_output}/cam0", *frames]
-    viewer = servers.processes["viewer"] = subprocess.Popen(command, stdout=subprocess.PIPE)
+    viewer = servers.processes["viewer"] = await asyncio.to_thread(subprocess.Popen, command, stdout=subprocess.PIPE)
     arrivals = []
 
     def note():

@@ -145,6 +145,9 @@ impl EventLoop {
                     if let Some(state) = poll.balancer {
                         self.turn(Event::BalancerReported { poller: poll.poller.clone(), state }).await;
                     }
+                    if let Some(cameras) = poll.cameras {
+                        self.turn(Event::CamerasHeld { poller: poll.poller.clone(), cameras }).await;
+                    }
                     Event::BalancerPolled { poller: poll.poller, state: poll.state }
                 }
                 Some(request) = api.requests.recv() => self.on_http_request(request),

@@ -3,7 +3,6 @@
 
 mod download;
 
-use std::io::IsTerminal as _;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::time::Duration;

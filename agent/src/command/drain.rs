@@ -340,12 +340,13 @@ fn summary(record: &DrainRecord, balancers: &[BalancerRecord]) -> String {
     )
 }
 
-/// Describes where a camera ended up. A pulled camera that moved to another node gets no line,
-/// because it was not interrupted.
+/// Describes where a camera ended up. A pulled camera that moved without an interruption gets no
+/// line.
 fn camera_line(camera: &CameraOutcome) -> String {
     let stream = &camera.stream;
     match (&camera.how, camera.source) {
-        (CameraEnd::At(_), CameraSource::Pulled) => String::new(),
+        (CameraEnd::At(node), CameraSource::Pulled) => camera.away_ms.map_or_else(String::new, |ms| format!("  {stream} was not connected to both nodes at once, and reached {node} after a gap \
+             of {:.1} s; it may be at its connection limit\n", ms as f64 / 1e3)),
         (CameraEnd::At(node), CameraSource::Pushed) => {
             let downtime = camera
                 .away_ms

@@ -63,6 +63,9 @@ pub enum Blocker {
     /// No other ingestion node has this camera yet.
     #[error("no other ingestion node has {stream} yet")]
     NoNextOwner { stream: StreamName },
+    /// A balancer holds the camera, and no other node delivers it yet.
+    #[error("keeping {stream} until another node accepts it from the load balancer")]
+    HeldCameraNotAccepted { stream: StreamName },
     /// The camera is sending no data and no other node has it. The drain waits briefly in case the
     /// camera recovers.
     #[error("camera {stream} is sending no data; waiting briefly for it to recover")]

@@ -135,7 +135,7 @@ impl CameraMove {
             return actions;
         };
 
-        self.drain.note_cameras(seen.now, side);
+        self.drain.note_cameras(&seen, side);
         // If the next owner has lost a camera that this node was about to drop (`released`),
         // readers may connect to this node again. Keep the camera here.
         for camera in self

@@ -52,6 +52,8 @@ pub(crate) struct LiveCamera {
     /// When a publishing camera was last disconnected a second time, because it had reconnected to
     /// this node.
     pub(crate) disconnected_again: Option<Mono>,
+    /// When a pulled camera was last seen sending to this node and to no other.
+    pub(crate) last_alone: Option<(Mono, UnixMillis)>,
 }
 
 impl CameraProgress {
@@ -71,6 +73,24 @@ impl CameraProgress {
     /// Whether the camera must be disconnected before another node can receive it.
     pub(crate) fn must_reconnect(&self) -> bool {
         self.source == CameraSource::Pushed && !self.live.is_held
+    }
+
+    /// Notes the gap of a pulled camera that left this node before the next one had it.
+    fn measure_gap(
+        &mut self,
+        seen: &crate::Observation,
+        here: Option<&crate::ObservedCamera>,
+        owner: Option<&crate::Owner>,
+    ) {
+        if here.is_some_and(|camera| camera.available) {
+            let is_alone = owner.is_none() && here.is_some_and(|camera| camera.sending);
+            self.live.last_alone = is_alone.then_some((seen.now, seen.wall));
+        } else if let Some(owner) = owner
+            && let Some((at, wall)) = self.live.last_alone.take()
+        {
+            // The two nodes' clocks may differ, so the time that this node has waited is the limit.
+            self.away_ms = Some(owner.since.since(wall).min(seen.now.since(at)).as_millis() as u64);
+        }
     }
 
     fn outcome(&self, stream: &StreamName) -> CameraOutcome {
@@ -211,7 +231,9 @@ impl Drain {
     }
 
     /// Updates the tracked cameras, including whether another node has each of them.
-    pub(crate) fn note_cameras(&mut self, now: Mono, side: &IngestionSide) {
+    pub(crate) fn note_cameras(&mut self, seen: &crate::Observation, side: &IngestionSide) {
+        let now = seen.now;
+        let has_nowhere_to_go = self.order.forced && seen.candidates.is_empty();
         self.ingestion = true;
         for seen in &side.cameras {
             let new = || CameraProgress::new(seen.source);
@@ -224,15 +246,21 @@ impl Drain {
         let mut has_moved = false;
         for (stream, camera) in &mut self.cameras {
             let owner = side.owners.get(stream);
-            let here = side.has(stream);
-            if here {
-                // A publishing camera that is on both this node and another must be publishing
-                // through `mtxfleet balancer`, which sends its stream to both. That does not apply
-                // if the drain has disconnected the camera. It has then come back here, and the
-                // other node's claim to it is stale.
+            let observed = side.cameras.iter().find(|camera| camera.stream == *stream);
+            let here = observed.is_some();
+            if let Some(observed) = observed {
+                let is_expected_elsewhere =
+                    observed.is_held && observed.sending && !has_nowhere_to_go;
+                // A balancer before 0.2.0 does not name its cameras, but only a balancer can
+                // publish to two nodes. If the drain has disconnected the camera, it has come back
+                // here, and the other node's claim is stale.
                 camera.live.is_held = camera.source == CameraSource::Pushed
-                    && owner.is_some()
+                    && (is_expected_elsewhere || owner.is_some())
                     && camera.disconnected.is_none();
+                camera.live.withdrawn.take_if(|_| camera.live.is_held);
+            }
+            if camera.source == CameraSource::Pulled {
+                camera.measure_gap(seen, observed, owner);
             }
 
             let is_elsewhere = owner.is_some() && !(here && camera.must_reconnect());

@@ -205,7 +205,7 @@ impl Drain {
         }
         self.note_newcomers(seen);
         if let (Some(side), Some(_)) = (&seen.ingestion, seen.sampled_at) {
-            self.note_cameras(seen.now, side);
+            self.note_cameras(seen, side);
         }
 
         self.note_legs(seen, &mut actions);

@@ -107,6 +107,8 @@ pub struct ObservedCamera {
     /// Whether media has arrived recently. A camera can be connected, and therefore available,
     /// while it sends nothing.
     pub sending: bool,
+    /// Whether a balancer has stated that it holds this publishing camera.
+    pub is_held: bool,
     /// The session ID, if the camera is a publisher.
     pub session: Option<String>,
     /// The connections of distribution nodes that pull this stream.

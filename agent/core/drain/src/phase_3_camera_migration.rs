@@ -189,6 +189,7 @@ pub(crate) fn hand_over(
     }
 
     disconnect_publishers(drain, seen, side, &mut blockers, actions);
+    blockers.extend(released_early(drain, seen, side));
     blockers.extend(pending_loss_reports(drain, seen));
     blockers.extend(disconnect_readers_after_legs(drain, seen, actions));
     blockers
@@ -267,8 +268,11 @@ impl MoveBatch {
         }
 
         let (Some(owner), Some(since)) = (owner, progress.live.owner_seen) else {
-            blockers.push(Blocker::NoNextOwner {
-                stream: stream.clone(),
+            let stream = stream.clone();
+            blockers.push(if progress.live.is_held {
+                Blocker::HeldCameraNotAccepted { stream }
+            } else {
+                Blocker::NoNextOwner { stream }
             });
             return;
         };
@@ -558,6 +562,26 @@ fn disconnect_publishers(
 
         blockers.push(Blocker::CameraQueued { stream });
     }
+}
+
+/// Waits for the pulled cameras that had to leave before the next node could connect, so that their
+/// gaps can be reported.
+fn released_early(
+    drain: &Drain,
+    seen: &Observation,
+    side: &IngestionSide,
+) -> impl Iterator<Item = Blocker> {
+    drain
+        .cameras
+        .iter()
+        .filter(|(stream, _)| !side.has(stream))
+        .filter_map(|(stream, camera)| {
+            let away = seen.now.since(camera.live.last_alone?.0);
+            (away < RECONNECT_TIMEOUT).then(|| Blocker::CameraReconnecting {
+                stream: stream.clone(),
+                for_ms: away.as_millis() as u64,
+            })
+        })
 }
 
 /// Records the downtime of each camera that now publishes to another node.

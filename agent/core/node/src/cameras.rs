@@ -18,6 +18,7 @@
 mod camera_move;
 mod crashed;
 mod credentials;
+mod held;
 mod orphans;
 mod placeholder;
 mod probes;
@@ -101,6 +102,7 @@ pub struct Cameras {
     /// service.
     pub camera_move: Option<CameraMove>,
     pub recordings: RecordingUse,
+    pub held: held::HeldCameras,
     /// Whether any input has changed since the last call to `reconcile`.
     is_dirty: bool,
 }
@@ -276,6 +278,11 @@ impl Cameras {
         self.track_next_owners(view, &paths);
         self.step_handover(view, out);
         self.update_probes(view, &paths);
+        self.probes.retry_released(view.now.mono, |stream| {
+            view.fleet
+                .others_alive()
+                .any(|member| delivers(member, stream))
+        });
 
         let mut desired_pulls = self.compute_pulls(view, settings, drain, &paths);
         self.withhold_unverified(view, &mut desired_pulls, &paths);
@@ -410,8 +417,20 @@ impl Cameras {
             .drain
             .as_ref()
             .is_none_or(|drain| drain.phase() >= Phase::WorkerMigration);
+        // A camera without a free connection can only move with a gap, which only a drain
+        // justifies.
+        let is_at_limit = |member: &Member| {
+            let why = member
+                .peer
+                .cameras
+                .as_ref()
+                .and_then(|cameras| cameras.why.get(stream));
+            drain.drain.is_some() && why == Some(&CameraFault::Busy)
+        };
         let goes_first = |member: &Member| {
-            may_go && (single_connection || refuses(member)) && self.would_pull(member, stream)
+            may_go
+                && (single_connection || refuses(member) || is_at_limit(member))
+                && self.would_pull(member, stream)
         };
 
         // Readers need some time to reach a next owner that has only just started to deliver.

@@ -116,6 +116,11 @@ pub enum Event {
         poller: String,
         state: mtxfleet_wire::BalancerState,
     },
+    /// `mtxfleet balancer` named the publishing cameras that it moves itself.
+    CamerasHeld {
+        poller: String,
+        cameras: BTreeSet<StreamName>,
+    },
     /// A worker's progress report, which may concern any node's drain.
     WorkerReport {
         report: WorkerReport,

@@ -313,6 +313,9 @@ impl Node {
                     );
                 }
             }
+            Event::CamerasHeld { poller, cameras } => {
+                self.cameras.held.update(now.mono, poller, cameras)
+            }
             Event::BalancerPolled { poller, state } => {
                 self.publishing.balancers.polled(now.mono, poller, state)
             }

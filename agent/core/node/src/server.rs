@@ -307,6 +307,7 @@ impl Server {
             stream: StreamName::new(path.name.as_str()).ok()?,
             source,
             available: path.available,
+            is_held: false,
             sending: self
                 .sampled_at
                 .is_some_and(|at| self.traffic.flows(&path.name, at)),

@@ -410,8 +410,15 @@ impl Held {
     fn open(&mut self, id: LegId, node: Node) {
         let publishing = Arc::clone(&self.publishing);
         let handshake = Arc::clone(&self.handshake);
+        let is_delivered = self.owner().is_some_and(|leg| !leg.is_stuck(self.now));
+        let limit = if is_delivered {
+            crate::plan::MOVE_TIMEOUT
+        } else {
+            OPEN_TIMEOUT
+        };
+
         self.tasks.spawn(async move {
-            let opened = timeout(OPEN_TIMEOUT, handshake.replay(&publishing, &node)).await;
+            let opened = timeout(limit, handshake.replay(&publishing, &node)).await;
             let opened =
                 opened.unwrap_or_else(|_| Err(OpenError::Unreachable("timed out".to_owned())));
             Event::Opened(id, node.id, opened)

@@ -19,9 +19,11 @@ use std::time::Duration;
 use mtxfleet_connections::node::Node;
 use mtxfleet_wire::{Mono, NodeId};
 
-/// How long a node has to accept a camera before the next node is tried. Its authentication server
-/// may be slow.
+/// How long a node has to accept a camera that has no working node, before the next one is tried.
 pub const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
+/// The same limit while another node still receives the camera. It exceeds the time that an agent
+/// allows an authentication server.
+pub const MOVE_TIMEOUT: Duration = Duration::from_secs(12);
 /// How long a node is avoided after it rejected the camera or stopped reading.
 const REJECTED_BACKOFF: Duration = Duration::from_secs(10);
 const UNREACHABLE_BACKOFF: Duration = Duration::from_secs(1);

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use mtxfleet_codec::{
     Codec, Keyframe, KeyframeDetector, Payload, RtpHeader, nal_units, sdp_parameter_sets,
 };
+use mtxfleet_rtsp::sdp::{Description, Media};
 use rtsp_types::Request;
-use sdp_types::{Media, Session};
 
 /// One second in ticks of the video clock (RFC 6184, section 8.2.1). Frames are assumed to be
 /// reordered by less than this.
@@ -46,39 +46,28 @@ impl Video {
     /// Finds the video track from the ANNOUNCE body and the SETUP requests with their channels.
     /// Returns `None` if there is no H.264 or H.265 track.
     pub fn new(sdp: &[u8], setups: &[(Request<Vec<u8>>, u8)]) -> Option<Self> {
-        let session = Session::parse(sdp).ok()?;
-        let attribute = |media: &Media, name: &str| {
-            let found = media
-                .attributes
-                .iter()
-                .find(|attribute| attribute.attribute == name);
-            found
-                .and_then(|attribute| attribute.value.clone())
-                .unwrap_or_default()
-        };
-        let codec = |media: &Media| {
-            let codec = attribute(media, "rtpmap")
-                .split([' ', '/'])
-                .nth(1)
-                .map(Codec::from_encoding);
-            codec.filter(|codec| *codec != Codec::Other)
-        };
-
+        let session = Description::parse(sdp);
         let track = |(index, (setup, channel)): (usize, &(Request<Vec<u8>>, u8))| {
             let url = setup.request_uri().map_or("", |url| url.as_str());
             let named = |media: &&Media| {
-                let control = attribute(media, "control");
-                !control.is_empty() && url.ends_with(&control)
+                media
+                    .control
+                    .as_ref()
+                    .is_some_and(|control| !control.is_empty() && url.ends_with(control))
             };
             let media = session
                 .medias
                 .iter()
                 .find(named)
                 .or_else(|| session.medias.get(index))?;
+            let (codec, format) = media.formats.iter().find_map(|format| {
+                let codec = Codec::from_encoding(&format.encoding()?.0);
+                (codec != Codec::Other).then_some((codec, format))
+            })?;
             Some(Self {
                 channel: *channel,
-                codec: codec(media)?,
-                format: attribute(media, "fmtp"),
+                codec,
+                format: format.fmtp.clone().unwrap_or_default(),
                 current_frame: None,
                 newest: None,
                 parameter_sets: BTreeMap::new(),
@@ -92,12 +81,7 @@ impl Video {
     }
 
     fn announced_parameter_sets(&self) -> bytes::Bytes {
-        sdp_parameter_sets(
-            self.codec,
-            self.format
-                .split_once(' ')
-                .map_or("", |(_payload_type, parameters)| parameters),
-        )
+        sdp_parameter_sets(self.codec, &self.format)
     }
 
     fn note_parameter_set(&mut self, unit: &[u8]) {

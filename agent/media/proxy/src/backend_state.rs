@@ -5,9 +5,11 @@
 use std::collections::HashMap;
 use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use mediamtx_config::haproxy::HAS_WEIGHTS;
+use mtxfleet_ingest::Publishing;
 use mtxfleet_wire::{BalancerState, NodeId};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -50,13 +52,16 @@ impl BackendState {
 pub(super) async fn poll_all(
     balancer: &str,
     own_state: Option<BalancerState>,
+    publishing: Option<Arc<Publishing>>,
     agents: impl Iterator<Item = (NodeId, SocketAddr)>,
 ) -> HashMap<NodeId, BackendState> {
     let state_line = own_state.map(BalancerState::to_line).unwrap_or_default();
     let asking = agents.map(|(node, agent)| {
         let greeting = format!("{balancer}/rtsp/{node}\n{HAS_WEIGHTS}\n{state_line}");
+        let publishing = publishing.clone();
         async move {
-            let state = timeout(TIMEOUT, poll_one(agent, &greeting)).await;
+            let cameras = || publishing.map(|it| it.status().cameras).unwrap_or_default();
+            let state = timeout(TIMEOUT, poll_one(agent, &greeting, cameras)).await;
             Some((node, state.ok()?.ok()??))
         }
     });
@@ -69,14 +74,28 @@ pub(super) async fn poll_all(
         .collect()
 }
 
-async fn poll_one(agent: SocketAddr, greeting: &str) -> io::Result<Option<BackendState>> {
+async fn poll_one(
+    agent: SocketAddr,
+    greeting: &str,
+    cameras: impl FnOnce() -> Vec<String>,
+) -> io::Result<Option<BackendState>> {
     let mut stream = TcpStream::connect(agent).await?;
     stream.write_all(greeting.as_bytes()).await?;
     let mut answer = String::new();
-    stream
+    (&mut stream)
         .take(MAX_RESPONSE_BYTES)
         .read_to_string(&mut answer)
         .await?;
+
+    // A draining node must not disconnect the cameras that this balancer moves. An agent before
+    // 0.2.0 has already closed the connection.
+    if answer.trim() == "drain" {
+        let lines: String = cameras()
+            .iter()
+            .map(|camera| format!("{camera}\n"))
+            .collect();
+        _ = stream.write_all(lines.as_bytes()).await;
+    }
     Ok(BackendState::parse(&answer))
 }
 

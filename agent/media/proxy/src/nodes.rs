@@ -50,6 +50,8 @@ pub(super) struct Nodes {
     /// Whether to send client addresses to nodes with the PROXY protocol.
     pub(super) send_proxy: bool,
     pub(super) tickets: Arc<Tickets>,
+    /// The cameras that this process holds.
+    pub(super) publishing: std::sync::OnceLock<Arc<mtxfleet_ingest::Publishing>>,
     rtmp_port: u16,
 }
 
@@ -67,6 +69,7 @@ impl Nodes {
             load: Load::default(),
             send_proxy,
             tickets: Arc::default(),
+            publishing: std::sync::OnceLock::new(),
             rtmp_port: 0,
         }
     }
@@ -132,7 +135,13 @@ impl Nodes {
     pub(super) async fn check_agents(&self) -> HashMap<NodeId, BackendState> {
         let agents = self.agent_checks.borrow().clone();
         let own_state = *self.balancer_state.borrow();
-        backend_state::poll_all(&self.name, own_state, agents.into_iter()).await
+        backend_state::poll_all(
+            &self.name,
+            own_state,
+            self.publishing.get().cloned(),
+            agents.into_iter(),
+        )
+        .await
     }
 
     pub(super) fn update(

@@ -256,6 +256,7 @@ impl Server {
             tickets: Arc::clone(&nodes.tickets),
             sessions: sessions.clone(),
         });
+        _ = nodes.publishing.set(Arc::clone(&publishing));
 
         let gate = Gate {
             nodes,

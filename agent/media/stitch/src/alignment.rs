@@ -107,6 +107,47 @@ pub(crate) fn search(
     }
 }
 
+/// Matches a leg whose camera stamps the frames for each connection separately, so that no single
+/// offset fits. Returns the positions of the last common access unit in `output` and in `leg`.
+///
+/// Without timestamps, the proof is `min_run` consecutive access units whose content never repeats,
+/// with nothing that contradicts them.
+pub(crate) fn search_by_order(
+    output: &[UnitSummary],
+    leg: &[UnitSummary],
+    max_skew: Duration,
+    min_run: usize,
+) -> Option<(usize, usize)> {
+    let seen = Occurrences::of(output, leg);
+    let is_unique = |unit: &&UnitSummary| unit.hash.is_some_and(|hash| seen.is_unique(hash));
+    let ours = leg.iter().rposition(|unit| is_unique(&unit))?;
+    let theirs = seen.output[&leg[ours].hash?][0];
+    let ends_together = output[theirs..]
+        .iter()
+        .zip(&leg[ours..])
+        .all(|(a, b)| a.hash == b.hash);
+
+    let mut common = Vec::new();
+    for (a, b) in output[..=theirs]
+        .iter()
+        .rev()
+        .zip(leg[..=ours].iter().rev())
+        .take_while(|(a, _)| a.hash.is_some())
+    {
+        if a.hash != b.hash || a.received.abs_diff(b.received) > max_skew {
+            return None;
+        }
+        common.push(b);
+        if !a.contiguous || !b.contiguous {
+            break;
+        }
+    }
+    common.retain(is_unique);
+    let bytes: usize = common.iter().map(|unit| unit.len).sum();
+    (ends_together && common.len() >= min_run && bytes >= MIN_UNIQUE_BYTES)
+        .then_some((theirs, ours))
+}
+
 /// Returns whether `leg` matches `output` when shifted by `offsets`, which are taken from another
 /// leg.
 ///
@@ -188,6 +229,25 @@ struct Occurrences {
 }
 
 impl Occurrences {
+    fn of(output: &[UnitSummary], leg: &[UnitSummary]) -> Self {
+        let mut seen = Self {
+            output: HashMap::new(),
+            leg: HashMap::new(),
+        };
+        for (at, hash) in output
+            .iter()
+            .enumerate()
+            .filter_map(|(at, mark)| Some((at, mark.hash?)))
+        {
+            seen.output.entry(hash).or_default().push(at);
+        }
+
+        for hash in leg.iter().filter_map(|mark| mark.hash) {
+            *seen.leg.entry(hash).or_default() += 1;
+        }
+        seen
+    }
+
     fn is_unique(&self, hash: u64) -> bool {
         self.output
             .get(&hash)
@@ -201,21 +261,7 @@ fn candidates(
     leg: &[UnitSummary],
     near: impl Fn(&UnitSummary, &UnitSummary) -> bool,
 ) -> HashMap<i64, Candidate> {
-    let mut seen = Occurrences {
-        output: HashMap::new(),
-        leg: HashMap::new(),
-    };
-    for (at, hash) in output
-        .iter()
-        .enumerate()
-        .filter_map(|(at, mark)| Some((at, mark.hash?)))
-    {
-        seen.output.entry(hash).or_default().push(at);
-    }
-
-    for hash in leg.iter().filter_map(|mark| mark.hash) {
-        *seen.leg.entry(hash).or_default() += 1;
-    }
+    let seen = Occurrences::of(output, leg);
     let mut candidates = HashMap::new();
     for (ours_at, ours) in leg.iter().enumerate() {
         let equals = ours

@@ -174,6 +174,11 @@ impl LegTrack {
         newest: usize,
         counters: &mut Counters,
     ) {
+        self.drop_by_time(history, newest, counters);
+        self.drop_by_order(history, counters);
+    }
+
+    fn drop_by_time(&mut self, history: &History, newest: usize, counters: &mut Counters) {
         let oldest = self.queue.len().saturating_sub(newest);
         self.take_hashes(oldest);
         let found = |leg: &Self, unit: &Unit, after| {
@@ -200,6 +205,11 @@ impl LegTrack {
     /// Drops this leg's copy of the access unit that was just emitted from another leg, and
     /// everything queued before it.
     pub(crate) fn drop_just_emitted(&mut self, history: &History, counters: &mut Counters) {
+        self.drop_by_order(history, counters);
+        if self.last_matched == history.next_index().checked_sub(1) {
+            return;
+        }
+
         let (Some(offsets), Some(emitted)) = (self.offsets(), history.last()) else {
             return;
         };
@@ -225,6 +235,21 @@ impl LegTrack {
             self.pop();
         }
         self.meet(index, history, counters);
+    }
+
+    /// Drops the access units that follow the last match on this leg and in the output alike,
+    /// whatever their timestamps. Some cameras stamp the frames for each connection separately.
+    fn drop_by_order(&mut self, history: &History, counters: &mut Counters) {
+        let codec = self.assembler.codec();
+        while let Some(index) = self.last_matched.map(|matched| matched + 1)
+            && let Some(emitted) = history.get(index).filter(|emitted| emitted.contiguous)
+            && let Some(unit) = self.queue.front_mut().filter(|unit| unit.gap == Gap::None)
+            && emitted.hash == Some(unit.hash(codec))
+            && let LegState::Aligned(offsets) = &mut self.place
+        {
+            offsets.time = emitted.time - unit.time;
+            self.meet(index, history, counters);
+        }
     }
 
     /// Returns whether `unit` is a copy of the emitted access unit at `index`.

@@ -322,6 +322,7 @@ impl Track {
         let mut output = self
             .history
             .since(oldest.saturating_sub(self.limits.max_skew), codec);
+        let emitted = output.len();
         for leg in self.legs.iter_mut().filter(|leg| leg.offsets().is_some()) {
             output.extend(leg.summaries(codec));
         }
@@ -335,6 +336,23 @@ impl Track {
             Some(offsets) => Search::Proven(offsets),
             None => alignment::search(&output, &waiting, self.limits.max_skew, self.limits.min_run),
         };
+        if matches!(found, Search::Nothing | Search::Ambiguous)
+            && let Some((theirs, ours)) = alignment::search_by_order(
+                &output[..emitted],
+                &waiting,
+                self.limits.max_skew,
+                self.limits.min_run,
+            )
+        {
+            let offsets = Offsets {
+                time: output[theirs].time - waiting[ours].time,
+                seq: output[theirs].last_seq - waiting[ours].last_seq,
+                seq_steady: false,
+            };
+            self.legs[at].align(offsets, &self.history, &mut sink.counters);
+            return Search::Proven(offsets);
+        }
+
         if let Search::Proven(offsets) = found {
             let waiting = |leg: &&LegTrack| leg.front().is_some();
             let numbers_hold = self

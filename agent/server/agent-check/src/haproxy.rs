@@ -32,6 +32,7 @@ use mtxfleet_node::load_balancer::LoadBalancer;
 use mtxfleet_node::publishing::ready_tracker::ReadyTracker;
 use mtxfleet_state_dir::state_file::StateFile;
 use mtxfleet_wire::BalancerState;
+use mtxfleet_wire::StreamName;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
@@ -48,6 +49,9 @@ const GREETING_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// The maximum number of bytes to read from a poller.
 const MAX_LINE: usize = 256;
+/// The limits on the list of cameras from one balancer.
+const MAX_HELD_CAMERAS: usize = 8_192;
+const MAX_CAMERA_LIST_BYTES: u64 = 256 << 10;
 
 /// The timeout for responding and closing the connection.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -93,6 +97,9 @@ pub struct Poll {
     /// The balancer's own state, which `mtxfleet balancer` sends as the third line of its agent
     /// check.
     pub balancer: Option<BalancerState>,
+    /// The publishing cameras that `mtxfleet balancer` moves itself. It sends their names, one per
+    /// line, after it has received `drain`.
+    pub cameras: Option<BTreeSet<StreamName>>,
 }
 
 /// Counters since the responder started.
@@ -311,12 +318,17 @@ async fn handle(
     responder
         .counters
         .send_modify(|counted| counted.answered += 1);
+    let cameras = match (state, balancer) {
+        (BackendState::Drain, Some(_)) => held_cameras(stream).await,
+        _ => None,
+    };
     if polls
         .try_send(Poll {
             poller,
             state,
             from: peer.ip(),
             balancer,
+            cameras,
         })
         .is_err()
     {
@@ -324,6 +336,26 @@ async fn handle(
             .counters
             .send_modify(|counted| counted.unreported += 1);
     }
+}
+
+async fn held_cameras(stream: TcpStream) -> Option<BTreeSet<StreamName>> {
+    let mut names = String::new();
+    tokio::time::timeout(
+        RESPONSE_TIMEOUT,
+        stream
+            .take(MAX_CAMERA_LIST_BYTES)
+            .read_to_string(&mut names),
+    )
+    .await
+    .ok()?
+    .ok()?;
+    Some(
+        names
+            .lines()
+            .filter_map(|name| StreamName::new(name).ok())
+            .take(MAX_HELD_CAMERAS)
+            .collect(),
+    )
 }
 
 /// The text with which a load balancer identifies itself at the start of an agent check (HAProxy's

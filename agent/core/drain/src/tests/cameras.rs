@@ -391,6 +391,7 @@ impl World {
                     source: camera.source,
                     available: camera.available,
                     sending: camera.available && camera.sending,
+                    is_held: camera.is_held,
                     session: (camera.source == CameraSource::Pushed)
                         .then(|| format!("publisher {name} {}", camera.returns)),
                     pulls: camera

@@ -92,6 +92,8 @@ struct SilentCamera {
     /// Whether the pending probe runs while the camera's path stays in MediaMTX. Normally the path
     /// is removed first.
     in_place: bool,
+    /// Whether the camera had no free connection while another node was pulling it.
+    awaits_release: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -240,6 +242,31 @@ impl CameraProbes {
         }
 
         self.0.insert(stream.clone(), new);
+    }
+
+    /// Reconnects to a camera at its connection limit as soon as the other node has released it.
+    /// MediaMTX would wait for up to 5 s.
+    pub fn retry_released(&mut self, now: Mono, is_pulled_elsewhere: impl Fn(&StreamName) -> bool) {
+        for (stream, camera) in &mut self.0 {
+            let is_busy = camera.why == Some(CameraFault::Busy) && camera.recovered_at.is_none();
+            let was_waiting = std::mem::replace(
+                &mut camera.awaits_release,
+                is_busy && is_pulled_elsewhere(stream),
+            );
+            if was_waiting && is_busy && !camera.awaits_release {
+                *camera = SilentCamera {
+                    disconnected: true,
+                    ..SilentCamera::new(
+                        now,
+                        &camera.hash,
+                        Stage::MediaMtxTrying {
+                            since: now,
+                            until: now,
+                        },
+                    )
+                };
+            }
+        }
     }
 
     pub fn knows(&self, stream: &StreamName) -> bool {
@@ -613,6 +640,7 @@ impl SilentCamera {
             since: now,
             last_down: now,
             in_place: false,
+            awaits_release: false,
             disconnected,
             recovered_at,
             is_connected,

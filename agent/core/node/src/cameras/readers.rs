@@ -19,6 +19,7 @@ impl Cameras {
     ) -> IngestionSide {
         let mut cameras = view.server.cameras();
         for camera in &mut cameras {
+            camera.is_held = self.held.contains(view.now.mono, &camera.stream);
             for pull in &mut camera.pulls {
                 // If the pulling node does not report the stream, its readers are unknown. Treat
                 // the connection like a relay's, so that it is not disconnected early.
@@ -26,7 +27,10 @@ impl Cameras {
                 let is_reported = member.is_some_and(|member| {
                     member.peer.streams.iter().any(|s| s.name == camera.stream)
                 });
-                pull.moves |= !is_reported;
+                // A relay learns of the next owner only from its agent.
+                let has_agent =
+                    member.is_some_and(|member| member.liveness != mtxfleet_wire::Liveness::Dead);
+                pull.moves = pull.moves && has_agent || !is_reported;
             }
         }
 

@@ -60,6 +60,15 @@ pub fn clients(record: &DrainRecord, balancers: &[BalancerRecord]) -> String {
         .map(|(count, _)| u64::from(*count))
         .sum::<u64>()
         == 1;
+    let any_disconnected = reconnected > 0 || disconnected.iter().any(|(count, _)| *count > 0);
+    // Relays follow a camera on their own, and report nothing to the drain.
+    let has_reader =
+        |camera: &CameraOutcome| record.legs.iter().any(|leg| leg.stream == camera.stream);
+    let is_unmeasured = any_disconnected || !record.cameras.iter().all(has_reader);
+    let losses = losses(&record.legs, is_unmeasured).or_else(|| {
+        is_unmeasured.then(|| "Lost or repeated frames could not be measured.".to_owned())
+    });
+
     let sentences = [
         sentence(&moved, "moved"),
         sentence(&[(reconnected, "camera")], "had to reconnect"),
@@ -75,10 +84,7 @@ pub fn clients(record: &DrainRecord, balancers: &[BalancerRecord]) -> String {
                 "were disconnected"
             },
         ),
-        losses(
-            &record.legs,
-            reconnected > 0 || disconnected.iter().any(|(count, _)| *count > 0),
-        ),
+        losses,
     ];
 
     let text = sentences
@@ -130,7 +136,7 @@ fn sentence(counts: &[(u32, &str)], verb: &str) -> Option<String> {
 
 /// Describes how many frames the moved legs lost. Only workers and load balancers report losses, so
 /// the text says nothing about clients that were disconnected.
-fn losses(legs: &[LegOutcome], any_disconnected: bool) -> Option<String> {
+fn losses(legs: &[LegOutcome], has_others: bool) -> Option<String> {
     let reported: Vec<(u64, u64)> = legs.iter().filter_map(|leg| lost_by(leg, legs)).collect();
     let packets: u64 = reported.iter().map(|(packets, _)| packets).sum();
     let frames: u64 = reported.iter().map(|(_, frames)| frames).sum();
@@ -152,9 +158,7 @@ fn losses(legs: &[LegOutcome], any_disconnected: bool) -> Option<String> {
     match (lost, unknown) {
         (Some(lost), Some(unknown)) => Some(format!("{lost} {unknown}")),
         (None, None) if !legs.iter().any(|leg| matches!(leg.how, LegEnd::Moved(_))) => None,
-        (None, None) if any_disconnected => {
-            Some("The readers that moved lost no frames.".to_owned())
-        }
+        (None, None) if has_others => Some("The readers that moved lost no frames.".to_owned()),
         (None, None) => Some("No frames were lost.".to_owned()),
         (lost, unknown) => lost.or(unknown),
     }

@@ -294,3 +294,71 @@ fn search_for_a_common_frame_continues_while_a_match_is_possible() {
         "a leg with unrelated timestamps may be behind the output"
     );
 }
+
+#[test]
+fn connections_with_their_own_clocks_are_joined_whichever_is_delayed() {
+    for delays in [[0, 0], [0, 12], [12, 0]] {
+        for jitter in [2, 900] {
+            let mut stitch = Stitch::new(
+                vec![TrackConfig {
+                    codec: Codec::H264,
+                    clock_rate: 90_000,
+                }],
+                StitchConfig {
+                    transparent: true,
+                    ..StitchConfig::default()
+                },
+            );
+            let mut legs = vec![(0, stitch.open_leg(Duration::ZERO))];
+            let mut emitted = Vec::new();
+            for step in 12..FRAMES {
+                let now = FRAME_INTERVAL * step;
+                if step == HANDOVER_AT {
+                    legs.push((1, stitch.open_leg(now)));
+                }
+                for (session, leg) in &legs {
+                    let frame = step - delays[*session as usize];
+                    let time = 3_600 * frame + session * (7_000_000 + frame * frame * 37 % jitter);
+                    let payload =
+                        [&[0x41, 0x9a][..], &[7; 400], &frame.to_be_bytes(), &[0x80]].concat();
+                    stitch.push(
+                        now,
+                        *leg,
+                        TrackId(0),
+                        RtpPacket::new(
+                            (frame + session * 9_000) as u16,
+                            time,
+                            true,
+                            payload.into(),
+                        ),
+                    );
+                }
+                stitch.tick(now);
+                while let Some(output) = stitch.poll() {
+                    match output {
+                        Output::Unit(unit) => {
+                            emitted.push((unit.packets[0].payload[405], unit.rtp_time))
+                        }
+                        Output::Covered { leg, .. } if leg != legs[0].1 => {
+                            stitch.close_leg(now, legs.remove(0).1)
+                        }
+                        Output::Covered { .. } => {}
+                        Output::Discontinuity(gap) => panic!("{delays:?}, {jitter}: {gap:?}"),
+                    }
+                }
+            }
+
+            assert_eq!(
+                legs.len(),
+                1,
+                "{delays:?}, {jitter}: the second connection never took over"
+            );
+            assert!(
+                emitted
+                    .array_windows()
+                    .all(|[a, b]| b.0 == a.0 + 1 && (b.1 - a.1 - 3_600).abs() <= 900),
+                "{delays:?}, {jitter}: {emitted:?}"
+            );
+        }
+    }
+}

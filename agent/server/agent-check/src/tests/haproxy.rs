@@ -122,6 +122,7 @@ async fn poll_is_reported_with_poller_and_state() {
         assert_eq!(
             next(&mut polls).await,
             Poll {
+                cameras: None,
                 poller: poller.to_owned(),
                 state: DRAIN,
                 from,

@@ -45,9 +45,9 @@ fn workers_bridge_an_owner_change_without_being_disconnected() {
 }
 
 #[test]
-fn held_camera_moves_like_a_pulled_camera() {
+fn held_camera_is_kept_until_a_slow_next_node_has_it() {
     let mut world = World::new(DrainSettings::default())
-        .camera("cam1", Pushed, Some(2))
+        .camera("cam1", Pushed, Some(150))
         .worker("cam1", Some("dist-1"), Some(30));
     world
         .cameras
