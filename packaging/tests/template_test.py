@@ -226,7 +226,7 @@ class Template(unittest.TestCase):
     def test_maximum_group_sizes_cover_the_cameras_and_readers(self) -> None:
         for role, metric in (("Ingestion", "Cameras"), ("Distribution", "Readers")):
             policy = (ROOT / f"leader/src/{role.lower()}_orchestrator.rs").read_text()
-            per_node_match = re.search(rf"Metric::{metric}, per_node: ([0-9.]+)", policy)
+            per_node_match = re.search(rf"Metric::{metric},\s+per_node: ([0-9.]+)", policy)
             headroom, spare = (re.search(rf"{key}: ([0-9.]+),", policy) for key in ("headroom", "spare"))
             assert per_node_match and headroom and spare
             sizes = re.search(rf"^  {role}:\n((?:    .*\n)+)", TEMPLATE, re.MULTILINE)

@@ -226,7 +226,9 @@ async fn agents() -> String {
         .await
         .expect("a port");
     let url = format!("http://{}", listener.local_addr().expect("bound"));
-    tokio::spawn(async move { axum::serve(listener, Router::new().fallback(answer)).await });
+    tokio::spawn(async move {
+        axum::serve(listener, Router::new().route("/well/v1/recordings/gate", axum::routing::get(async || r#"{"stream":"gate","spans":[],"unanswered":[{"node":"i1","why":"down"}]}"#)).fallback(answer)).await
+    });
     url
 }
 
@@ -243,6 +245,7 @@ async fn exit_codes_match_the_manual() {
         (format!("reload --agent {url}/well"), 3),
         (format!("renew distribution --agent {url}/well"), 3),
         (format!("forget cam7 --agent {url}/well"), 3),
+        (format!("recordings gate --agent {url}/well"), 6),
         (format!("streams --agent {url}/busy"), 75),
         (format!("drain --wait --agent {url}/admitting"), 75),
         // This port is closed.

@@ -278,11 +278,20 @@ impl Cameras {
         self.track_next_owners(view, &paths);
         self.step_handover(view, out);
         self.update_probes(view, &paths);
-        self.probes.retry_released(view.now.mono, |stream| {
-            view.fleet
-                .others_alive()
-                .any(|member| delivers(member, stream))
-        });
+        self.probes.retry_released(
+            view.now.mono,
+            |stream| {
+                self.inventory
+                    .iter()
+                    .filter_map(|inventory| inventory.cameras.get(stream))
+                    .any(|camera| camera.single_connection)
+            },
+            |stream| {
+                view.fleet
+                    .others_alive()
+                    .any(|member| delivers(member, stream))
+            },
+        );
 
         let mut desired_pulls = self.compute_pulls(view, settings, drain, &paths);
         self.withhold_unverified(view, &mut desired_pulls, &paths);

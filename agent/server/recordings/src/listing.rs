@@ -206,11 +206,9 @@ async fn add_files(
             listing.unwrap_or_default(),
         ))
     });
-    let (is_responsible, segments, Listing { spans, damaged }) =
-        tokio::time::timeout(query.timeout(), reading)
-            .await
-            .map_err(|_| "the recording disk did not respond in time".to_owned())?
-            .map_err(|error| format!("cannot read the recordings: {error}"))?;
+    let (is_responsible, segments, Listing { spans, damaged }) = reading
+        .await
+        .map_err(|error| format!("cannot read the recordings: {error}"))?;
 
     view.segments
         .extend(segments.into_iter().map(|head| RecordedSegment {

@@ -63,9 +63,9 @@ impl Piece {
         UnixMillis(start)..UnixMillis((self.time.end.0 + after).min(start + longest))
     }
 
-    /// Whether the piece is so short that it may contain no keyframe, as after a damaged part.
+    /// Whether the piece is so short that it may contain no frame.
     pub fn may_be_empty(&self) -> bool {
-        self.time.end.since(self.time.start) < mtxfleet_mp4::join::OVERLAP
+        self.time.end.since(self.time.start) < WRITE_DELAY
     }
 
     /// Whether the same node recorded `earlier`, and then nothing for a while. The two then share

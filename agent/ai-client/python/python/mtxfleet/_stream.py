@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
-from ._native import Notifier, Closed, Discontinuity, Frame, Source, Start, Track
+from ._native import Closed, Discontinuity, Frame, Notifier, Source, Start, Track
 from ._native import serve_metrics as _serve_metrics
 
 if TYPE_CHECKING:

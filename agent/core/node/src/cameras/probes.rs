@@ -246,9 +246,18 @@ impl CameraProbes {
 
     /// Reconnects to a camera at its connection limit as soon as the other node has released it.
     /// MediaMTX would wait for up to 5 s.
-    pub fn retry_released(&mut self, now: Mono, is_pulled_elsewhere: impl Fn(&StreamName) -> bool) {
+    pub fn retry_released(
+        &mut self,
+        now: Mono,
+        has_one_connection: impl Fn(&StreamName) -> bool,
+        is_pulled_elsewhere: impl Fn(&StreamName) -> bool,
+    ) {
         for (stream, camera) in &mut self.0 {
-            let is_busy = camera.why == Some(CameraFault::Busy) && camera.recovered_at.is_none();
+            let is_limited = camera.why.map_or_else(
+                || has_one_connection(stream),
+                |why| why == CameraFault::Busy,
+            );
+            let is_busy = is_limited && !camera.is_held() && camera.recovered_at.is_none();
             let was_waiting = std::mem::replace(
                 &mut camera.awaits_release,
                 is_busy && is_pulled_elsewhere(stream),

@@ -256,7 +256,10 @@ mod tests {
     #[test]
     fn losslessness_is_claimed_only_where_it_was_reported() {
         assert_eq!(summary(&[], 0, 0), "No clients were affected.");
-        assert_eq!(summary(&[], 2, 0), "2 viewers were disconnected.");
+        assert_eq!(
+            summary(&[], 2, 0),
+            "2 viewers were disconnected. Lost or repeated frames could not be measured."
+        );
         assert_eq!(
             summary(&[moved("plates", None)], 0, 0),
             "1 worker moved. Losses are unknown for 1 connection."

@@ -361,7 +361,7 @@ kinds! {
     /// Fix: Correct the permissions, or repair the file system.
     RECORDINGS_NOT_EXPIRED = "recordings_not_expired", Warning, 0,
         "Old recordings cannot be deleted.",
-        "on NAME: ls -ld /var/lib/mediamtx/recordings";
+        "on NAME: journalctl --unit mediamtx --grep API";
     /// The node has deleted recordings in the last day because its disk was nearly full.
     /// Impact: Recordings are kept for less time than their retention.
     /// Diagnosis: The column `RECORDED` shows how far back each node's recordings go. The agent's

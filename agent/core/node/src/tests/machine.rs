@@ -459,7 +459,7 @@ fn drain_lasts_while_balancer_still_sends_new_clients() {
 }
 
 #[test]
-fn node_with_full_disk_is_needed_only_if_no_other_serves() {
+fn full_disk_makes_a_node_unhealthy_only_if_another_serves() {
     let full = || {
         Event::Machine(MachineSample {
             disk_free: Some(0),
@@ -483,6 +483,9 @@ fn node_with_full_disk_is_needed_only_if_no_other_serves() {
             }
             world.apply(Event::Tick);
         }
-        assert_eq!(world.node.is_needed_though_unhealthy(), Some(!others));
+        assert_eq!(
+            world.node.is_needed_though_unhealthy(),
+            others.then_some(false)
+        );
     }
 }

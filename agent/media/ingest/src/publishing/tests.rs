@@ -103,7 +103,7 @@ fn connect_among(
     let served = tokio::spawn(async move {
         drop(
             serving
-                .serve(Socket::plaintext(socket), client, &Slot::default())
+                .serve(Socket::Tls(Box::new(socket)), client, &Slot::default())
                 .await,
         )
     });

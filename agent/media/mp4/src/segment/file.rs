@@ -34,7 +34,7 @@ pub struct SegmentFile<R> {
     pub(super) in_run: i128,
     /// The offset from which the next fragment is read.
     position: u64,
-    /// The periods that reading has skipped because they are damaged.
+    /// The periods from each damaged part that reading has skipped to the next keyframe.
     pub skipped: Vec<std::ops::Range<UnixMillis>>,
 }
 
@@ -120,7 +120,8 @@ impl<R: Read + Seek> SegmentFile<R> {
         let mut lead = 2 * NANOS;
         loop {
             self.position = self.offset_before(wanted - lead)?;
-            if self.position == self.head.length || self.has_keyframe(self.position, wanted)? {
+            if self.position == self.head.length || self.keyframe(self.position, wanted)?.is_some()
+            {
                 return Ok(());
             }
             lead *= 4;
@@ -137,7 +138,10 @@ impl<R: Read + Seek> SegmentFile<R> {
             let from = before
                 .and_then(|before| self.end_of(&before))
                 .unwrap_or(self.head.start);
-            let to = self.start_of(&fragment).map_or(from, millis);
+            let to = match self.keyframe(fragment.begin, i128::MAX)? {
+                Some(keyframe) => millis(keyframe),
+                None => self.tail()?.end.unwrap_or(from),
+            };
             self.skipped.push(from..to.max(from));
         }
         self.position = fragment.end;
@@ -178,23 +182,22 @@ impl<R: Read + Seek> SegmentFile<R> {
         Ok(low)
     }
 
-    fn has_keyframe(&mut self, mut from: u64, until: i128) -> io::Result<bool> {
+    /// Returns the time of the first keyframe from this offset, unless it is later than `until`.
+    fn keyframe(&mut self, mut from: u64, until: i128) -> io::Result<Option<i128>> {
         while let Some(fragment) = self.first_in(from, self.length)? {
             for frame in fragment
                 .samples
                 .iter()
                 .filter(|sample| sample.track == self.init.main)
             {
-                if self.wall_of(frame) > until {
-                    return Ok(false);
-                }
-                if frame.keyframe {
-                    return Ok(true);
+                let wall = self.wall_of(frame);
+                if wall > until || frame.keyframe {
+                    return Ok((wall <= until).then_some(wall));
                 }
             }
             from = fragment.end;
         }
-        Ok(false)
+        Ok(None)
     }
 
     /// Returns the first readable fragment that begins in `from..to`.

@@ -122,7 +122,7 @@ async fn every_large_response_counts_against_the_budget() {
     let mut settings = HttpSettings { record, ..tokens() };
     settings.playback.disk = Some(Arc::new(mtxfleet_recordings::Disk::new(
         temp_dir.path().to_owned(),
-        true,
+        false,
     )));
     settings.playback.server = Some(recorded(2_000).await);
 
@@ -148,7 +148,7 @@ async fn every_large_response_counts_against_the_budget() {
         for route in [
             "/page.json",
             "/v1/availability/record",
-            "/v1/recordings/cam1?start=1971-01-01T00:00:00Z",
+            "/v1/recordings/cam2?start=1971-01-01T00:00:00Z",
             &format!("/v1/playback/cam1?here=true&run={run}&segment=0&index=true"),
         ] {
             let answer = api

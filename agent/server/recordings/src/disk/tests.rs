@@ -238,10 +238,7 @@ fn check_history(runs: &[(u32, Vec<Fate>)], wanted: Range<u32>) {
 
     assert_eq!(fixture.clip(0..next), decodable);
     let (spans, reported) = fixture.listed();
-    assert_eq!(
-        spans.into_iter().flatten().collect::<BTreeSet<u32>>(),
-        stored
-    );
+    assert_eq!(spans.into_iter().flatten().collect::<Vec<u32>>(), decodable);
     assert_eq!(reported, damaged);
     assert_eq!(
         fixture.clip(0..next),
