@@ -68,13 +68,17 @@ impl Recordings {
         let mut pieces = VecDeque::from(timeline.pieces);
         let (current, (mut media, start)) = loop {
             let first = pieces.pop_front().ok_or_else(|| nothing_found(&listed))?;
-            if let Some(opened) = self
+            match self
                 .open(fleet, stream, &first, range.end, Duration::ZERO)
-                .await?
+                .await
             {
-                break (first, opened);
+                Ok(Some(opened)) => break (first, opened),
+                Ok(None) => {}
+                Err(Error::NotFound(_)) => return Err(nothing_found(&listed)),
+                Err(error) => return Err(error),
             }
         };
+
         if !pieces.is_empty() {
             let mut joiner = Joiner::default();
             joiner.begin(start);
