@@ -105,6 +105,16 @@ class Servers:
         for process in self.processes.values():
             process.wait(COMMAND_TIMEOUT)
 
+    def kill(self, name: str) -> None:
+        """Kills a process and its children."""
+        process = self.processes.pop(name)
+        lists = Path(f"/proc/{process.pid}/task").glob("*/children")
+        children = [int(pid) for path in lists for pid in path.read_text().split()]
+        for pid in process.pid, *children:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+        process.wait(COMMAND_TIMEOUT)
+
     def check_running(self) -> None:
         for name, process in self.processes.items():
             if process.poll() is not None:
@@ -178,7 +188,7 @@ class Servers:
             **{f"mediamtx.{server}": f"http://{self.free_address()}" for server in ("api", "metrics", "playback")},
         }
         (directory / "state").mkdir(parents=True)
-        if any(setting.startswith("access.jwks=") for setting in self.settings):
+        if any(setting.startswith(("access.jwks=", "access.http=")) for setting in self.settings):
             keys["access.auth_listen"] = self.free_address()
         if role == "ingestion":
             keys["mediamtx.recording_dir"] = directory / "recordings"

@@ -45,6 +45,14 @@ async fn recordings_expire_and_are_exported_or_their_node_is_named() {
         .expect("the scenario passes");
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn clients_are_authenticated_once_and_a_silent_balancer_is_named() {
+    let _turn = cluster::turn().await;
+    run("sessions.py", &[], Duration::from_secs(300))
+        .await
+        .expect("the scenario passes");
+}
+
 pub async fn run(script: &str, arguments: &[&str], timeout: Duration) -> Result<()> {
     let server = match tokio::task::spawn_blocking(server_binary::find_real).await?? {
         Ok(server) => server,

@@ -137,6 +137,8 @@ impl AuthService {
 
         self.authenticator
             .reconfigure(config.access.as_ref(), fleet_credentials(config));
+        self.authenticator
+            .set_grant_keys(config.cluster.accepted_keys().cloned().collect());
         Ok(())
     }
 

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use mtxfleet_wire::{EndedSession, RevocationsView};
+use mtxfleet_wire::{BalancerState, BalancerStatus, EndedSession, RevocationsView};
 use reqwest::Method;
 use tokio::time::Instant;
 
@@ -17,8 +17,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Debug, Default)]
 pub struct Ended {
     pub count: usize,
-    /// The nodes that have not confirmed ending the revoked sessions, because they did not respond,
-    /// run an earlier release, or had not finished.
+    /// Whether the change withdrew a permission.
+    pub is_withdrawn: bool,
+    /// The nodes and balancers that have not confirmed ending the revoked sessions, because they
+    /// did not respond, run an earlier release, or had not finished.
     unconfirmed: Vec<String>,
 }
 
@@ -31,6 +33,13 @@ impl Ended {
                 agent.with_token(Method::GET, "/v1/revocations").await?;
             // Compare ages instead of timestamps, because the agent's clock may differ from this
             // machine's.
+            if view
+                .withdrawn
+                .is_none_or(|at| view.at.since(at) > began.elapsed())
+            {
+                view.withdrawn = None;
+                view.confirmed_by.clear();
+            }
             view.ended.retain(|ended| {
                 view.at.since(ended.at) <= began.elapsed()
                     && user.is_none_or(|user| user == ended.user)
@@ -42,14 +51,21 @@ impl Ended {
             let Ok(views) = api.call_all(ask).await else {
                 return Self {
                     count: 0,
+                    is_withdrawn: false,
                     unconfirmed: vec!["any node".to_owned()],
                 };
             };
-            if Instant::now() < deadline
-                && views
-                    .iter()
-                    .any(|(_, view)| view.as_ref().is_ok_and(|view| view.in_progress))
-            {
+            let answers: Vec<&RevocationsView> = views.iter().flat_map(|(_, view)| view).collect();
+            let is_withdrawn = answers.iter().any(|view| view.withdrawn.is_some());
+            let mut balancers = if is_withdrawn {
+                api.balancers().await
+            } else {
+                Vec::new()
+            };
+            balancers.retain(|balancer| is_unconfirmed(&balancer.status, &answers));
+            let is_pending = answers.iter().any(|view| view.in_progress)
+                || balancers.iter().any(|balancer| balancer.responding);
+            if is_pending && Instant::now() < deadline {
                 tokio::time::sleep(POLL_INTERVAL).await;
                 continue;
             }
@@ -57,14 +73,18 @@ impl Ended {
             let unconfirmed = views
                 .iter()
                 .filter(|(_, view)| !view.as_ref().is_ok_and(|view| !view.in_progress));
-            let ended: Vec<&EndedSession> = views
-                .iter()
-                .flat_map(|(_, view)| view)
-                .flat_map(|view| &view.ended)
-                .collect();
+            let ended: Vec<&EndedSession> = answers.iter().flat_map(|view| &view.ended).collect();
             return Self {
                 count: count_clients(&ended),
-                unconfirmed: unconfirmed.map(|(node, _)| node.to_string()).collect(),
+                is_withdrawn,
+                unconfirmed: unconfirmed
+                    .map(|(node, _)| node.to_string())
+                    .chain(
+                        balancers
+                            .into_iter()
+                            .map(|balancer| balancer.status.balancer),
+                    )
+                    .collect(),
             };
         }
     }
@@ -84,12 +104,19 @@ impl std::fmt::Display for Ended {
                 f,
                 " No confirmation from {nodes} that the revoked sessions have ended. Clients \
                  stay connected to a node whose agent is down or runs an earlier mtxfleet \
-                 release."
+                 release, and to a balancer that cannot reach any agent."
             )?;
         }
 
         Ok(())
     }
+}
+
+fn is_unconfirmed(status: &BalancerStatus, views: &[&RevocationsView]) -> bool {
+    status.state != BalancerState::Drained
+        && !views
+            .iter()
+            .any(|view| view.confirmed_by.contains(&status.balancer))
 }
 
 /// Counts the clients whose sessions were ended. A client of a balancer can be reported twice: by

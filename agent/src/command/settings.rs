@@ -203,7 +203,7 @@ async fn report_rollout(api: &Api, version: &SettingsId, began: Instant) -> anyh
         Some(rollout) => {
             print_text(format!("Version {version}. {rollout}\n"))?;
             let ended = Ended::wait(api, began, None).await;
-            if ended.count > 0 {
+            if ended.count > 0 || ended.is_withdrawn {
                 print_text(format!("{ended}\n"))
             } else {
                 Ok(())

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use mtxfleet_fleet_settings::ignored_by_older_agents;
-use mtxfleet_wire::{MemberView, SettingsCommand, SettingsId, SettingsVersion, SettingsView};
+use mtxfleet_wire::{
+    FleetView, Liveness, MemberView, SettingsCommand, SettingsId, SettingsVersion, SettingsView,
+};
 use tokio::time::Instant;
 use toml_edit::DocumentMut;
 
@@ -128,21 +130,34 @@ pub async fn wait_for_rollout(api: &Api, version: &SettingsId) -> anyhow::Result
         let pending: Vec<String> = live_members(&fleet)
             .filter_map(|member| pending_reason(member, &descendants))
             .collect();
-        if pending.is_empty() {
-            return Ok(Some(format!(
-                "In effect on {}.",
-                mtxfleet_wire::counted(live_members(&fleet).count(), "node")
-            )));
-        }
-        if Instant::now() >= until {
-            return Ok(Some(format!(
-                "Not yet in effect on {nodes}.",
-                nodes = pending.join(", ")
-            )));
+        if pending.is_empty() || Instant::now() >= until {
+            return Ok(Some(describe_rollout(&fleet, pending)));
         }
 
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// `pending` lists the responding nodes that have not applied the change.
+fn describe_rollout(fleet: &FleetView, mut pending: Vec<String>) -> String {
+    let mut sentences = Vec::new();
+    if pending.is_empty() {
+        sentences.push(format!(
+            "In effect on {}.",
+            mtxfleet_wire::counted(live_members(fleet).count(), "node")
+        ));
+    }
+
+    let silent = fleet
+        .members
+        .iter()
+        .filter(|member| member.liveness != Liveness::Alive);
+    pending.extend(silent.map(|member| format!("{} (its agent is not responding)", member.node)));
+    if !pending.is_empty() {
+        sentences.push(format!("Not yet in effect on {}.", pending.join(", ")));
+    }
+
+    sentences.join(" ")
 }
 
 /// Returns the node's name and the reason, if none of `versions` is in effect on the node.

@@ -27,7 +27,7 @@ pub fn split_ticket_user(user: &str) -> (&str, Option<&str>) {
 }
 
 /// A user name and a password.
-#[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct BasicCredentials {
     /// The user name.
@@ -53,6 +53,59 @@ pub struct TicketView {
     /// absent, it sends the client's own credentials.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ticket: Option<BasicCredentials>,
+    /// Whether this node issues and accepts session grants (`POST /v1/grants`).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub grants: bool,
+}
+
+/// The start of every session grant. A grant is a password with which a balancer reconnects a
+/// client that a token or the authentication server has admitted.
+pub const GRANT_PREFIX: &str = "mtxfleet-grant.";
+
+/// The query parameter that carries a session grant in a balancer's request for recordings.
+pub const GRANT_PARAMETER: &str = "mtxfleet-grant";
+
+/// The query parameter that marks a request that external authentication has already refused, so
+/// that the authentication server is not asked twice.
+pub const REFUSED_PARAMETER: &str = "mtxfleet-refused";
+
+/// The body of `POST /v1/grants`. It describes an RTSP client of a balancer.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct GrantRequest {
+    /// The client's user name, which may be empty.
+    pub user: String,
+    /// The client's password, or the grant to renew.
+    pub password: String,
+    /// True for a publisher, and false for a reader.
+    pub publishes: bool,
+    /// The name of the stream.
+    pub stream: String,
+    /// The query of the client's URL.
+    pub query: String,
+    /// The client's IP address. It is used only if the caller is in `access.balancers`.
+    pub address: String,
+    /// The client's `User-Agent` header.
+    pub user_agent: String,
+}
+
+impl std::fmt::Debug for GrantRequest {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("GrantRequest")
+            .field("stream", &self.stream)
+            .finish_non_exhaustive()
+    }
+}
+
+/// The response of `POST /v1/grants`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct GrantView {
+    /// The credentials that the balancer sends to MediaMTX in place of the client's. Absent if the
+    /// client was refused or is a user in the fleet settings.
+    pub grant: Option<BasicCredentials>,
+    /// True if external authentication refused the client.
+    pub refused: bool,
 }
 
 /// A camera or viewer that is connected to a balancer.
@@ -126,4 +179,11 @@ pub struct RevocationsView {
     pub in_progress: bool,
     /// The most recently ended sessions, oldest first.
     pub ended: Vec<EndedSession>,
+    /// When this agent last noticed that a permission was withdrawn.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub withdrawn: Option<UnixMillis>,
+    /// The balancers that have checked their sessions with this agent since that withdrawal took
+    /// effect.
+    #[serde(default)]
+    pub confirmed_by: Vec<String>,
 }

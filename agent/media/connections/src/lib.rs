@@ -43,7 +43,7 @@ pub use node_tls::TlsSnapshot;
 pub use passthrough::Passthrough;
 pub use sessions::{Registration, SessionInfo, Sessions};
 pub use successor::{HandoverConnection, HandoverKind, Successor};
-pub use tickets::Tickets;
+pub use tickets::{Authorized, SessionGrant, Tickets};
 use tokio::net::TcpStream;
 pub use unprotected::{Fallback, Unprotected};
 

@@ -7,6 +7,8 @@
 //! The client's own credentials are sent whenever there is no ticket. That happens if the balancer
 //! has no worker token, or if the agent is down, runs an earlier release or does not know the user.
 
+mod grants;
+
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -21,6 +23,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::node::{Encryption, Node};
 use crate::{AgentClient, parse_basic_auth};
+pub use grants::{Authorized, SessionGrant};
 
 /// How long the balancer caches a ticket (a substitute credential). The time can be short, because
 /// it only lets simultaneous connections share one request.
@@ -39,12 +42,13 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// API.
 const MAX_CONCURRENT_REQUESTS: usize = 16;
 
-type Lookup = Arc<OnceCell<Option<BasicCredentials>>>;
+type Lookup = Arc<OnceCell<Option<TicketView>>>;
 
 #[derive(Debug)]
 pub struct Tickets {
     agents: AgentClient,
     requests: Semaphore,
+    grants: grants::Grants,
     recent: Mutex<HashMap<(NodeId, BasicCredentials), (Instant, Lookup)>>,
 }
 
@@ -61,6 +65,7 @@ impl Tickets {
             agents: AgentClient::new(worker_token_file),
             requests,
             recent: Mutex::default(),
+            grants: grants::Grants::default(),
         }
     }
 
@@ -71,6 +76,13 @@ impl Tickets {
             password: login.1,
         };
 
+        let BasicCredentials { user, password } = self.ask(node, &own).await.ticket.unwrap_or(own);
+        (user, password)
+    }
+
+    /// Returns what the node's agent offers in place of `own`. An agent that cannot be asked offers
+    /// nothing.
+    async fn ask(&self, node: &Node, own: &BasicCredentials) -> TicketView {
         // If the node's RTSP connection is encrypted, do not send the password to its agent
         // unencrypted.
         let agent_is_plain = node
@@ -81,16 +93,14 @@ impl Tickets {
             || !self.agents.has_token()
             || agent_is_plain && node.encryption != Encryption::Plain
         {
-            return (own.user, own.password);
+            return TicketView::default();
         }
 
-        let ticket = self
-            .lookup(node, &own)
-            .get_or_init(|| self.request(node, &own))
+        self.lookup(node, own)
+            .get_or_init(|| self.request(node, own))
             .await
-            .clone();
-        let BasicCredentials { user, password } = ticket.unwrap_or(own);
-        (user, password)
+            .clone()
+            .unwrap_or_default()
     }
 
     /// Returns a copy of the request in which a ticket (a substitute credential) replaces the
@@ -99,12 +109,7 @@ impl Tickets {
         let own = parse_basic_auth(request.header(&headers::AUTHORIZATION)?.as_str())?;
         let (user, password) =
             Some(self.credentials(node, own.clone()).await).filter(|sent| *sent != own)?;
-        let mut request = request.clone();
-        request.insert_header(
-            headers::AUTHORIZATION,
-            format!("Basic {}", STANDARD.encode(format!("{user}:{password}"))),
-        );
-        Some(request)
+        Some(with_login(request, &BasicCredentials { user, password }))
     }
 
     fn lookup(&self, node: &Node, own: &BasicCredentials) -> Lookup {
@@ -122,7 +127,7 @@ impl Tickets {
         )
     }
 
-    async fn request(&self, node: &Node, own: &BasicCredentials) -> Option<BasicCredentials> {
+    async fn request(&self, node: &Node, own: &BasicCredentials) -> Option<TicketView> {
         let request = async {
             let _permit = self.requests.acquire().await.ok()?;
             let view = self
@@ -132,12 +137,21 @@ impl Tickets {
             view.inspect_err(
                 |error| tracing::debug!(node = %node.id, %error, "cannot get a ticket"),
             )
-            .ok()?
-            .ticket
+            .ok()
         };
 
         timeout(REQUEST_TIMEOUT, request).await.ok()?
     }
+}
+
+fn basic_header(BasicCredentials { user, password }: &BasicCredentials) -> String {
+    format!("Basic {}", STANDARD.encode(format!("{user}:{password}")))
+}
+
+fn with_login(request: &Request<Vec<u8>>, login: &BasicCredentials) -> Request<Vec<u8>> {
+    let mut request = request.clone();
+    request.insert_header(headers::AUTHORIZATION, basic_header(login));
+    request
 }
 
 #[cfg(test)]
@@ -214,5 +228,27 @@ mod tests {
             ..current
         };
         assert_eq!(tickets.credentials(&tls_only, own.clone()).await, own);
+    }
+
+    #[tokio::test]
+    async fn grants_are_renewed_past_older_nodes_until_the_session_ends() {
+        let token = tempfile::NamedTempFile::new().unwrap();
+        let tickets = Tickets::new(Some(token.path().to_owned()));
+        let (older, _) = node(404, "{}").await;
+        let (current, requests) = node(
+            200,
+            r#"{"grants":true,"refused":false,"grant":{"user":"","password":"new"}}"#,
+        )
+        .await;
+        let grant = tickets.keep(mtxfleet_wire::GrantRequest::default());
+
+        assert_eq!(tickets.renew(&older, &grant).await, None);
+        tickets.renew_all(vec![older, current.clone()]).await;
+        assert_eq!(grant.renewal().password, "new");
+
+        drop(grant);
+        let before = requests.load(Relaxed);
+        tickets.renew_all(vec![current]).await;
+        assert_eq!(requests.load(Relaxed), before);
     }
 }

@@ -1,5 +1,6 @@
 //! Stores the requests with which a camera started publishing, and replays them to another node.
-//! The replay uses the camera's own credentials. The RTMP part is in `rtmp::handshake`.
+//! The replay uses a ticket or a session grant, or else the camera's own credentials. The RTMP part
+//! is in `rtmp::handshake`.
 
 use std::io;
 use std::net::SocketAddr;
@@ -7,7 +8,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use mtxfleet_connections::node::Node;
-use mtxfleet_connections::{Answer, ConnectionGuard, exchange};
+use mtxfleet_connections::{Answer, ConnectionGuard, SessionGrant, exchange};
 use mtxfleet_rtmp::ChunkReader;
 use mtxfleet_rtsp::Socket;
 use mtxfleet_rtsp::message::Headers as _;
@@ -44,6 +45,8 @@ pub(crate) enum Requests {
 #[derive(Debug, Clone)]
 pub(crate) struct RtspRequests {
     pub announce: Request<Vec<u8>>,
+    /// Replaces the credentials in `announce`, if external authentication admitted the camera.
+    pub grant: Option<SessionGrant>,
     /// The SETUP requests, rewritten to ask for the negotiated channels, each with its RTP channel.
     pub setups: Vec<(Request<Vec<u8>>, u8)>,
     pub record: Request<Vec<u8>>,
@@ -123,12 +126,12 @@ impl RtspRequests {
         client: SocketAddr,
     ) -> Result<Connection, OpenError> {
         let mut connection = publishing.connect(node, client).await?;
-        let with_ticket = publishing
+        let authorized = publishing
             .settings
             .tickets
-            .apply(node, &self.announce)
+            .reauthorize(node, &self.announce, self.grant.as_ref())
             .await;
-        let requests = [with_ticket.as_ref().unwrap_or(&self.announce)]
+        let requests = [authorized.as_ref().unwrap_or(&self.announce)]
             .into_iter()
             .chain(self.setups.iter().map(|(setup, _)| setup))
             .chain([&self.record]);

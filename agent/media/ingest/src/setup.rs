@@ -12,7 +12,8 @@ use bytes::BytesMut;
 use mtxfleet_connections::node::Node;
 use mtxfleet_connections::target::Target;
 use mtxfleet_connections::{
-    Answer, ConnectionGuard, Fallback, Passthrough, Slot, unavailable, user_of,
+    Answer, Authorized, ConnectionGuard, Fallback, Passthrough, SessionGrant, Slot, unavailable,
+    user_of,
 };
 use mtxfleet_rtsp::message::{Headers as _, interleaved, read_raw};
 use mtxfleet_rtsp::{Socket, path};
@@ -35,6 +36,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Default)]
 struct Accepted {
     announce: Option<Request<Vec<u8>>>,
+    grant: Option<SessionGrant>,
     /// The SETUP requests, each with its interleaved RTP channel.
     setups: Vec<(Request<Vec<u8>>, u8)>,
     /// The reason why the session cannot be replayed to another node, if any.
@@ -131,16 +133,22 @@ pub(crate) async fn serve(
 
         // MediaMTX authenticates a publisher only at ANNOUNCE.
         let is_announce = *request.method() == Method::Announce;
-        let with_ticket = if is_announce {
-            publishing.settings.tickets.apply(&target, &request).await
+        let authorized = if is_announce {
+            let proxied = publishing.settings.send_proxy.then_some(address);
+            publishing
+                .settings
+                .tickets
+                .authorize(&target, &request, proxied)
+                .await
         } else {
-            None
+            Authorized::default()
         };
+        let for_node = authorized.request.as_ref().unwrap_or(&request);
         let sent = Instant::now();
         let Answer {
             response: answer,
             bytes,
-        } = with_timeout(node.call(with_ticket.as_ref().unwrap_or(&request))).await?;
+        } = with_timeout(node.call(for_node)).await?;
         let for_srtp = secure.and_then(|setup| setup.accept(&answer, &mut srtp_tracks));
 
         client.write_all(&for_srtp.unwrap_or(bytes)).await?;
@@ -151,8 +159,9 @@ pub(crate) async fn serve(
         if answer.status() == StatusCode::Ok {
             if is_announce {
                 slot.authenticated();
-                user = user_of(with_ticket.as_ref().unwrap_or(&request));
+                user = user_of(for_node);
                 authenticated = sent;
+                accepted.grant = authorized.grant;
             }
             accepted.record_accepted(&request, &answer);
 
@@ -178,6 +187,7 @@ pub(crate) async fn serve(
                 let requests = Box::new(RtspRequests {
                     announce,
                     setups: accepted.setups,
+                    grant: accepted.grant,
                     record: request,
                     is_srtp,
                 });

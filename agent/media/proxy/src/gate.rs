@@ -20,9 +20,9 @@ use mtxfleet_connections::http_tunnel::{Accepted, Tunnels};
 use mtxfleet_connections::node::Node;
 use mtxfleet_connections::target::Target;
 use mtxfleet_connections::{
-    Answer, AuthFailures, ConnectionGuard, Fallback, HANDSHAKE_TIMEOUT, HandoverConnection,
-    HandoverKind, Passthrough, SessionInfo, Sessions, Slot, Successor, Unprotected, exchange,
-    unavailable, user_of,
+    Answer, AuthFailures, Authorized, ConnectionGuard, Fallback, HANDSHAKE_TIMEOUT,
+    HandoverConnection, HandoverKind, Passthrough, SessionInfo, Sessions, Slot, Successor,
+    Unprotected, exchange, unavailable, user_of,
 };
 use mtxfleet_fanout::{JoinError, Joined, Shared, Viewer};
 use mtxfleet_rtsp::Socket;
@@ -256,11 +256,21 @@ impl Gate {
                 _ => None,
             };
 
-            let with_ticket = match &describe {
-                Some(describe) => self.nodes.tickets.apply(&node.node, describe).await,
-                None => None,
+            let authorized = match &describe {
+                Some(describe) => {
+                    self.nodes
+                        .tickets
+                        .authorize(
+                            &node.node,
+                            describe,
+                            self.nodes.proxied_address(client.ends.1),
+                        )
+                        .await
+                }
+                None => Authorized::default(),
             };
-            let for_node = with_ticket
+            let for_node = authorized
+                .request
                 .as_ref()
                 .or(describe.as_ref())
                 .unwrap_or(&request);
@@ -284,11 +294,9 @@ impl Gate {
 
             client.slot.authenticated();
             let reason = match admitted {
-                Ok(admitted) => {
-                    let admitted = Admitted {
-                        ticket_user: with_ticket.as_ref().map(user_of),
-                        ..admitted
-                    };
+                Ok(mut admitted) => {
+                    admitted.ticket_user = authorized.request.as_ref().map(user_of);
+                    admitted.access.grant = authorized.grant;
                     match self
                         .join(admitted, Some(&Description::parse(response.body())), sent)
                         .await

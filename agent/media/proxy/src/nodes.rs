@@ -9,9 +9,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use mtxfleet_connections::node::{Encryption, Node};
-use mtxfleet_connections::{ConnectionGuard, Load, Tickets, node};
+use mtxfleet_connections::{ConnectionGuard, Load, SessionGrant, Tickets, node};
 use mtxfleet_rtsp::Socket;
-use mtxfleet_wire::{BalancerState, Mono, NodeId, Role, Rtsps, rendezvous_score};
+use mtxfleet_wire::{BalancerState, BasicCredentials, Mono, NodeId, Role, Rtsps, rendezvous_score};
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
@@ -312,6 +312,21 @@ impl Nodes {
             Some(node) => self.tickets.credentials(&node, login).await,
             None => login,
         }
+    }
+
+    /// Returns the credentials with which the node at `address` accepts the holder of `grant`.
+    pub(super) async fn renew_at(
+        &self,
+        address: SocketAddr,
+        grant: Option<&SessionGrant>,
+    ) -> Option<BasicCredentials> {
+        let node = self
+            .known
+            .borrow()
+            .iter()
+            .find(|node| node.rtsp == address)
+            .cloned()?;
+        self.tickets.renew(&node, grant?).await
     }
     /// Adds a connection that was inherited from the previous process to its node's load. `peer` is
     /// the node's plain or TLS address.

@@ -54,9 +54,6 @@ impl RevocationPoller {
         let mut turn = 0_usize;
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
-            if self.sessions.is_empty() {
-                continue;
-            }
 
             let nodes = Arc::clone(&nodes.borrow());
             self.revisions
@@ -90,6 +87,11 @@ impl RevocationPoller {
         }
 
         let mut remaining = self.sessions.list();
+        if remaining.is_empty() {
+            // The agent records every check as a confirmation, which commands wait for.
+            self.check(node, &[]).await?;
+        }
+
         while !remaining.is_empty() {
             let mut bytes = 0;
             let fitting = remaining.iter().take_while(|(session, _)| {

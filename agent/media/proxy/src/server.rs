@@ -110,6 +110,7 @@ pub async fn run(settings: RtspSettings, dir: &Path) -> io::Result<()> {
     let revocations =
         RevocationPoller::new(&settings.name, server.gate.sessions.clone(), agent_client);
     tokio::spawn(revocations.run(server.gate.nodes.watch()));
+    tokio::spawn(Arc::clone(&server.gate.nodes.tickets).renew_forever(server.gate.nodes.watch()));
 
     // Listen before the previous process stops, so that no health check fails during an upgrade.
     let health = settings

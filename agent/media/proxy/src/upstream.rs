@@ -12,9 +12,9 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use mtxfleet_connections::{Registration, node};
+use mtxfleet_connections::{Registration, SessionGrant, node};
 use mtxfleet_reader::{Connector, Credentials, LegCredentials, NodeConnection};
-use mtxfleet_wire::StreamName;
+use mtxfleet_wire::{BasicCredentials, GRANT_PARAMETER, StreamName};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -38,6 +38,9 @@ pub(super) struct Access {
     pub login: Option<(String, String)>,
     pub query: String,
     pub client: SocketAddr,
+    /// Replaces the login and the query, if external authentication admitted the viewer.
+    #[serde(skip)]
+    pub grant: Option<SessionGrant>,
 }
 
 impl Access {
@@ -231,7 +234,12 @@ impl Upstream {
                 .ok_or(io::ErrorKind::NotFound)?,
         };
         let mut leg_credentials = access.leg_credentials();
-        if let Some(login) = access.login {
+        if let Some(BasicCredentials { user, password }) =
+            nodes.renew_at(address, access.grant.as_ref()).await
+        {
+            leg_credentials.login = Some(Credentials { user, password });
+            leg_credentials.query.clear();
+        } else if let Some(login) = access.login {
             let (user, password) = nodes.credentials_at(Some(address), login).await;
             leg_credentials.login = Some(Credentials { user, password });
         }
@@ -286,7 +294,13 @@ impl Connector for Upstream {
             .last()?
             .access
             .clone();
-        Some((access.leg_credentials(), access.client.ip()))
+        let mut credentials = access.leg_credentials();
+        // The viewer's own credentials stay in place for agents of earlier releases.
+        if let Some(grant) = &access.grant {
+            credentials.query += &format!("&{GRANT_PARAMETER}={}", grant.renewal().password);
+        }
+
+        Some((credentials, access.client.ip()))
     }
 
     /// Whether no current viewer uses these credentials, and a viewer has others to try. A node
@@ -354,6 +368,7 @@ mod tests {
             viewers.add(
                 &stream,
                 Access {
+                    grant: None,
                     login: None,
                     query: query.to_owned(),
                     client: at,
@@ -381,6 +396,7 @@ mod tests {
             viewers.add(
                 &stream,
                 Access {
+                    grant: None,
                     login: login(user),
                     query: String::new(),
                     client: at,
@@ -416,6 +432,7 @@ mod tests {
             viewers.add(
                 &stream,
                 Access {
+                    grant: None,
                     login: None,
                     query: format!("token={token}"),
                     client: at,
@@ -449,6 +466,7 @@ mod tests {
             viewers.add(
                 &stream,
                 Access {
+                    grant: None,
                     login: None,
                     query: format!("token={token}"),
                     client: at,

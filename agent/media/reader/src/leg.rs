@@ -109,6 +109,11 @@ impl Leg {
             .clone()
             .map(|Credentials { user, password }| (user, password));
         let mut client = Client::new(socket, &url, credentials, USER_AGENT);
+        // The fleet's own connections skip the anonymous first request, which the node would pass
+        // to the authentication server.
+        if settings.given.connector.is_some() {
+            client.assume_basic_auth();
+        }
 
         if target.node().is_some() || settings.given.connector.is_some() {
             let why = || {

@@ -58,7 +58,8 @@ impl ClientError {
 pub struct Client {
     reader: MessageReader<Socket>,
     user_agent: &'static str,
-    /// The user name and password. They are sent only after the server has asked for them.
+    /// The user name and password. By default, they are sent only after the server has asked for
+    /// them.
     credentials: Option<(String, String)>,
     challenge: Option<PasswordClient>,
     /// The stream's URL until DESCRIBE has succeeded. Afterwards, the base URL against which the
@@ -106,6 +107,11 @@ impl Client {
             keepalive: Box::pin(sleep(keepalive_interval)),
             unsent: None,
         }
+    }
+
+    /// Sends the credentials with every request, without waiting for a challenge.
+    pub fn assume_basic_auth(&mut self) {
+        self.challenge = PasswordClient::try_from("Basic realm=\"\"").ok();
     }
 
     /// Sends OPTIONS and waits for any response. A running server answers immediately, even while

@@ -1,4 +1,4 @@
-//! The API routes for tickets and revocations.
+//! The API routes for tickets, session grants and revocations.
 //!
 //! A balancer exchanges a user's password for a ticket, which is a substitute credential that
 //! MediaMTX can verify cheaply. It also asks which of its sessions have lost their access.
@@ -12,8 +12,8 @@ use axum::{Extension, Json};
 use mtxfleet_auth::revocation::Session;
 use mtxfleet_sys::clock::Clock;
 use mtxfleet_wire::{
-    BalancerSession, BasicCredentials, EndedSession, RevocationsView, SessionCheck,
-    SessionCheckResult, TicketView, UnixMillis, split_ticket_user,
+    BalancerSession, BasicCredentials, EndedSession, GrantRequest, GrantView, RevocationsView,
+    SessionCheck, SessionCheckResult, TicketView, UnixMillis, split_ticket_user,
 };
 
 use super::api::{RequiredAuth, Routes};
@@ -25,6 +25,9 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 
 const MAX_CHECK_BYTES: usize = 256 * 1024;
+
+/// The size limit of a request for a grant, which may contain a long token.
+const MAX_GRANT_BYTES: usize = 16 * 1024;
 
 /// The maximum length of a name in the record of a revoked session. Clients choose these names, so
 /// longer ones are truncated.
@@ -59,6 +62,17 @@ pub(super) fn add_to(api: &mut Routes) {
         .needs(RequiredAuth::Worker)
         .body::<BasicCredentials>()
         .returns::<TicketView>();
+    api.post("/v1/grants", grant)
+        .summary(
+            "Exchanges a client's external credentials for a session grant, or renews a grant.",
+        )
+        .details(
+            "Balancers call this. A grant is valid for one user name, action and stream. MediaMTX \
+     accepts it for one minute, and it can be renewed for 15 minutes.",
+        )
+        .needs(RequiredAuth::Worker)
+        .body::<GrantRequest>()
+        .returns::<GrantView>();
 
     api.post("/v1/revocations/check", check)
         .summary("Returns those of a balancer's sessions whose access has been revoked.")
@@ -105,7 +119,36 @@ async fn ticket(
         _ => None,
     };
 
-    Json(TicketView { ticket })
+    Json(TicketView {
+        ticket,
+        grants: accepts_grants(&app).await,
+    })
+}
+
+async fn grant(
+    app: AppState,
+    remote: Option<Extension<Remote>>,
+    JsonBody(client): JsonBody<GrantRequest, MAX_GRANT_BYTES>,
+) -> Json<GrantView> {
+    if !accepts_grants(&app).await {
+        return Json(GrantView::default());
+    }
+
+    let caller = remote.map(|Extension(Remote(address))| address);
+    Json(
+        app.settings
+            .authenticator
+            .grant(client, caller, Clock::wall())
+            .await,
+    )
+}
+
+/// MediaMTX accepts a grant only if it asks this agent to authenticate its clients.
+async fn accepts_grants(app: &AppState) -> bool {
+    match app.settings.authenticator.own_url() {
+        Some(url) => app.settings.mediamtx.authenticates_at(&url).await,
+        None => false,
+    }
 }
 
 async fn check(
@@ -113,6 +156,7 @@ async fn check(
     remote: Option<Extension<Remote>>,
     JsonBody(SessionCheck { balancer, sessions }): JsonBody<SessionCheck, MAX_CHECK_BYTES>,
 ) -> Json<SessionCheckResult> {
+    let began = Clock::wall();
     let result = find_revoked(&app, remote, &sessions);
     let short = |name: &str| name.chars().take(MAX_NAME_CHARS).collect::<String>();
     for session in result.revoked.iter().map(|index| &sessions[*index]) {
@@ -126,6 +170,9 @@ async fn check(
         });
     }
 
+    app.settings
+        .revocations
+        .record_balancer_check(short(&balancer), began);
     Json(result)
 }
 

@@ -176,7 +176,13 @@ async fn guard(
             // authorize the user again.
             let stream = path_name(&stream).map_err(ApiError::bad)?;
             let from = head.extensions.get().map(|Remote(address)| *address);
-            auth.recordings(&head.headers, from, &stream).await?;
+            auth.recordings(
+                &head.headers,
+                head.uri.query().unwrap_or_default(),
+                from,
+                &stream,
+            )
+            .await?;
             head.extensions.insert(stream);
         }
     }

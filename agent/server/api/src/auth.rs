@@ -195,6 +195,7 @@ impl Auth {
     pub(super) async fn recordings(
         &self,
         headers: &HeaderMap,
+        query: &str,
         from: Option<IpAddr>,
         stream: &StreamName,
     ) -> Result<(), ApiError> {
@@ -202,12 +203,16 @@ impl Auth {
             .authenticator
             .as_ref()
             .filter(|authenticator| authenticator.has_access_section());
+        let user_agent = headers
+            .get(header::USER_AGENT)
+            .and_then(|value| value.to_str().ok());
         let question = || {
             playback_request(
                 credential(headers, header::AUTHORIZATION.as_str()),
                 from,
                 stream,
             )
+            .with_details("", query, user_agent.unwrap_or_default())
         };
         let principal = match (self.principal(headers), authenticator) {
             (Principal::Worker, Some(authenticator)) => {

@@ -15,8 +15,10 @@
 #[doc(hidden)]
 pub mod fuzzing;
 mod go_regex;
+mod grant;
 mod jwt;
 pub mod password;
+mod request;
 pub mod revocation;
 mod rules;
 mod server;
@@ -34,9 +36,11 @@ use mtxfleet_node::problems::kinds;
 use mtxfleet_sys::last_error::{Finder, LastError};
 use mtxfleet_sys::metrics;
 use mtxfleet_sys::metrics::Collector;
-use mtxfleet_wire::{Attempt, BasicCredentials, Mono, NodeId, Refusals};
-use reqwest::StatusCode;
+use mtxfleet_wire::{
+    Attempt, BasicCredentials, GRANT_PREFIX, Mono, NodeId, REFUSED_PARAMETER, Refusals,
+};
 use reqwest::header::CONTENT_TYPE;
+use reqwest::{StatusCode, redirect};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use url::Url;
@@ -45,6 +49,7 @@ use self::rules::User;
 use self::verifier::Verifier;
 
 pub use mediamtx_config::Network;
+pub use request::AuthRequest;
 pub use server::AuthListener;
 pub use settings::{Access, JwtSettings};
 
@@ -64,35 +69,11 @@ const MAX_CONCURRENT_CHECKS: usize = 4;
 /// separate so that these checks cannot delay those for MediaMTX.
 const MAX_CONCURRENT_LOCAL_CHECKS: usize = 2;
 
-/// The request that MediaMTX sends to an HTTP authentication server (see "Authentication" in its
-/// documentation). Unknown fields are preserved for forwarding.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct AuthRequest {
-    #[serde(default)]
-    pub ip: String,
-    #[serde(default)]
-    pub user: String,
-    #[serde(default)]
-    pub password: String,
-    #[serde(default)]
-    pub token: String,
-    pub action: String,
-    #[serde(default)]
-    pub path: String,
-    #[serde(flatten)]
-    pub rest: serde_json::Map<String, serde_json::Value>,
-}
-
-impl AuthRequest {
-    fn address(&self) -> Option<IpAddr> {
-        self.ip.parse().ok()
-    }
-}
-
 /// Decides authentication requests according to the `[access]` section.
 #[derive(Debug)]
 pub struct Authenticator {
     rules: RwLock<Arc<Rules>>,
+    grant_keys: RwLock<Vec<ClusterKey>>,
     client: reqwest::Client,
     /// The client for fetching the JSON Web Key Set. Unlike `client`, it honours proxy settings.
     jwks: reqwest::Client,
@@ -109,6 +90,10 @@ struct Rules {
     fleet: Vec<Credentials>,
     users: Vec<User>,
     has_access_section: bool,
+    balancers: Vec<Network>,
+    /// The URL at which MediaMTX reaches this authenticator, if external authentication is
+    /// configured.
+    own_url: Option<String>,
     tokens: Option<(JwtSettings, Arc<jwt::TokenVerifier>)>,
     http: Option<(Url, Arc<LastError>)>,
 }
@@ -130,11 +115,10 @@ impl Authenticator {
     /// Fails if an HTTP client cannot be created.
     pub fn new(access: Option<&Access>, fleet: Vec<Credentials>) -> reqwest::Result<Self> {
         let builder = || reqwest::Client::builder().timeout(AUTH_TIMEOUT);
-        // Do not follow redirects, because a sign-in page returns 200 and would count as success.
         // Bypass proxies, which must not see passwords.
         let client = builder()
             .no_proxy()
-            .redirect(reqwest::redirect::Policy::none())
+            .redirect(redirect::Policy::custom(follow_redirect))
             .build()?;
 
         // Password hashing must not use every core. Leave one for video, even during a flood of
@@ -142,6 +126,7 @@ impl Authenticator {
         let spare_cores = std::thread::available_parallelism().map_or(1, |cores| cores.get() - 1);
         let authenticator = Self {
             rules: RwLock::default(),
+            grant_keys: RwLock::default(),
             client,
             jwks: builder().build()?,
             verifier: Verifier::new(spare_cores.clamp(1, MAX_CONCURRENT_CHECKS)),
@@ -179,6 +164,10 @@ impl Authenticator {
             fleet,
             users: access.users.iter().map(User::from).collect(),
             has_access_section,
+            balancers: access.balancers.clone(),
+            own_url: access
+                .needs_http_auth()
+                .then(|| format!("http://{}/", access.auth_listen)),
             tokens,
             http,
         };
@@ -238,9 +227,9 @@ impl Authenticator {
         }
 
         let allows = self.is_member(request)
+            || self.has_grant(request, is_local)
             || self.is_user(request, is_local).await
-            || self.has_token(request).await
-            || self.ask_auth_server(request).await;
+            || self.is_external_user(request, is_local).await;
         let count = if allows {
             &self.counts.allowed
         } else {
@@ -304,13 +293,17 @@ impl Authenticator {
         may && self.rules().fleet.iter().any(is)
     }
 
-    async fn is_user(&self, request: &AuthRequest, is_local: bool) -> bool {
-        let Rules { users, .. } = &*self.rules();
-        let verifier = if is_local {
+    const fn verifier_for(&self, is_local: bool) -> &Verifier {
+        if is_local {
             &self.recordings_verifier
         } else {
             &self.verifier
-        };
+        }
+    }
+
+    async fn is_user(&self, request: &AuthRequest, is_local: bool) -> bool {
+        let Rules { users, .. } = &*self.rules();
+        let verifier = self.verifier_for(is_local);
         let permitted = users.iter().filter(|user| user.may(request));
 
         // If a matching user entry has no password, admit the client immediately.
@@ -359,6 +352,40 @@ impl Authenticator {
         }
     }
 
+    /// Returns the URL at which MediaMTX must ask this authenticator, if external authentication is
+    /// configured.
+    pub fn own_url(&self) -> Option<String> {
+        self.rules().own_url.clone()
+    }
+
+    async fn is_external_user(&self, request: &AuthRequest, is_local: bool) -> bool {
+        request.parameter(REFUSED_PARAMETER).is_none()
+            && (self.has_token(request).await || self.ask_auth_server(request, is_local).await)
+    }
+
+    /// Whether the request has a password that is valid in the fleet, even if not for this stream
+    /// or action.
+    async fn has_fleet_password(&self, request: &AuthRequest, is_local: bool) -> bool {
+        let rules = self.rules();
+        let is_internal = |member: &Credentials| {
+            password::constant_time_eq(member.password.as_bytes(), request.password.as_bytes())
+        };
+        if request.password.starts_with(GRANT_PREFIX) || rules.fleet.iter().any(is_internal) {
+            return true;
+        }
+
+        let entries = rules
+            .users
+            .iter()
+            .filter(|entry| entry.name == request.user);
+        let hashes = entries.filter_map(|entry| entry.password.clone()).collect();
+        !self
+            .verifier_for(is_local)
+            .matching(hashes, &request.password)
+            .await
+            .is_empty()
+    }
+
     async fn has_token(&self, request: &AuthRequest) -> bool {
         match &self.rules().tokens {
             Some((_, tokens)) if !request.token.is_empty() => tokens.allow(request).await,
@@ -366,10 +393,14 @@ impl Authenticator {
         }
     }
 
-    async fn ask_auth_server(&self, request: &AuthRequest) -> bool {
+    async fn ask_auth_server(&self, request: &AuthRequest, is_local: bool) -> bool {
         let Some((http, last_error)) = self.rules().http.clone() else {
             return false;
         };
+        if self.has_fleet_password(request, is_local).await {
+            return false;
+        }
+
         let Ok(body) = serde_json::to_vec(request) else {
             return false;
         };
@@ -457,6 +488,30 @@ impl Authenticator {
             ]
         })
     }
+}
+
+/// Follows only redirects that repeat the request at the same server, with the same path apart from
+/// a final slash. Any other target could be a sign-in page, whose status 200 would admit the
+/// client.
+fn follow_redirect(attempt: redirect::Attempt<'_>) -> redirect::Action {
+    let repeats_request = matches!(
+        attempt.status(),
+        StatusCode::TEMPORARY_REDIRECT | StatusCode::PERMANENT_REDIRECT
+    );
+    let endpoint = |url: &Url| (url.origin(), url.path().trim_end_matches('/').to_owned());
+    let is_same_endpoint =
+        matches!(attempt.previous(), [first] if endpoint(first) == endpoint(attempt.url()));
+    if repeats_request && is_same_endpoint {
+        return attempt.follow();
+    }
+
+    if !repeats_request {
+        return attempt.stop();
+    }
+    let status = attempt.status().as_u16();
+    attempt.error(format!(
+        "the server redirects with status {status}; set access.http to the final URL"
+    ))
 }
 
 metrics! {

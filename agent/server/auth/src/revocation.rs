@@ -41,6 +41,7 @@ const RETENTION: Duration = Duration::from_secs(24 * 3600);
 
 const MAX_WITHDRAWN: usize = 10_000;
 const MAX_ENDED: usize = 10_000;
+const MAX_BALANCERS: usize = 64;
 
 /// One permission of one `[[access.user]]` entry.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -251,6 +252,8 @@ struct Progress {
     /// When the last complete check of MediaMTX's sessions began.
     checked: UnixMillis,
     ended: VecDeque<EndedSession>,
+    /// When each balancer last checked its sessions, oldest first.
+    balancers: VecDeque<(String, UnixMillis)>,
 }
 
 impl Revocations {
@@ -272,14 +275,30 @@ impl Revocations {
         self.progress().checked = began;
     }
 
+    pub fn record_balancer_check(&self, balancer: String, began: UnixMillis) {
+        let balancers = &mut self.progress().balancers;
+        balancers.retain(|(name, _)| *name != balancer);
+        if balancers.len() == MAX_BALANCERS {
+            balancers.pop_front();
+        }
+        balancers.push_back((balancer, began));
+    }
+
     pub fn view(&self, now: UnixMillis) -> RevocationsView {
         let last_due = self.ledger().withdrawn.iter().map(Withdrawal::due).max();
+        let withdrawn = self.ledger().withdrawn.last().map(|last| last.noticed);
         let progress = self.progress();
+        let confirmed = progress
+            .balancers
+            .iter()
+            .filter(|(_, at)| Some(*at) >= last_due);
         let in_progress =
             last_due.is_some_and(|due| progress.checked < after(due, BALANCER_HEAD_START));
         RevocationsView {
             at: now,
             in_progress,
+            withdrawn,
+            confirmed_by: confirmed.map(|(name, _)| name.clone()).collect(),
             ended: progress.ended.iter().cloned().collect(),
         }
     }

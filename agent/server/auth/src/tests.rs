@@ -17,6 +17,8 @@ use tokio::sync::Mutex;
 
 use super::*;
 
+mod grants;
+
 const FLEET: &str = "0123456789abcdef0123456789abcdef";
 
 fn authenticator(access: &str) -> Arc<Authenticator> {

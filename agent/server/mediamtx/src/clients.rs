@@ -59,6 +59,8 @@ impl ClientSession {
 pub(super) struct KnownUsers {
     read: Option<Instant>,
     names: HashSet<String>,
+    /// The URL of the authentication server that MediaMTX uses instead of a list of users.
+    auth_url: Option<String>,
 }
 
 impl MediaMtx {
@@ -89,6 +91,15 @@ impl MediaMtx {
 
     /// Whether the running MediaMTX authenticates clients itself and has a user with this name.
     pub async fn has_user(&self, name: &str) -> bool {
+        self.known_users().await.names.contains(name)
+    }
+
+    /// Whether MediaMTX currently sends its authentication requests to `url`.
+    pub async fn authenticates_at(&self, url: &str) -> bool {
+        self.known_users().await.auth_url.as_deref() == Some(url)
+    }
+
+    async fn known_users(&self) -> tokio::sync::MutexGuard<'_, KnownUsers> {
         let mut known = self.known_users.lock().await;
         if known.read.is_none_or(|read| read.elapsed() >= USERS_TTL) {
             let config = self
@@ -103,9 +114,10 @@ impl MediaMtx {
             *known = KnownUsers {
                 read: Some(Instant::now()),
                 names,
+                auth_url: config.as_deref().and_then(security::auth_url),
             };
         }
 
-        known.names.contains(name)
+        known
     }
 }

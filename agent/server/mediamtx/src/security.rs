@@ -96,6 +96,15 @@ pub(super) fn internal_users(config: &str) -> Option<HashSet<String>> {
     )
 }
 
+/// Returns the URL of the authentication server, if MediaMTX uses one.
+pub(super) fn auth_url(config: &str) -> Option<String> {
+    let global: serde_json::Value = serde_json::from_str(config).ok()?;
+    global["authHTTPAddress"]
+        .as_str()
+        .filter(|_| global["authMethod"] == "http")
+        .map(str::to_owned)
+}
+
 impl Global {
     /// The host of the RTSPS listener, or `None` if it listens on all addresses.
     fn tls_host(&self) -> Option<&str> {

@@ -24,6 +24,7 @@ const AGENT_TLS_LABEL: &[u8] = b"mtxfleet agent certificate v1";
 const SERVER_TLS_LABEL: &[u8] = b"mtxfleet server certificate v1";
 
 const TICKET_LABEL: &[u8] = b"mtxfleet ticket v1";
+const GRANT_LABEL: &[u8] = b"mtxfleet grant v1";
 
 const INVENTORY_LABEL: &[u8] = b"mtxfleet camera inventory v1";
 
@@ -119,6 +120,11 @@ impl ClusterKey {
     /// use for a user. `hash` is the hash of the user's real password.
     pub fn ticket_password(&self, user: &str, hash: &str) -> String {
         self.derived::<16>(&[TICKET_LABEL, user.as_bytes(), b":", hash.as_bytes()])
+    }
+
+    /// Returns the 128-bit signature of a session grant. `scope` describes what the grant allows.
+    pub fn grant_signature(&self, scope: &str) -> String {
+        self.derived::<16>(&[GRANT_LABEL, scope.as_bytes()])
     }
 
     pub fn fleet_credentials(&self) -> Credentials {

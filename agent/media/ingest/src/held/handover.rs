@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use mtxfleet_connections::{
-    HandoverConnection, HandoverKind, TlsSnapshot, request_bytes, transfer, user_of,
+    HandoverConnection, HandoverKind, SessionGrant, TlsSnapshot, request_bytes, transfer, user_of,
 };
 use mtxfleet_rtmp::ChunkReader;
 use mtxfleet_rtsp::message::parse;
 use mtxfleet_rtsp::path;
-use mtxfleet_wire::{Mono, NodeId};
+use mtxfleet_wire::{GrantRequest, Mono, NodeId};
 use rtsp_types::{Message, Request};
 use serde::{Deserialize, Serialize};
 
@@ -59,6 +59,8 @@ struct RtspState {
     /// The session ID that the camera uses.
     session: Option<String>,
     node_session: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    grant: Option<GrantRequest>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -122,6 +124,7 @@ impl Held {
                     .map(|(setup, channel)| (request_bytes(setup), *channel))
                     .collect(),
                 record: request_bytes(&requests.record),
+                grant: requests.grant.as_ref().map(SessionGrant::renewal),
                 session: input.session.clone(),
                 node_session: leg.connection.session.clone(),
             }),
@@ -191,6 +194,7 @@ pub(crate) async fn take_over(
             record,
             session,
             node_session,
+            grant,
         }) => {
             let setups = setups
                 .iter()
@@ -199,6 +203,7 @@ pub(crate) async fn take_over(
                 announce: request(&announce)?,
                 setups: setups.collect::<io::Result<_>>()?,
                 record: request(&record)?,
+                grant: grant.map(|grant| publishing.settings.tickets.keep(grant)),
                 // A camera that is handed over never uses SRTP, because SRTP arrives inside TLS and
                 // a camera's TLS connection cannot be handed over.
                 is_srtp: false,

@@ -61,6 +61,7 @@ impl Admitted {
             login,
             query: query.collect::<Vec<_>>().join("&"),
             client: ends.1,
+            grant: None,
         };
 
         Ok(Self {

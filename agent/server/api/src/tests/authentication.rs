@@ -34,7 +34,7 @@ async fn repeated_failures_from_one_address_are_throttled() {
             STANDARD.encode(format!("anna:{password}"))
         ));
         let allowed = auth
-            .recordings(&login, Some(from.parse().expect("an address")), &stream)
+            .recordings(&login, "", Some(from.parse().expect("an address")), &stream)
             .await
             .is_ok();
         (allowed, began.elapsed().as_secs())
@@ -76,6 +76,7 @@ async fn strict_mode_limits_workers_to_streams_their_credentials_may_read() {
         }));
         auth.recordings(
             &headers,
+            "",
             from.parse().ok(),
             &StreamName::new(stream).expect("name"),
         )

@@ -1,0 +1,97 @@
+"""Moves a camera and its viewers between nodes after the authentication server has stopped admitting them."""
+
+import asyncio
+import http.server
+import itertools
+import json
+import os
+import struct
+import sys
+import tempfile
+import threading
+from pathlib import Path
+
+import rtsp
+from access_cases import Case, Login
+from access_clients import SAMPLES_PER_PACKET, Client, Refused
+from servers import NODES, ROLES, Servers
+
+
+class Provider(http.server.BaseHTTPRequestHandler):
+    """Admits each token that starts with "once" a single time."""
+
+    def do_POST(self):
+        token = json.loads(self.rfile.read(int(self.headers["Content-Length"])))["token"]
+        self.server.tokens.append(token)
+        self.send_response(200 if token.startswith("once") and self.server.tokens.count(token) == 1 else 401)
+        self.end_headers()
+
+    def log_message(self, *_):
+        pass
+
+
+class Numbered(Client):
+    def __init__(self, address, user, secret, stream, publishes=False):
+        super().__init__(address, Case(Login("", user, secret), stream, publishes=publishes))
+        self.numbers = []
+
+    def note_packet(self, channel, packet):
+        if channel == 0:
+            self.numbers.append(int(packet[12:]))
+            self.has_packet.set()
+
+    async def send_packets(self):
+        for number in itertools.count():
+            header = struct.pack("!BBHII", 0x80, 0, number, number * SAMPLES_PER_PACKET, 1)
+            self.write(rtsp.interleaved(0, header + str(number).encode().ljust(SAMPLES_PER_PACKET)))
+            await asyncio.sleep(SAMPLES_PER_PACKET / 8000)
+
+
+async def scenario(servers, tokens):
+    await servers.start({"authMethod": "internal"})
+    viewers, senders = [], []
+    for stream, user in ("password", "guest"), ("query", None):
+        camera = Numbered(servers.fleet_input, user, f"once-{stream}-camera", stream, publishes=True)
+        await camera.start()
+        senders.append(asyncio.create_task(camera.send_packets()))
+        viewers.append(Numbered(servers.fleet_output, user, f"once-{stream}-viewer", stream))
+        await viewers[-1].start()
+
+    for role in ROLES:
+        await servers.enable_spare(role)
+        print(await servers.drain_active(role), flush=True)
+    for viewer in viewers:
+        wanted = len(viewer.numbers) + 20
+        await servers.require("more packets", lambda viewer=viewer, wanted=wanted: len(viewer.numbers) > wanted)
+        assert all(after == before + 1 for before, after in itertools.pairwise(viewer.numbers)), viewer.numbers
+    assert len(tokens) == 4, tokens
+
+    try:
+        await Numbered(servers.fleet_output, None, "once-query-viewer", "query").start()
+        raise AssertionError("a used token was admitted")
+    except Refused as refusal:
+        assert refusal.status == 401 and len(tokens) == 5, (refusal, tokens)
+
+    for name in "first", "second":
+        await servers.operate("user", "add", name, "--watch", "*")
+    assert "No confirmation" not in (output := await servers.operate("user", "remove", "first")), output
+    servers.kill("balancer")
+    assert "No confirmation from balancer" in (output := await servers.operate("user", "remove", "second")), output
+    print("4 clients were authenticated once each, and moved without loss")
+
+
+async def main(directory):
+    provider = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Provider)
+    provider.tokens = []
+    threading.Thread(target=provider.serve_forever, daemon=True).start()
+    programs = dict.fromkeys((*NODES, "balancer"), Path(sys.argv[1]).resolve() / "mtxfleet")
+    settings = [f"access.http=http://127.0.0.1:{provider.server_port}/"]
+    servers = Servers(directory, os.environ.get("MEDIAMTX_BIN", "mediamtx"), programs, settings)
+    try:
+        await scenario(servers, provider.tokens)
+    finally:
+        servers.stop()
+
+
+with tempfile.TemporaryDirectory() as temporary:
+    asyncio.run(main(Path(temporary)))
