@@ -14,7 +14,7 @@ from pathlib import Path
 import rtsp
 from access_cases import Case, Login
 from access_clients import SAMPLES_PER_PACKET, Client, Refused
-from servers import NODES, ROLES, Servers
+from servers import NODES, ROLES, Servers, call_api
 
 
 class Provider(http.server.BaseHTTPRequestHandler):
@@ -47,6 +47,18 @@ class Numbered(Client):
             await asyncio.sleep(SAMPLES_PER_PACKET / 8000)
 
 
+def streams(agent):
+    return call_api(f"http://{agent}/v1/streams")
+
+
+def is_announced(servers, stream):
+    return all(any(view["name"] == stream for view in streams(agent)) for agent in servers.agents.values())
+
+
+def source_nodes(servers):
+    return [view["node"] for view in streams(servers.agents[NODES[0]]) if view.get("legs")]
+
+
 async def scenario(servers, tokens):
     await servers.start({"authMethod": "internal"})
     viewers, senders = [], []
@@ -54,10 +66,13 @@ async def scenario(servers, tokens):
         camera = Numbered(servers.fleet_input, user, f"once-{stream}-camera", stream, publishes=True)
         await camera.start()
         senders.append(asyncio.create_task(camera.send_packets()))
+        await servers.require("an owner", lambda stream=stream: is_announced(servers, stream))
         viewers.append(Numbered(servers.fleet_output, user, f"once-{stream}-viewer", stream))
         await viewers[-1].start()
 
     for role in ROLES:
+        owners = [servers.active["ingestion"]] * len(viewers)
+        await servers.require("the balancer to read from the owner", lambda at=owners: source_nodes(servers) == at)
         await servers.enable_spare(role)
         print(await servers.drain_active(role), flush=True)
     for viewer in viewers:

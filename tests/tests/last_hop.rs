@@ -87,7 +87,7 @@ async fn viewer_pauses_at_most_three_seconds_when_its_distribution_node_freezes_
         return;
     };
     let _turn = cluster::turn_alone().await;
-    let mut scenario = Scenario::start(server, &[25])
+    let mut scenario = Scenario::start_with(server, &[25], Settings::demo(), Role::Distribution)
         .await
         .expect("the fleet starts");
     scenario
@@ -122,6 +122,7 @@ async fn becomes_strict(server: ServerBinary) -> Result<()> {
             server_files: true,
             ..Settings::demo()
         },
+        Role::Ingestion,
     )
     .await?;
     let file = scenario.cluster.directory().join("settings.toml");

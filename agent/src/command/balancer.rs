@@ -62,6 +62,10 @@ pub struct Balancer {
     /// viewers are then disconnected when their node drains or fails.
     #[arg(long)]
     rtsp_by_haproxy: bool,
+    /// Read RTSP viewers' streams from distribution nodes. By default, they are read from the
+    /// ingestion node that has the camera.
+    #[arg(long)]
+    read_from_distribution: bool,
     /// File with the worker token (`http.worker_token`). With it, the balancer fills gaps from
     /// recordings when a node fails, and reports its clients to the fleet [default: worker.token in
     /// /etc/mtxfleet-lb or /etc/mtxfleet, if readable].
@@ -226,6 +230,7 @@ impl Balancer {
             send_proxy: self.send_proxy,
             tls,
             rtsp_by_haproxy: self.rtsp_by_haproxy,
+            read_from_distribution: self.read_from_distribution,
         };
 
         Ok(Config {

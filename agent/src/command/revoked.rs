@@ -58,7 +58,7 @@ impl Ended {
             let answers: Vec<&RevocationsView> = views.iter().flat_map(|(_, view)| view).collect();
             let is_withdrawn = answers.iter().any(|view| view.withdrawn.is_some());
             let mut balancers = if is_withdrawn {
-                api.balancers().await
+                api.balancer_states().await
             } else {
                 Vec::new()
             };

@@ -173,10 +173,11 @@ impl Scenario {
     ///
     /// Fails if a process does not start.
     pub async fn start(server: ServerBinary, gops: &[u64]) -> Result<Self> {
-        Self::start_with(server, gops, Settings::demo()).await
+        Self::start_with(server, gops, Settings::demo(), Role::Ingestion).await
     }
 
-    /// Starts the scenario as [`Self::start`] does, with custom agent settings.
+    /// Starts the scenario as [`Self::start`] does, with custom agent settings. The balancer reads
+    /// from nodes of the role `source`.
     ///
     /// # Errors
     ///
@@ -185,6 +186,7 @@ impl Scenario {
         server: ServerBinary,
         gops: &[u64],
         settings: Settings,
+        source: Role,
     ) -> Result<Self> {
         let cluster = TestCluster::builder()
             .ingestion(2)
@@ -193,7 +195,11 @@ impl Scenario {
             .start()
             .await?;
         let nodes: Vec<NodeId> = cluster.nodes.iter().map(|node| node.id.clone()).collect();
-        let balancer = FleetBalancer::start("lb-1", &cluster, &nodes).await?;
+        let options: &[&str] = match source {
+            Role::Ingestion => &[],
+            Role::Distribution => &["--read-from-distribution"],
+        };
+        let balancer = FleetBalancer::start_with("lb-1", &cluster, &nodes, options).await?;
         let chain = async |(number, gop): (usize, &u64)| {
             Chain::start(
                 &cluster,
@@ -275,6 +281,7 @@ impl Scenario {
 
     async fn node_of(&self, role: Role, stream: &str) -> Result<NodeId> {
         let mut found = Vec::new();
+        let mut with_workers = Vec::new();
         for node in self.cluster.of_role(role) {
             let mut here = node
                 .agent
@@ -286,18 +293,23 @@ impl Scenario {
                 continue;
             };
 
-            let is_read = view
-                .stream
-                .legs
-                .iter()
-                .any(|leg| leg.worker.as_str().starts_with("lb-1-"));
-            if if role == Role::Ingestion {
-                view.stream.owned
-            } else {
-                is_read
-            } {
-                found.push(view.node);
+            let has_leg = |prefix: &str| {
+                view.stream
+                    .legs
+                    .iter()
+                    .any(|leg| leg.worker.as_str().starts_with(prefix))
+            };
+            match role {
+                Role::Ingestion if view.stream.owned => found.push(view.node),
+                Role::Distribution if has_leg("lb-1-") => found.push(view.node),
+                Role::Distribution if has_leg("worker-") => with_workers.push(view.node),
+                _ => {}
             }
+        }
+
+        // The balancer normally reads from the owner, so only workers use distribution nodes.
+        if found.is_empty() {
+            found = with_workers;
         }
 
         ensure!(found.len() == 1, "{found:?}");

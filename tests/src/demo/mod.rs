@@ -99,7 +99,8 @@ pub async fn run(options: Options) -> Result<Outcome> {
     progress::fleet(&cluster, began.elapsed());
     let nodes: Vec<NodeId> = distribution(&cluster).map(|node| node.id.clone()).collect();
     let (balancer, mut audience) = tokio::try_join!(
-        FleetBalancer::start(BALANCER, &cluster, &nodes),
+        // By default, a balancer would not notice the drain of a distribution node at all.
+        FleetBalancer::start_with(BALANCER, &cluster, &nodes, &["--read-from-distribution"]),
         Audience::start(&cluster, AUDIENCE)
     )?;
     audience.watch_through(balancer.live).await?;

@@ -59,7 +59,7 @@ fn status_page(cluster: &TestCluster) {
 pub(super) fn audience(audience: &Audience, after: Duration) {
     println!(
         "  readers   {} AI workers that use the mtxfleet client library\n            {} RTSP viewers \
-         through `mtxfleet balancer`\n            {} RTSP viewers through HAProxy, for comparison",
+         through `mtxfleet balancer --read-from-distribution`\n            {} RTSP viewers through HAProxy, for comparison",
         audience.workers.len(),
         audience.via_balancer.len(),
         audience.controls.len()

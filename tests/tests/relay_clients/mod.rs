@@ -137,13 +137,15 @@ async fn read_from_the_balancer(server: ServerBinary) -> Result<()> {
     // MediaMTX disconnects this reader if it loses its source.
     clients.add_ffmpeg("mediamtx", &pulled)?;
     clients.wait_for_more().await?;
-    for role in [Role::Distribution, Role::Ingestion] {
-        scenario.disrupt(Event::Drain, role, "cam1").await?;
+    for _ in 0..2 {
+        scenario
+            .disrupt(Event::Drain, Role::Ingestion, "cam1")
+            .await?;
         clients.wait_for_more().await?;
     }
 
     clients
-        .finish("from the balancer through a drain of each role")
+        .finish("from the balancer through two ingestion drains")
         .await
 }
 

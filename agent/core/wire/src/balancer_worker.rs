@@ -92,6 +92,7 @@ mod tests {
     fn earlier_balancer_is_recognized_by_its_record() {
         let (viewers, cameras, refused) = Default::default();
         let records = [BalancerRecord {
+            near_capacity: None,
             unprotected: Vec::new(),
             balancer: "lb-1".to_owned(),
             process: 77,

@@ -177,6 +177,9 @@ pub struct BalancerRecord {
     /// disconnect.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unprotected: Vec<UnprotectedClients>,
+    /// Describes the resource that the balancer has nearly used up, if there is one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub near_capacity: Option<String>,
     /// When the record was created, according to the balancer's clock.
     pub updated: UnixMillis,
 }

@@ -290,6 +290,10 @@ pub struct LoadReport {
     /// share. Empty if there are none, and absent if the agent does not write `mediamtx.yml`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub own_settings: Option<String>,
+    /// A keyed hash of the access rules in this node's `mediamtx.yml`. Absent unless the agent has
+    /// written the current rules.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub access: Option<String>,
     /// Human-readable warnings about MediaMTX settings that are unsuitable for a fleet.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,

@@ -1,6 +1,6 @@
 //! Finds problems in the records of workers and balancers: workers that lose frames, workers that
-//! have stopped reporting, and clients that a balancer saw fail authentication. Only a few nodes in
-//! the fleet run these checks.
+//! have stopped reporting, balancers near their capacity, and clients that a balancer saw fail
+//! authentication. Only a few nodes in the fleet run these checks.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use mtxfleet_api::Snapshot;
 use mtxfleet_api::workers::{FoundWorkers, WorkerRecords};
+use mtxfleet_node::drain::summary;
 use mtxfleet_node::problems::kinds;
 use mtxfleet_wire::{Liveness, NodeId, ProblemReport, UnixMillis, WorkerRecord, worker_field};
 use tokio::sync::watch;
@@ -55,8 +56,24 @@ pub fn watch(
                 let refused = refused
                     .map(|refusal| kinds::LOGIN_REFUSED.found(&refusal.stream, &refusal.why))
                     .collect();
+                let saturated = workers
+                    .balancers
+                    .iter()
+                    .filter_map(|record| {
+                        Some(
+                            kinds::BALANCER_NEAR_CAPACITY
+                                .found(&record.balancer, record.near_capacity.as_ref()?),
+                        )
+                    })
+                    .collect();
                 found.send_replace(
-                    [lost, unreporting.check(now, &fleet, &workers), refused].concat(),
+                    [
+                        lost,
+                        saturated,
+                        unreporting.check(now, &fleet, &workers),
+                        refused,
+                    ]
+                    .concat(),
                 );
             } else {
                 unreporting = UnreportingWorkers::default();
@@ -132,12 +149,7 @@ impl FramesLost {
                 .recent
                 .take_if(|(_, last)| now.duration_since(*last) >= REPORT_DURATION);
             let ((packets, frames), _) = known.recent?;
-            let count = mtxfleet_wire::counted;
-            let why = format!(
-                "recently lost {} and {}",
-                count(frames, "frame"),
-                count(packets, "packet")
-            );
+            let why = format!("recently lost {}", summary::describe_loss(frames, packets));
             Some(kinds::FRAMES_LOST.found(name, why))
         };
 
@@ -259,11 +271,14 @@ mod tests {
             [] as [&str; 0],
             "the time of earlier losses is unknown"
         );
-        assert_eq!(check(5, 7, 50), ["recently lost 50 frames and 0 packets"]);
-        assert_eq!(check(300, 9, 50), ["recently lost 50 frames and 2 packets"]);
+        assert_eq!(check(5, 7, 50), ["recently lost 50 frames"]);
+        assert_eq!(
+            check(300, 9, 50),
+            ["recently lost 50 frames, and 2 packets of further frames"]
+        );
         assert_eq!(check(900, 9, 50), [] as [&str; 0]);
         assert_eq!(check(905, 0, 0), [] as [&str; 0], "the worker restarted");
-        assert_eq!(check(910, 0, 3), ["recently lost 3 frames and 0 packets"]);
+        assert_eq!(check(910, 0, 3), ["recently lost 3 frames"]);
     }
 
     #[test]
@@ -278,7 +293,7 @@ mod tests {
                 .map(|problem| problem.subject.why)
                 .collect::<String>()
         };
-        let recent = |frames: u64| format!("recently lost {frames} frames and 0 packets");
+        let recent = |frames: u64| format!("recently lost {frames} frames");
         assert_eq!(
             [check(0, 0), check(3, 50), check(6, 0), check(9, 2)],
             [String::new(), recent(50), recent(50), recent(52)]

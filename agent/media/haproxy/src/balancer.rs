@@ -170,6 +170,7 @@ impl Balancer {
                 .collect(),
             certificate: frontends.tls.as_ref().map(|tls| tls.certificate.clone()),
             send_proxy: frontends.send_proxy,
+            read_from_distribution: frontends.read_from_distribution,
             rtmp_port: frontends.rtmp_port,
             max_connections: frontends.max_connections,
             metrics,

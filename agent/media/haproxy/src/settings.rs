@@ -42,6 +42,8 @@ pub struct Frontends {
     /// Whether HAProxy also serves RTSP and RTMP publishers. Clients are then disconnected when
     /// their node drains or fails.
     pub rtsp_by_haproxy: bool,
+    /// Whether the RTSP proxy reads streams from distribution nodes instead of from their owners.
+    pub read_from_distribution: bool,
 }
 
 impl Frontends {

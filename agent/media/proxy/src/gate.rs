@@ -3,7 +3,10 @@
 //! The connection's first requests are rebuilt for a node. The node authenticates the client, and
 //! any refusal reaches the client unchanged. Once the node has answered DESCRIBE, the viewer is
 //! served from the balancer's single copy of the stream, which all viewers share. Workers, and
-//! viewers that cannot use the shared copy, stay connected to that node.
+//! viewers that cannot use the shared copy, are forwarded to a distribution node.
+//!
+//! The stream's owner authenticates a viewer where it can. A client's own bytes never reach an
+//! owner, because the client could then publish through the port for viewers.
 
 mod admitted;
 
@@ -28,6 +31,7 @@ use mtxfleet_fanout::{JoinError, Joined, Shared, Viewer};
 use mtxfleet_rtsp::Socket;
 use mtxfleet_rtsp::message::read_raw;
 use mtxfleet_rtsp::sdp::Description;
+use mtxfleet_wire::Role;
 use rtsp_types::{Message, Method, Request, StatusCode, headers};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::{Instant, timeout};
@@ -37,6 +41,10 @@ use crate::upstream::{ViewerGuard, Viewers};
 
 /// A client that sends no complete request for this long during the handshake is disconnected.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// How long an owner may take to answer. MediaMTX delays the refusal of wrong credentials by a few
+/// seconds.
+const OWNER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Connection counts since the process started.
 #[derive(Debug, Default)]
@@ -79,6 +87,33 @@ struct NodeLink {
     /// Bytes from the node that the client has not been sent yet.
     read: BytesMut,
     _counted: ConnectionGuard,
+}
+
+impl NodeLink {
+    fn is_owner(&self) -> bool {
+        self.node.role == Role::Ingestion
+    }
+
+    /// Returns `None` if this is an owner that has failed or no longer has the stream. A
+    /// distribution node then waits for the next owner.
+    async fn ask(&mut self, request: &Request<Vec<u8>>) -> io::Result<Option<Answer>> {
+        let is_owner = self.is_owner();
+        let answer = exchange(&mut self.link, &mut self.read, request);
+        if !is_owner {
+            return answer.await.map(Some);
+        }
+
+        let answer = timeout(OWNER_TIMEOUT, answer)
+            .await
+            .ok()
+            .and_then(Result::ok);
+        Ok(answer.filter(|answer| {
+            matches!(
+                answer.response.status(),
+                StatusCode::Ok | StatusCode::Unauthorized
+            )
+        }))
+    }
 }
 
 /// The state that is needed to serve one viewer from the balancer's own copy of a stream, which its
@@ -206,6 +241,7 @@ impl Gate {
     /// either side has closed.
     async fn route(&self, client: &mut Client) -> io::Result<Option<Route>> {
         let mut connected: Option<NodeLink> = None;
+        let mut may_use_owner = true;
         loop {
             let (request, bytes) = match next_request(client, connected.as_mut()).await {
                 Ok(Some(request)) => request,
@@ -213,7 +249,7 @@ impl Gate {
                 Err(error) if error.kind() == io::ErrorKind::InvalidData => {
                     let reason = unparsed_reason(&client.read).ok_or(error)?;
                     let target = Target::of_first_line(&client.read);
-                    let node = self.connect(connected, &target, client, &[]).await?;
+                    let node = self.connect(connected, false, &target, client, &[]).await?;
                     return Ok(node.map(|node| Route::direct(node, &target, false, reason)));
                 }
                 Err(error) => return Err(error),
@@ -227,14 +263,20 @@ impl Gate {
             }
 
             let target = Target::of(&request);
+            let admitted = Admitted::new(&request, &target, client.ends);
+            let use_owner = may_use_owner
+                && admitted.is_ok()
+                && matches!(
+                    request.method(),
+                    Method::Options | Method::Describe | Method::Setup
+                );
             let Some(mut node) = self
-                .connect(connected.take(), &target, client, &bytes)
+                .connect(connected.take(), use_owner, &target, client, &bytes)
                 .await?
             else {
                 return Ok(None);
             };
 
-            let admitted = Admitted::new(&request, &target, client.ends);
             // A viewer may start with SETUP. The node authenticates it through an equivalent
             // DESCRIBE.
             let describe = match (request.method(), &admitted) {
@@ -275,10 +317,15 @@ impl Gate {
                 .or(describe.as_ref())
                 .unwrap_or(&request);
             let sent = Instant::now();
-            let Answer {
+            let Some(Answer {
                 response,
                 bytes: response_bytes,
-            } = exchange(&mut node.link, &mut node.read, for_node).await?;
+            }) = node.ask(for_node).await?
+            else {
+                may_use_owner = false;
+                client.unread(bytes);
+                continue;
+            };
 
             describe.iter().for_each(|describe| {
                 self.logins
@@ -311,6 +358,12 @@ impl Gate {
                 Err(reason) => reason,
             };
 
+            if node.is_owner() {
+                may_use_owner = false;
+                client.unread(bytes);
+                continue;
+            }
+
             match request.method() {
                 Method::Describe => client.socket.write_all(&response_bytes).await?,
                 _ => client.unread(bytes),
@@ -324,14 +377,25 @@ impl Gate {
     async fn connect(
         &self,
         existing: Option<NodeLink>,
+        use_owner: bool,
         target: &Target,
         client: &mut Client,
         request: &[u8],
     ) -> io::Result<Option<NodeLink>> {
-        if existing.is_some() {
-            return Ok(existing);
+        if let Some(existing) = existing.filter(|link| use_owner || !link.is_owner()) {
+            return Ok(Some(existing));
         }
-        match self.nodes.connect(&node_key(target), client.ends.1).await {
+
+        let owner = if use_owner {
+            self.viewers.owners.for_viewer(&target.path).await
+        } else {
+            None
+        };
+        match self
+            .nodes
+            .connect(owner, &node_key(target), client.ends.1)
+            .await
+        {
             Ok((link, counted, node)) => Ok(Some(NodeLink {
                 node,
                 link,

@@ -28,6 +28,8 @@ mod handover;
 mod gate;
 
 mod nodes;
+mod owners;
+mod saturation;
 
 mod backend_state;
 

@@ -2,7 +2,7 @@
 //! backend states, and publishes the resulting node list to the rest of the proxy.
 
 use std::cmp::Reverse;
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -26,6 +26,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// After a failed connection attempt, the node is tried last for this long.
 const FAILURE_PENALTY: Duration = Duration::from_secs(5);
 
+/// How long an owner is avoided after a connection has timed out. A firewall may block it, and
+/// every attempt delays a viewer.
+const OWNER_TIMEOUT_PENALTY: Duration = Duration::from_secs(60);
+
 /// The maximum number of nodes tried for one connection.
 const MAX_ATTEMPTS: usize = 4;
 
@@ -39,11 +43,13 @@ pub(super) struct Nodes {
     name: String,
     known: watch::Sender<Arc<Vec<Node>>>,
     cluster: watch::Sender<String>,
+    /// The nodes that have the same access rules as the distribution nodes.
+    with_viewer_rules: watch::Sender<BTreeSet<NodeId>>,
     agent_checks: watch::Sender<Vec<(NodeId, SocketAddr)>>,
     /// The balancer's state, which is sent to the agents with each agent check. A process that has
     /// been replaced by a newer one sends none.
     balancer_state: watch::Sender<Option<BalancerState>>,
-    /// The time of the last failed connection attempt to each node.
+    /// Until when each node is avoided after a failed connection attempt.
     failed: Mutex<HashMap<SocketAddr, Instant>>,
     /// The number of forwarded connections per node.
     pub(super) load: Load<SocketAddr>,
@@ -66,6 +72,7 @@ impl Nodes {
             agent_checks: watch::Sender::default(),
             balancer_state: watch::Sender::default(),
             failed: Mutex::default(),
+            with_viewer_rules: watch::Sender::default(),
             load: Load::default(),
             send_proxy,
             tickets: Arc::default(),
@@ -119,6 +126,8 @@ impl Nodes {
             {
                 fleet.merge(Mono(began.elapsed()), &view);
                 fleet.forget(|_| false);
+                self.with_viewer_rules
+                    .send_replace(super::owners::with_viewer_rules(&view));
             }
 
             states.extend(responses.clone());
@@ -245,7 +254,7 @@ impl Nodes {
             .cloned()
             .collect();
         let mut failed = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
-        failed.retain(|_, at| at.elapsed() < FAILURE_PENALTY);
+        failed.retain(|_, until| Instant::now() < *until);
 
         let load = |node: &Node| self.load.of(&node.rtsp);
         let open = nodes.iter().filter(|node| node.is_open);
@@ -271,9 +280,11 @@ impl Nodes {
         nodes
     }
 
-    /// Connects to the most preferred node that is reachable, on behalf of `client`.
+    /// Connects to `owner`, or else to the most preferred distribution node that is reachable, on
+    /// behalf of `client`.
     pub(super) async fn connect(
         &self,
+        owner: Option<Node>,
         key: &str,
         client: SocketAddr,
     ) -> io::Result<(Socket, ConnectionGuard, Node)> {
@@ -281,12 +292,12 @@ impl Nodes {
             io::ErrorKind::NotConnected,
             "no distribution node is known yet",
         );
-        for node in self.ranked(key).into_iter().take(MAX_ATTEMPTS) {
+        for node in owner.into_iter().chain(self.ranked(key)).take(MAX_ATTEMPTS) {
             match node::open(node.rtsp, &node.encryption, self.proxied_address(client)).await {
                 Ok(socket) => return Ok((socket, self.load.add(node.rtsp), node)),
                 Err(error) => {
                     tracing::info!(node = %node.id, %error, "cannot connect to node");
-                    self.mark_failed(node.rtsp);
+                    self.mark_failed(node.rtsp, error.kind());
                     failed = error;
                 }
             }
@@ -342,11 +353,40 @@ impl Nodes {
             .map(|node| self.load.add(node.rtsp))
     }
 
-    pub(super) fn mark_failed(&self, node: SocketAddr) {
-        self.failed
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .insert(node, Instant::now());
+    pub(super) fn mark_failed(&self, address: SocketAddr, error: io::ErrorKind) {
+        let is_owner = self
+            .known
+            .borrow()
+            .iter()
+            .any(|node| node.rtsp == address && node.role == Role::Ingestion);
+        let penalty = if is_owner && error == io::ErrorKind::TimedOut {
+            OWNER_TIMEOUT_PENALTY
+        } else {
+            FAILURE_PENALTY
+        };
+
+        let mut failed = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
+        failed.retain(|_, until| Instant::now() < *until);
+        failed.insert(address, Instant::now() + penalty);
+    }
+
+    /// Returns a node, unless it is unknown or a connection to it has recently failed.
+    pub(super) fn reachable(&self, id: &NodeId) -> Option<Node> {
+        let node = self
+            .known
+            .borrow()
+            .iter()
+            .find(|node| node.id == *id)
+            .cloned()?;
+        let failed = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
+        failed
+            .get(&node.rtsp)
+            .is_none_or(|until| *until <= Instant::now())
+            .then_some(node)
+    }
+
+    pub(super) fn admits_viewers(&self, node: &NodeId) -> bool {
+        self.with_viewer_rules.borrow().contains(node)
     }
 
     /// Returns the client address to send in a PROXY protocol header, if that is enabled.

@@ -64,6 +64,8 @@ pub struct RtspSettings {
     pub binds: Vec<Bind>,
     pub certificate: Option<String>,
     pub send_proxy: bool,
+    /// Whether viewers' streams are read from distribution nodes instead of from their owners.
+    pub read_from_distribution: bool,
     /// The RTMP port of every ingestion node.
     pub rtmp_port: u16,
     pub max_connections: Option<u32>,

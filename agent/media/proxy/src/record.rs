@@ -23,6 +23,7 @@ pub(super) async fn report_while(
     agents: &str,
     gate: &Gate,
     publishing: &Publishing,
+    mut near_capacity: impl FnMut() -> Option<String>,
 ) {
     let new_client = || crate::agents::client().build().unwrap_or_default();
     let mut client = new_client();
@@ -35,7 +36,7 @@ pub(super) async fn report_while(
 
         let body = ReportedRecords {
             records: Vec::new(),
-            balancer: Some(record(&settings.name, gate, publishing)),
+            balancer: Some(record(&settings.name, gate, publishing, near_capacity())),
         };
         let request = client
             .post(format!("{agents}/v1/worker-records"))
@@ -63,7 +64,12 @@ pub(super) async fn report_while(
     }
 }
 
-fn record(name: &str, gate: &Gate, publishing: &Publishing) -> BalancerRecord {
+fn record(
+    name: &str,
+    gate: &Gate,
+    publishing: &Publishing,
+    near_capacity: Option<String>,
+) -> BalancerRecord {
     let watched = gate
         .shared
         .status()
@@ -81,6 +87,7 @@ fn record(name: &str, gate: &Gate, publishing: &Publishing) -> BalancerRecord {
             .collect(),
         refused: gate.logins.repeated_failures(),
         unprotected: [gate.unprotected.list(), publishing.unprotected.list()].concat(),
+        near_capacity,
         updated: Clock::wall(),
     }
 }

@@ -16,6 +16,7 @@ use mtxfleet_connections::{
 };
 use mtxfleet_fanout::{Shared, SharedConfig, worker};
 use mtxfleet_ingest::{PublishSettings, Publishing};
+use mtxfleet_reader::OwnerDirectory;
 use mtxfleet_reader::{MetricsListener, StreamConfig};
 use mtxfleet_rtsp::Socket;
 use mtxfleet_wire::{BalancerSession, StreamName};
@@ -23,6 +24,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 
+use super::owners::Owners;
+use super::saturation::Saturation;
 use crate::agents::Agents;
 use crate::connections::Connections;
 use crate::control_files::Presence;
@@ -70,6 +73,7 @@ struct Server {
     publishing: Arc<Publishing>,
     certificate: Option<Certificate>,
     admission: Admission,
+    max_connections: usize,
     refusals: Semaphore,
     connections: Connections,
 }
@@ -181,12 +185,14 @@ pub async fn run(settings: RtspSettings, dir: &Path) -> io::Result<()> {
             () = disconnect_superseded_cameras(&server.publishing, &agents_url) => {}
         }
     };
+    let mut saturation = Saturation::new(server.max_connections, settings.threads);
     record::report_while(
         serving,
         &settings,
         &agents_url,
         &server.gate,
         &server.publishing,
+        || saturation.check(server.connections.count() as usize),
     )
     .await;
 
@@ -240,7 +246,18 @@ impl Server {
         let max = settings
             .max_connections
             .map_or_else(default_max_connections, |max| max as usize);
-        let viewers = Viewers::new(Arc::clone(&nodes));
+        let http = crate::agents::client()
+            .timeout(LEG_TIMEOUT)
+            .build()
+            .map_err(io::Error::other)?;
+        let viewers = Viewers::new(Arc::new(Owners {
+            nodes: Arc::clone(&nodes),
+            directory: OwnerDirectory::new(
+                vec![agents_url.parse().map_err(io::Error::other)?],
+                http,
+            ),
+            are_preferred: !settings.read_from_distribution,
+        }));
         let shared = Shared::new(SharedConfig {
             upstream: upstream(settings, &nodes, &viewers, agents_url.to_owned()),
             linger: LINGER,
@@ -283,6 +300,7 @@ impl Server {
             publishing,
             certificate,
             admission,
+            max_connections: max,
             refusals: Semaphore::new(MAX_PENDING_REFUSALS),
             connections: Connections::default(),
         })

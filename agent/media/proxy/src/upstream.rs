@@ -13,13 +13,13 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use mtxfleet_connections::{Registration, SessionGrant, node};
-use mtxfleet_reader::{Connector, Credentials, LegCredentials, NodeConnection};
+use mtxfleet_reader::{Connector, Credentials, LegCredentials, NodeConnection, Owner};
 use mtxfleet_wire::{BasicCredentials, GRANT_PARAMETER, StreamName};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::nodes::Nodes;
+use super::owners::Owners;
 
 /// If a stream reconnects to the fleet within this time of its previous connection, that is treated
 /// as a retry after a failure.
@@ -98,7 +98,7 @@ struct Stream {
 /// The viewers of each shared stream.
 #[derive(Debug)]
 pub(super) struct Viewers {
-    nodes: Arc<Nodes>,
+    pub owners: Arc<Owners>,
     streams: Mutex<HashMap<StreamName, Stream>>,
 }
 
@@ -133,9 +133,9 @@ impl ViewerGuard {
 }
 
 impl Viewers {
-    pub(super) fn new(nodes: Arc<Nodes>) -> Arc<Self> {
+    pub(super) fn new(owners: Arc<Owners>) -> Arc<Self> {
         Arc::new(Self {
-            nodes,
+            owners,
             streams: Mutex::default(),
         })
     }
@@ -205,7 +205,7 @@ impl Upstream {
         requested: Option<&str>,
         apart: bool,
     ) -> io::Result<NodeConnection> {
-        let nodes = &self.viewers.nodes;
+        let nodes = &self.viewers.owners.nodes;
         let (node, access) = {
             let mut streams = self.viewers.lock();
             let watched = streams
@@ -251,7 +251,7 @@ impl Upstream {
         )
         .await;
         Ok(NodeConnection {
-            socket: socket.inspect_err(|_| nodes.mark_failed(address))?,
+            socket: socket.inspect_err(|error| nodes.mark_failed(address, error.kind()))?,
             address: node,
             leg_credentials,
         })
@@ -262,7 +262,7 @@ impl Upstream {
             .last
             .filter(|(_, at)| apart || at.elapsed() < RETRY_WINDOW)
             .map(|(node, _)| node);
-        let order = self.viewers.nodes.ranked(self.stream.as_str());
+        let order = self.viewers.owners.nodes.ranked(self.stream.as_str());
         let best = order
             .iter()
             .find(|node| node.is_open && Some(node.rtsp) != avoided)
@@ -283,6 +283,20 @@ impl Connector for Upstream {
         apart: bool,
     ) -> BoxFuture<'a, io::Result<NodeConnection>> {
         self.prepare_leg(node, apart).boxed()
+    }
+
+    fn owner(&self) -> BoxFuture<'_, Option<Owner>> {
+        Box::pin(async {
+            let node = self.viewers.owners.find(&self.stream).await?;
+            Some(Owner {
+                node: node.id,
+                rtsp: node.rtsp.to_string(),
+            })
+        })
+    }
+
+    fn prefers_owner(&self) -> bool {
+        self.viewers.owners.are_preferred
     }
 
     fn viewer(&self) -> Option<(LegCredentials, IpAddr)> {
@@ -358,11 +372,12 @@ impl Connector for Upstream {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::nodes::Nodes;
 
     #[tokio::test(start_paused = true)]
     async fn leg_of_a_departed_viewer_is_kept_if_the_remaining_tokens_have_expired() {
         let at: SocketAddr = ([127, 0, 0, 1], 1).into();
-        let viewers = Viewers::new(Nodes::with_node(at));
+        let viewers = Viewers::new(Owners::unknown(Nodes::with_node(at)));
         let stream = StreamName::new("cam1").expect("a name");
         let add = |query: &str| {
             viewers.add(
@@ -389,7 +404,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn rejected_credentials_rotate_and_viewers_expire_after_the_grace_period() {
         let at: SocketAddr = ([127, 0, 0, 1], 1).into();
-        let viewers = Viewers::new(Nodes::with_node(at));
+        let viewers = Viewers::new(Owners::unknown(Nodes::with_node(at)));
         let stream = StreamName::new("cam1").expect("a name");
         let login = |user: &str| Some((user.to_owned(), "secret".to_owned()));
         let add = |user| {
@@ -426,7 +441,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn valid_viewer_stays_connected_when_other_tokens_expire() {
         let at: SocketAddr = ([127, 0, 0, 1], 1).into();
-        let viewers = Viewers::new(Nodes::with_node(at));
+        let viewers = Viewers::new(Owners::unknown(Nodes::with_node(at)));
         let stream = StreamName::new("cam1").expect("a name");
         let add = |token| {
             viewers.add(
@@ -460,7 +475,7 @@ mod tests {
             .await
             .expect("a port");
         let at = node.local_addr().expect("bound");
-        let viewers = Viewers::new(Nodes::with_node(at));
+        let viewers = Viewers::new(Owners::unknown(Nodes::with_node(at)));
         let stream = StreamName::new("cam1").expect("a name");
         let add = |token| {
             viewers.add(

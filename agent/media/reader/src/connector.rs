@@ -36,6 +36,17 @@ pub trait Connector: std::fmt::Debug + Send + Sync {
         apart: bool,
     ) -> BoxFuture<'a, std::io::Result<NodeConnection>>;
 
+    /// Returns the stream's owner, unless it is unknown or cannot be reached.
+    fn owner(&self) -> BoxFuture<'_, Option<crate::Owner>> {
+        Box::pin(std::future::ready(None))
+    }
+
+    /// Whether the stream is read from its owner whenever that is possible. Otherwise it is read
+    /// there only while no distribution node delivers it.
+    fn prefers_owner(&self) -> bool {
+        false
+    }
+
     /// Reports that a node rejected these credentials.
     fn refused(&self, _pass: &LegCredentials) {}
 

@@ -24,6 +24,7 @@ use crate::target::{Target, Via};
 mod detour;
 mod following;
 mod memory;
+mod preferred_owner;
 mod targets;
 
 use detour::{Detour, Purpose, RETURN_TIMEOUT};
@@ -210,6 +211,8 @@ pub(crate) struct LegChange {
     commands: VecDeque<(DrainId, LegNotice)>,
     bridge: Option<Bridge>,
     detour: Detour,
+    /// Whether a leg at the owner is kept, instead of returning to a distribution node.
+    prefers_owner: bool,
     /// Set when a drain has announced that this leg's camera will be disconnected and will publish
     /// to another node.
     camera_leaves: Option<(DrainId, LegId)>,
@@ -252,6 +255,7 @@ impl LegChange {
             commands: VecDeque::new(),
             bridge: None,
             detour: Detour::default(),
+            prefers_owner: false,
             camera_leaves: None,
             memory: Memory::default(),
             ever_live: false,
@@ -439,13 +443,16 @@ impl LegChange {
             return;
         };
 
-        let draining = self.memory.draining_nodes(now);
+        // A leg at the owner moves to the next owner, which is in service even if it was last seen
+        // draining.
+        let mut draining = self.memory.draining_nodes(now);
+        draining.retain(|_| !self.is_at_owner());
         let moves = self.moves_for(&drain);
         let mut left = targets::in_order(self.limits.via, &named, &draining, moves);
 
         // A detour (a temporary leg directly to the stream's owner) ends automatically, but that
         // can take minutes. Report the move as failed, so that the drain does not wait for it.
-        let stays_on_detour = named.reason == MoveReason::OwnerChanged && self.is_on_detour();
+        let stays_on_detour = named.reason == MoveReason::OwnerChanged && self.is_at_owner();
         let Some(target) = left.pop_front().filter(|_| !stays_on_detour) else {
             self.memory.forget(&drain, &named.leg, Kind::Move);
             let why = match stays_on_detour {
@@ -647,7 +654,13 @@ impl LegChange {
         }
 
         if self.current.is_none() {
-            self.failures += 1;
+            // The former owner's refusal is expected after a crash, and must not shorten the wait
+            // for the next owner.
+            self.failures += u32::from(
+                !(self.prefers_owner
+                    && attempt.purpose == Purpose::Detour
+                    && self.detour.is_first_failure()),
+            );
             self.reconnect(now, attempt.errors);
         } else {
             self.begin_move(now);
@@ -671,10 +684,13 @@ impl LegChange {
 
     /// Reconnects after an exponential back-off.
     fn reconnect(&mut self, now: Duration, errors: VecDeque<String>) {
-        if self.failures == 0 {
+        if self.failures == 0 && !self.prefers_owner {
             return self.open_home(now, errors);
         }
-        let wait = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF).after(self.failures - 1);
+        let wait = match self.failures.checked_sub(1) {
+            Some(retries) => Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF).after(retries),
+            None => self.time_to_find_owner(),
+        };
         let leg = (self.new_id)();
         let target = Target::StableUrl;
         let left = VecDeque::new();

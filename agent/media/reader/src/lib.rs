@@ -84,6 +84,8 @@ pub use mtxfleet_rtsp::{tls::Tls, tunnel::open as open_tunnel};
 #[doc(hidden)]
 pub use mtxfleet_stitch::LegKey;
 pub use mtxfleet_wire::{LegId, StitchCounters};
+#[doc(hidden)]
+pub use owners::OwnerDirectory;
 pub use status::{ReplayStatus, Status};
 pub use stream::Stream;
 

@@ -7,9 +7,11 @@ use std::time::Duration;
 
 use mtxfleet_wire::{FleetView, Liveness, StreamName, StreamView};
 use tokio::time::Instant;
+use url::Url;
 
 use crate::agent::{first_of, get};
 use crate::config::CheckedConfig;
+use crate::following::Owner;
 use crate::target::Target;
 
 /// How long the cached list of stream owners is used before an agent is asked again.
@@ -23,18 +25,18 @@ const MAX_AGE: Duration = Duration::from_millis(200);
 const TIMEOUT: Duration = Duration::from_millis(600);
 const MAX_DOUBLINGS: u32 = 3;
 
-#[derive(Default)]
+#[derive(Debug, Default)]
 struct Cache {
     /// The owner of each stream, from the last successful request. It is kept when a request fails,
     /// because most streams still have the same owner.
-    owners: HashMap<StreamName, Target>,
+    owners: HashMap<StreamName, Owner>,
     /// When the last request ended.
     asked: Option<Instant>,
     doublings: u32,
 }
 
 impl Cache {
-    async fn refresh(&mut self, fetch: impl Future<Output = Option<HashMap<StreamName, Target>>>) {
+    async fn refresh(&mut self, fetch: impl Future<Output = Option<HashMap<StreamName, Owner>>>) {
         if self.asked.is_some_and(|asked| asked.elapsed() < MAX_AGE) {
             return;
         }
@@ -46,43 +48,78 @@ impl Cache {
     }
 }
 
+/// Looks up the owners of one fleet's streams.
+#[derive(Debug)]
+pub struct OwnerDirectory {
+    agents: Vec<Url>,
+    http: reqwest::Client,
+    cache: Arc<tokio::sync::Mutex<Cache>>,
+}
+
+impl OwnerDirectory {
+    /// Creates a directory that asks the agents at `agents`.
+    pub fn new(agents: Vec<Url>, http: reqwest::Client) -> Self {
+        Self {
+            agents,
+            http,
+            cache: Arc::default(),
+        }
+    }
+
+    /// Returns the ingestion node that receives the stream from its camera, if one is known.
+    pub async fn find(&self, stream: &StreamName) -> Option<Owner> {
+        let http = &self.http;
+        let fetch = |agent| async move {
+            let (fleet, streams) =
+                tokio::try_join!(get(http, agent, "fleet"), get(http, agent, "streams"))?;
+            Ok(owners(&fleet, streams))
+        };
+        // A single address usually stands for several agents, so a second request can bypass an
+        // agent that has just frozen.
+        let agents: Vec<_> = self
+            .agents
+            .iter()
+            .cycle()
+            .take(self.agents.len().max(2))
+            .cloned()
+            .collect();
+
+        let mut cache = self.cache.lock().await;
+        cache
+            .refresh(async { first_of(&agents, fetch).await.ok() })
+            .await;
+        cache.owners.get(stream).cloned()
+    }
+}
+
 /// One cache per fleet, keyed by [`CheckedConfig::connection_key`].
 static CACHES: Mutex<BTreeMap<u64, Arc<tokio::sync::Mutex<Cache>>>> = Mutex::new(BTreeMap::new());
 
-/// Looks up the ingestion node that receives the stream from its camera. Returns `None` if no such
-/// node is known.
+/// Looks up the owner of a stream that is being read. If the stream has a connector, the connector
+/// decides.
 pub(crate) async fn find(settings: CheckedConfig, http: reqwest::Client) -> Option<Target> {
-    let cache = Arc::clone(
-        crate::lock(&CACHES)
-            .entry(settings.connection_key)
-            .or_default(),
-    );
-    let mut cache = cache.lock().await;
-    let http = &http;
-    let fetch = |agent| async move {
-        let (fleet, streams) =
-            tokio::try_join!(get(http, agent, "fleet"), get(http, agent, "streams"))?;
-        Ok(owners(&fleet, streams))
+    let owner = match &settings.given.connector {
+        Some(connector) => connector.owner().await,
+        None => {
+            let cache = Arc::clone(
+                crate::lock(&CACHES)
+                    .entry(settings.connection_key)
+                    .or_default(),
+            );
+            let directory = OwnerDirectory {
+                agents: settings.agents.clone(),
+                http,
+                cache,
+            };
+            directory.find(&settings.stream).await
+        }
     };
-
-    // A single address usually stands for several agents, so a second request can bypass an agent
-    // that has just frozen.
-    let agents: Vec<_> = settings
-        .agents
-        .iter()
-        .cycle()
-        .take(settings.agents.len().max(2))
-        .cloned()
-        .collect();
-    cache
-        .refresh(async { first_of(&agents, fetch).await.ok() })
-        .await;
-    cache.owners.get(&settings.stream).cloned()
+    owner.map(|Owner { node, rtsp }| Target::Node { node, rtsp })
 }
 
 /// Maps each stream to the ingestion node that owns it. If two nodes claim a stream, the one that
 /// receives data wins. The newer claim breaks a tie.
-fn owners(fleet: &FleetView, mut streams: Vec<StreamView>) -> HashMap<StreamName, Target> {
+fn owners(fleet: &FleetView, mut streams: Vec<StreamView>) -> HashMap<StreamName, Owner> {
     let alive = fleet
         .members
         .iter()
@@ -95,7 +132,7 @@ fn owners(fleet: &FleetView, mut streams: Vec<StreamView>) -> HashMap<StreamName
 
     let target = |StreamView { stream, node, .. }| {
         let rtsp = (*addresses.get(&node)?).clone();
-        Some((stream.name, Target::Node { node, rtsp }))
+        Some((stream.name, Owner { node, rtsp }))
     };
     streams.into_iter().filter_map(target).collect()
 }
@@ -112,7 +149,13 @@ mod tests {
         for _ in 0..4 {
             let answer = async {
                 tokio::time::sleep(Duration::from_secs(2)).await;
-                Some(HashMap::from([(stream.clone(), Target::StableUrl)]))
+                Some(HashMap::from([(
+                    stream.clone(),
+                    Owner {
+                        node: "owner".parse().expect("an ID"),
+                        rtsp: String::new(),
+                    },
+                )]))
             };
             cache.refresh(answer).await;
             known.push(cache.owners.contains_key(&stream));

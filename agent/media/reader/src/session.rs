@@ -157,10 +157,19 @@ impl Session {
             without_packets,
         } = outlets;
 
-        let leg_changes = match settings.given.follow.as_ref().and_then(Follow::target) {
+        let mut leg_changes = match settings.given.follow.as_ref().and_then(Follow::target) {
             Some(target) => LegChanges::following(limits, fresh_leg_id, target),
             None => LegChanges::new(limits, fresh_leg_id),
         };
+        if settings
+            .given
+            .connector
+            .as_ref()
+            .is_some_and(|connector| connector.prefers_owner())
+        {
+            leg_changes.first_mut().prefer_owner(Duration::ZERO);
+        }
+
         Self {
             started: Instant::now(),
             leg_changes,

@@ -26,11 +26,11 @@ pub mod settings;
 pub mod ticket;
 mod verifier;
 
-use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::Duration;
 
+pub use mediamtx_config::Network;
 use mtxfleet_config_reader::{ClusterKey, Credentials};
 use mtxfleet_node::problems::kinds;
 use mtxfleet_sys::last_error::{Finder, LastError};
@@ -39,19 +39,16 @@ use mtxfleet_sys::metrics::Collector;
 use mtxfleet_wire::{
     Attempt, BasicCredentials, GRANT_PREFIX, Mono, NodeId, REFUSED_PARAMETER, Refusals,
 };
+pub use request::AuthRequest;
 use reqwest::header::CONTENT_TYPE;
 use reqwest::{StatusCode, redirect};
-use serde::{Deserialize, Serialize};
+pub use server::AuthListener;
+pub use settings::{Access, JwtSettings};
 use tokio::time::Instant;
 use url::Url;
 
 use self::rules::User;
 use self::verifier::Verifier;
-
-pub use mediamtx_config::Network;
-pub use request::AuthRequest;
-pub use server::AuthListener;
-pub use settings::{Access, JwtSettings};
 
 /// The timeout for upstream requests. It is below MediaMTX's default `readTimeout` of 10 s for the
 /// whole authentication.

@@ -141,13 +141,8 @@ fn losses(legs: &[LegOutcome], has_others: bool) -> Option<String> {
     let packets: u64 = reported.iter().map(|(packets, _)| packets).sum();
     let frames: u64 = reported.iter().map(|(_, frames)| frames).sum();
     let unreported = legs.len() - reported.len();
-    let lost = (packets > 0 || frames > 0).then(|| {
-        format!(
-            "Readers lost {} and missed {}.",
-            counted(packets, "packet"),
-            counted(frames, "frame")
-        )
-    });
+    let lost = (packets > 0 || frames > 0)
+        .then(|| format!("Readers lost {}.", describe_loss(frames, packets)));
     let unknown = (unreported > 0).then(|| {
         format!(
             "Losses are unknown for {}.",
@@ -161,6 +156,23 @@ fn losses(legs: &[LegOutcome], has_others: bool) -> Option<String> {
         (None, None) if has_others => Some("The readers that moved lost no frames.".to_owned()),
         (None, None) => Some("No frames were lost.".to_owned()),
         (lost, unknown) => lost.or(unknown),
+    }
+}
+
+/// Describes a reader's loss counters. A gap in the sequence numbers does not show how many frames
+/// the packets belonged to.
+pub fn describe_loss(frames: u64, packets: u64) -> String {
+    match (frames, packets) {
+        (_, 0) => counted(frames, "frame"),
+        (0, _) => format!(
+            "{} of an unknown number of frames",
+            counted(packets, "packet")
+        ),
+        _ => format!(
+            "{}, and {} of further frames",
+            counted(frames, "frame"),
+            counted(packets, "packet")
+        ),
     }
 }
 
@@ -249,7 +261,7 @@ mod tests {
         let lossy = summary(&[with(None, 2, 12), with(Some(0), 1, 9)], 0, 0);
         assert_eq!(
             lossy,
-            "1 worker moved. Readers lost 3 packets and missed 0 frames."
+            "1 worker moved. Readers lost 3 packets of an unknown number of frames."
         );
     }
 
@@ -266,7 +278,7 @@ mod tests {
         );
         assert_eq!(
             summary(&[moved("plates", Some(4))], 0, 0),
-            "1 worker moved. Readers lost 4 packets and missed 0 frames."
+            "1 worker moved. Readers lost 4 packets of an unknown number of frames."
         );
         assert_eq!(
             summary(&[moved("plates", Some(0))], 1, 0),

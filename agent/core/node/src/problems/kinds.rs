@@ -486,6 +486,15 @@ kinds! {
     BALANCER_DOWN = "balancer_down", Warning, 3,
         "A balancer is down.",
         "on NAME: systemctl status mtxfleet-lb";
+    /// A balancer's RTSP proxy uses at least 80% of its connections or of its CPU time.
+    /// Impact: At the limit, new clients are refused or viewers fall behind. More nodes do not
+    /// help.
+    /// Diagnosis: List each balancer's cameras and viewers.
+    /// $ mtxfleet status
+    /// Fix: Add a balancer, give it more cores, or raise its `--max-connections`.
+    BALANCER_NEAR_CAPACITY = "balancer_near_capacity", Warning, 15,
+        "A balancer is near its capacity.",
+        "start another balancer, or give NAME more cores or connections";
     /// The `mtxfleet balancer` process was stopped. Its helper processes keep serving clients,
     /// because they are designed to survive restarts.
     /// Impact: The helper processes are not restarted if they fail, and HAProxy does not learn

@@ -482,6 +482,7 @@ fn anonymous_access_is_critical_only_if_access_settings_forbid_it() {
                 text: pending.to_owned(),
                 waiting: vec![pending.to_owned()],
                 own_settings: None,
+                access: None,
             };
             let own_file = Arc::new(OwnFile {
                 accepts: takes,

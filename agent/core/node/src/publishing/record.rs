@@ -92,6 +92,7 @@ impl Node {
             unarchived: self.unarchived(),
             recording: server.recording_report(settings),
             own_settings: server.own_file.status.own_settings.clone(),
+            access: server.own_file.status.access.clone(),
             notes: server.notes.clone(),
             waiting_settings: server.waiting_settings(),
             findings: self.problems.own.clone(),

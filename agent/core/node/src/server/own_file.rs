@@ -187,6 +187,7 @@ mod tests {
             text: "it waits".to_owned(),
             waiting: vec!["hls".to_owned()],
             own_settings: None,
+            access: None,
         };
         let waits = OwnFile {
             status: state,

@@ -62,6 +62,8 @@ pub struct FileStatus {
     /// A keyed hash of the operator's MediaMTX overrides, gossiped to detect nodes whose overrides
     /// differ. Empty if there are none. `None` if the agent does not write the file.
     pub own_settings: Option<String>,
+    /// A keyed hash of the access rules, if the file has the current ones.
+    pub access: Option<String>,
 }
 
 /// The ways in which the paths in MediaMTX's configuration can get a stream: from a publishing

@@ -176,9 +176,11 @@ impl ServerFileWriter {
             .chain(why)
             .collect::<Vec<_>>()
             .join("; ");
+        let access = (self.has_users && waiting.is_empty()).then(|| access_hash(&self.config()));
         FileStatus {
             text,
             waiting,
+            access,
             own_settings: self.own_settings.clone(),
         }
     }
@@ -497,6 +499,23 @@ fn with_cameras(document: &Document, cameras: &[(String, String)]) -> anyhow::Re
         .add_paths(cameras.iter().cloned())
         .map_err(anyhow::Error::msg)?;
     Ok(document)
+}
+
+/// Balancers compare this hash to learn whether an owner admits the same viewers as the
+/// distribution nodes.
+fn access_hash(config: &Config) -> String {
+    let rules = config.access.as_ref().map(|access| {
+        let users: Vec<_> = access
+            .users
+            .iter()
+            .map(|user| (&user.user, &user.password, &user.ips, &user.permissions))
+            .collect();
+        (users, &access.http, &access.tokens, &access.balancers)
+    });
+    config
+        .cluster
+        .key
+        .inventory_hash(format!("{rules:?}").as_bytes())
 }
 
 /// Reads and parses the current file. Returns `None` if it does not exist.

@@ -6,6 +6,7 @@ use tokio::io::DuplexStream;
 use tokio::net::{TcpListener, TcpStream};
 
 use super::*;
+use crate::owners::Owners;
 
 const REFUSAL: &str = "RTSP/1.0 401 Unauthorized\r\nWWW-Authenticate: Basic realm=\"node\"\r\n\r\n";
 const DESCRIPTION: &str = "RTSP/1.0 200 OK\r\nContent-Length: 22\r\n\r\nm=video 0 RTP/AVP 96\r\n";
@@ -63,7 +64,7 @@ async fn connected() -> (Arc<Gate>, DuplexStream) {
         successor: successor.clone(),
     });
     let gate = Gate {
-        viewers: Viewers::new(Arc::clone(&nodes)),
+        viewers: Viewers::new(Owners::unknown(Arc::clone(&nodes))),
         nodes,
         shared,
         totals: Totals::default(),

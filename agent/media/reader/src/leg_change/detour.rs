@@ -8,7 +8,7 @@
 //! that has frozen.
 //!
 //! During a detour, a second leg waits at a distribution node and takes over as soon as it delivers
-//! video.
+//! video. A stream that prefers its owner stays there instead (see `preferred_owner`).
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -55,6 +55,19 @@ pub(super) struct Detour {
     failures: u32,
 }
 
+impl Detour {
+    pub(super) const fn is_first_failure(&self) -> bool {
+        self.failures == 1
+    }
+
+    /// Whether `owner` has failed too recently to be tried again.
+    pub(super) fn avoids(&self, now: Duration, owner: &NodeId) -> bool {
+        self.failed
+            .as_ref()
+            .is_some_and(|(failed, until)| failed == owner && now < *until)
+    }
+}
+
 impl LegChange {
     /// Whether a detour (a temporary leg directly to the stream's owner) could replace this leg if
     /// the leg delivered no video.
@@ -83,11 +96,7 @@ impl LegChange {
         if !self.may_detour(leg)
             || in_use.any(|target| target.node() == Some(node))
             || self.memory.draining_nodes(now).contains(node)
-            || self
-                .detour
-                .failed
-                .as_ref()
-                .is_some_and(|(failed, until)| failed == node && now < *until)
+            || self.detour.avoids(now, node)
         {
             return false;
         }
@@ -138,12 +147,15 @@ impl LegChange {
         }
     }
 
-    pub(super) const fn is_on_detour(&self) -> bool {
+    pub(super) const fn is_at_owner(&self) -> bool {
         self.detour.return_at.is_some()
     }
 
     pub(super) fn return_if_due(&mut self, now: Duration) {
-        if self.attempt.is_none() && self.detour.return_at.is_some_and(|due| due <= now) {
+        if !self.prefers_owner
+            && self.attempt.is_none()
+            && self.detour.return_at.is_some_and(|due| due <= now)
+        {
             self.open_home(now, VecDeque::new());
             self.set_purpose(Purpose::Return, now + self.limits.leg_timeout);
         }
@@ -170,10 +182,12 @@ impl LegChange {
             .command
             .as_ref()
             .is_some_and(|command| command.reason != MoveReason::NodeLeaves);
-        self.detour.failures = 0;
+        if attempt.purpose == Purpose::Detour || !self.prefers_owner {
+            self.detour.failures = 0;
+        }
         match attempt.purpose {
             Purpose::Detour => self.detour.return_at = Some(now + RETURN_DELAY),
-            Purpose::Regular if !changes_owner => {}
+            Purpose::Regular if !changes_owner && attempt.target.node().is_some() => {}
             Purpose::Regular | Purpose::Return => self.detour.return_at = None,
         }
     }
@@ -205,7 +219,7 @@ impl LegChange {
         }
     }
 
-    fn set_purpose(&mut self, purpose: Purpose, deadline: Duration) {
+    pub(super) fn set_purpose(&mut self, purpose: Purpose, deadline: Duration) {
         if let Some(attempt) = self
             .attempt
             .as_mut()
@@ -415,5 +429,47 @@ mod tests {
             take_over(&mut change, 4 * SECOND, "3"),
             [close("2"), open("3", node("owner")), close("1"), moved]
         );
+    }
+
+    /// Returns a state machine that prefers the owner, and is opening leg 3 there.
+    fn preferring() -> LegChange {
+        let mut change = silent();
+        change.prefer_owner(Duration::ZERO);
+        change.owner_found(Duration::ZERO, node("owner"));
+        assert_eq!(change.actions(), [open("3", node("owner"))]);
+        change
+    }
+
+    #[test]
+    fn preferred_owner_is_kept_and_followed_through_a_drain() {
+        let mut change = preferring();
+        take_over(&mut change, SECOND, "3");
+        assert_eq!(
+            command_to_move(&mut change, "3", "next"),
+            [open("4", node("next"))]
+        );
+        take_over(&mut change, 3 * SECOND, "4");
+
+        change.owner_found(4 * SECOND, node("owner"));
+        change.apply(500 * SECOND, Input::Tick);
+        assert_eq!(change.actions(), []);
+    }
+
+    #[test]
+    fn distribution_node_serves_until_the_preferred_owner_is_reachable() {
+        let mut change = preferring();
+        change.apply(SECOND, Input::Unreachable(&id("3"), "no route".to_owned()));
+        change.apply(2 * SECOND, Input::Tick);
+        assert_eq!(
+            take_over(&mut change, 2 * SECOND, "5"),
+            [close("3"), open("5", Target::StableUrl)]
+        );
+
+        change.owner_found(40 * SECOND, node("owner"));
+        assert_eq!(
+            take_over(&mut change, 40 * SECOND, "6"),
+            [open("6", node("owner")), close("5")]
+        );
+        assert!(!change.seeks_owner());
     }
 }

@@ -99,7 +99,11 @@ impl Session {
                     tracing::warn!(%stream, %target, why, "cannot open the stream yet; retrying");
                 }
 
-                self.refusals = if error.is_refusal() {
+                // An owner may have other users than the distribution node that admitted the
+                // viewer.
+                self.refusals = if error.is_refusal()
+                    && (target.node().is_none() || self.settings.given.follow.is_some())
+                {
                     self.refusals + 1
                 } else {
                     0

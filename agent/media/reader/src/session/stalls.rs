@@ -46,6 +46,10 @@ const MAX_BURST: Duration = Duration::from_secs(3);
 const FAST_LOOKUP_PERIOD: Duration = Duration::from_secs(6);
 const SLOW_LOOKUP_INTERVAL: Duration = Duration::from_secs(3);
 
+/// How often a stream that prefers its owner looks for it while a distribution node delivers the
+/// video.
+const FALLBACK_LOOKUP_INTERVAL: Duration = Duration::from_secs(10);
+
 /// The maximum number of times that the timeouts for detecting stalled video are doubled. For a
 /// video track that never sends, they grow to about 17 minutes.
 const MAX_DOUBLINGS: u32 = 12;
@@ -57,7 +61,7 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) struct Stalls {
     /// The task that is looking up the stream's owner. At most one runs at a time.
     pub lookup: JoinSet<Option<Target>>,
-    next_lookup: Duration,
+    last_lookup: Duration,
     /// The owner to which a detour (a temporary leg directly to the owner) was last started, until
     /// that leg has opened.
     opening_detour: Option<Target>,
@@ -134,19 +138,30 @@ impl Session {
         self.abandon_stalled_leg(now);
         self.renew_credentials(now);
 
+        self.look_up_owner(now);
+    }
+
+    fn look_up_owner(&mut self, now: Duration) {
         let can_find_owner =
             !self.settings.agents.is_empty() && self.settings.given.via == Via::Direct;
-        if can_find_owner
-            && self.stalls.lookup.is_empty()
-            && now >= self.stalls.next_lookup
-            && let Some((_, silent_for)) = self.stalled_leg(now)
-        {
-            let is_recent = silent_for < FAST_LOOKUP_PERIOD;
-            self.stalls.next_lookup = if is_recent {
-                now
-            } else {
-                now + SLOW_LOOKUP_INTERVAL
-            };
+        if !can_find_owner || !self.stalls.lookup.is_empty() {
+            return;
+        }
+
+        let silent_for = match self.stalled_leg(now) {
+            Some((_, silent_for)) => Some(silent_for),
+            None if self.leg_changes.first().seeks_owner() => {
+                self.away_since.map(|since| now.saturating_sub(since))
+            }
+            None => return,
+        };
+        let interval = match silent_for {
+            Some(silent_for) if silent_for < FAST_LOOKUP_PERIOD => Duration::ZERO,
+            Some(_) => SLOW_LOOKUP_INTERVAL,
+            None => FALLBACK_LOOKUP_INTERVAL,
+        };
+        if now >= self.stalls.last_lookup + interval {
+            self.stalls.last_lookup = now;
             self.stalls
                 .lookup
                 .spawn(owners::find(self.settings.clone(), self.http.clone()));
@@ -156,7 +171,7 @@ impl Session {
     pub(super) fn owner_found(&mut self, owner: Target) {
         let now = self.now();
         let Some((leg, silent_for)) = self.stalled_leg(now) else {
-            return;
+            return self.leg_changes.first_mut().owner_found(now, owner);
         };
 
         if self

@@ -323,6 +323,7 @@ fn balancer_connections_are_shown_as_viewers_and_not_as_workers() {
     let cameras = Default::default();
     let refused = Vec::new();
     let balancer = BalancerRecord {
+        near_capacity: None,
         balancer: "lb-1".to_owned(),
         process: 77,
         viewers,
