@@ -87,6 +87,9 @@ async def scenario(servers, tokens):
     except Refused as refusal:
         assert refusal.status == 401 and len(tokens) == 5, (refusal, tokens)
 
+    for node, agent in servers.agents.items():
+        config = servers.directory / node / "agent.toml"
+        await servers.run(node, "settings", "adopt", "--config", config, "--agent", f"http://{agent}")
     for name in "first", "second":
         await servers.operate("user", "add", name, "--watch", "*")
     assert "No confirmation" not in (output := await servers.operate("user", "remove", "first")), output

@@ -232,6 +232,9 @@ impl Drain {
                 leg.lost_before = leg
                     .lost_before
                     .or(counters.map(|counters| counters.lost_packets));
+                leg.unproven_before = leg
+                    .unproven_before
+                    .or(counters.map(|counters| counters.unproven_handovers));
                 leg.missed_before = leg
                     .missed_before
                     .or(counters.map(|counters| counters.missed_frames));

@@ -35,6 +35,8 @@ pub struct LegProgress {
     /// `missed_before` is the number of frames that it had already missed.
     pub lost_before: Option<u64>,
     pub missed_before: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unproven_before: Option<u64>,
     pub extra_pause_ms: Option<u64>,
     /// The worker's reason for a failed move. The move is retried after a delay.
     pub failed: Option<String>,

@@ -94,6 +94,7 @@ impl Drain {
                     counters: None,
                     lost_before: None,
                     missed_before: None,
+                    unproven_before: None,
                     extra_pause_ms: None,
                     failed: None,
                     failed_since: None,
@@ -176,6 +177,10 @@ impl Drain {
             counters: leg.counters,
             lost_packets: cost(leg.counters.map(|now| now.lost_packets), leg.lost_before),
             missed_frames: cost(leg.counters.map(|now| now.missed_frames), leg.missed_before),
+            unproven: cost(
+                leg.counters.map(|now| now.unproven_handovers),
+                leg.unproven_before,
+            ) > Some(0),
             extra_pause_ms: leg.extra_pause_ms,
         };
 

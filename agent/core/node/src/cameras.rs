@@ -200,9 +200,10 @@ impl Cameras {
         std::mem::replace(&mut self.is_dirty, false)
     }
 
-    /// Whether a camera that has just disconnected may return at any moment.
+    /// Whether a camera may connect at any moment, because it has just disconnected or its node may
+    /// have crashed.
     pub(super) fn expects_reconnect(&self, now: Mono) -> bool {
-        self.probes.expects_reconnect(now)
+        self.probes.expects_reconnect(now) || self.crashed.has_suspects()
     }
 
     pub(super) fn update_inventory(&mut self, news: InventoryUpdate, out: &mut Outbox) {

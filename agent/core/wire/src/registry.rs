@@ -252,6 +252,10 @@ pub struct LegOutcome {
     /// because it had no connection. Frames that were recovered from a recording are excluded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub missed_frames: Option<u64>,
+    /// True if the worker could not match the two connections, so that frames may be missing or
+    /// repeated.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unproven: bool,
     /// The longest gap between two frames during the move, minus the frame interval, in
     /// milliseconds.
     pub extra_pause_ms: Option<u64>,

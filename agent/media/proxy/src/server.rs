@@ -511,7 +511,7 @@ mod tests {
         let server = Arc::new(Server::new(
             &settings,
             Arc::new(Nodes::new("lb-1", false)),
-            "",
+            "http://127.0.0.1:1",
             Successor::default(),
         )?);
         let listener = TcpListener::bind("127.0.0.1:0").await?;
@@ -588,7 +588,7 @@ mod tests {
         let server = Arc::new(Server::new(
             &settings,
             Arc::new(Nodes::new("lb-1", false)),
-            "",
+            "http://127.0.0.1:1",
             Successor::default(),
         )?);
         let listener = TcpListener::bind("127.0.0.1:0").await?;

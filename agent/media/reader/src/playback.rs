@@ -108,7 +108,7 @@ impl Reading {
             first.tail.last().map_or(Duration::ZERO, |last| last.wall),
         );
         let began = Instant::now();
-        let log = ReadPlanner::new(
+        let mut log = ReadPlanner::new(
             settings.agents.len(),
             wanted.clock_rate,
             settings.given.recording_timeout / 2,
@@ -116,6 +116,7 @@ impl Reading {
             Duration::ZERO,
         );
 
+        log.has_viewers = settings.given.transparent;
         let reader = Reader {
             agents,
             wanted,
@@ -234,7 +235,10 @@ impl Reader {
                     let seen = self
                         .fetch_index(*agent, piece, piece.to_node_time(log.place()))
                         .await;
-                    (*agent, seen.map(|seen| log.on_index(*agent, piece, &seen)))
+                    (
+                        *agent,
+                        seen.map(|seen| log.on_index(*agent, piece, &seen, wall_now())),
+                    )
                 }
                 Request::Read(cursor, entry) => {
                     if let Some(entry) = entry {

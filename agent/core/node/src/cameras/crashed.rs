@@ -19,6 +19,10 @@ use crate::tracking::{is_due, update_if_changed};
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
+/// A port that has not answered within this time counts as silent until it does. A machine that has
+/// left the network sends no refusal.
+const FIRST_ANSWER_TIMEOUT: Duration = Duration::from_millis(300);
+
 #[derive(Debug, Default)]
 pub(super) struct Crashed {
     suspects: BTreeMap<NodeId, Suspect>,
@@ -32,6 +36,7 @@ pub(super) struct Crashed {
 struct Suspect {
     asked: Option<Mono>,
     is_silent: bool,
+    has_result: bool,
 }
 
 impl Cameras {
@@ -61,11 +66,12 @@ impl Cameras {
 
         let mut ask = Vec::new();
         for (node, rtsp) in suspects {
-            if is_due(
-                &mut crashed.suspects.entry(node.clone()).or_default().asked,
-                view.now.mono,
-                PROBE_INTERVAL,
-            ) {
+            let suspect = crashed.suspects.entry(node.clone()).or_default();
+            suspect.is_silent |= !suspect.has_result
+                && suspect
+                    .asked
+                    .is_some_and(|asked| view.now.mono.since(asked) >= FIRST_ANSWER_TIMEOUT);
+            if is_due(&mut suspect.asked, view.now.mono, PROBE_INTERVAL) {
                 ask.push((node.clone(), rtsp.clone()));
             }
         }
@@ -98,6 +104,7 @@ impl Cameras {
         for (node, answers) in seen {
             if let Some(suspect) = self.crashed.suspects.get_mut(node) {
                 suspect.is_silent = !answers;
+                suspect.has_result = true;
             }
         }
     }
@@ -112,6 +119,10 @@ impl Cameras {
 }
 
 impl Crashed {
+    pub(super) fn has_suspects(&self) -> bool {
+        !self.suspects.is_empty()
+    }
+
     fn has(&self, node: &NodeId) -> bool {
         self.suspects
             .get(node)

@@ -262,7 +262,11 @@ impl CameraProbes {
                 &mut camera.awaits_release,
                 is_busy && is_pulled_elsewhere(stream),
             );
-            if was_waiting && is_busy && !camera.awaits_release {
+            // The other node may have released the camera just after the first attempt here.
+            let came_early = has_one_connection(stream)
+                && !camera.disconnected
+                && now.since(camera.since) >= DISCONNECT_DELAY;
+            if (was_waiting || came_early) && is_busy && !camera.awaits_release {
                 *camera = SilentCamera {
                     disconnected: true,
                     ..SilentCamera::new(

@@ -178,6 +178,9 @@ pub fn describe_loss(frames: u64, packets: u64) -> String {
 
 /// Returns the packets and frames that one move lost, if that is known.
 fn lost_by(leg: &LegOutcome, legs: &[LegOutcome]) -> Option<(u64, u64)> {
+    if leg.unproven {
+        return None;
+    }
     if let Some(packets) = leg.lost_packets {
         return Some((packets, leg.missed_frames.unwrap_or(0)));
     }
@@ -191,7 +194,9 @@ fn lost_by(leg: &LegOutcome, legs: &[LegOutcome]) -> Option<(u64, u64)> {
     let earlier = same_reader
         .filter_map(|other| other.counters)
         .filter(|before| before.handovers < after.handovers);
-    let before = earlier.max_by_key(|before| before.handovers)?;
+    let before = earlier
+        .max_by_key(|before| before.handovers)
+        .filter(|before| before.unproven_handovers == after.unproven_handovers)?;
     Some((
         after.lost_packets.saturating_sub(before.lost_packets),
         after.missed_frames.saturating_sub(before.missed_frames),

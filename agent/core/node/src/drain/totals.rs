@@ -90,6 +90,7 @@ mod tests {
         let record = r#"{"schema":1,"drain":"d","node":"me","reason":"","forced":false,"outcome":"completed","started":1,"ended":2,
             "phases":[],"legs":[],"readers_disconnected":0,"viewers_left":0,"viewers_disconnected":0,"out_of_balancer_seconds":null}"#;
         let leg = |how| LegOutcome {
+            unproven: false,
             leg: "a".parse().expect("valid"),
             worker: "anpr-1".parse().expect("valid"),
             stream: "cam1".parse().expect("valid"),

@@ -494,7 +494,7 @@ kinds! {
     /// Fix: Add a balancer, give it more cores, or raise its `--max-connections`.
     BALANCER_NEAR_CAPACITY = "balancer_near_capacity", Warning, 15,
         "A balancer is near its capacity.",
-        "start another balancer, or give NAME more cores or connections";
+        "on another machine: systemctl start mtxfleet-lb";
     /// The `mtxfleet balancer` process was stopped. Its helper processes keep serving clients,
     /// because they are designed to survive restarts.
     /// Impact: The helper processes are not restarted if they fail, and HAProxy does not learn

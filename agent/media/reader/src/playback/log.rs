@@ -119,6 +119,9 @@ pub(crate) struct ReadPlanner {
     timeout: Duration,
     need: Need,
     turn: Turn,
+    /// Whether people watch the stream. Their video is not held back for a node that does not
+    /// respond.
+    pub has_viewers: bool,
     unasked: VecDeque<usize>,
     /// The index of the agent that the current search of the recordings queried first.
     first: usize,
@@ -157,6 +160,7 @@ impl ReadPlanner {
             timeout,
             need,
             turn: Turn::Search,
+            has_viewers: false,
             unasked: VecDeque::new(),
             first: 0,
             candidates: Vec::new(),
@@ -422,8 +426,14 @@ impl ReadPlanner {
     }
 
     /// Handles the frame index of a piece of a recording. If the index contains the last delivered
-    /// frames, reading of that piece starts.
-    pub(crate) fn on_index(&mut self, agent: usize, piece: &Piece, seen: &[PieceFrame]) {
+    /// frames, reading of that piece starts. `came` is the local time of the response.
+    pub(crate) fn on_index(
+        &mut self,
+        agent: usize,
+        piece: &Piece,
+        seen: &[PieceFrame],
+        came: Duration,
+    ) {
         let tail = &self.need.tail;
         let Some(last) = tail.last() else { return };
         let ours: Vec<FrameSignature> = tail.iter().map(DeliveredFrame::mark).collect();
@@ -434,8 +444,15 @@ impl ReadPlanner {
         let rate = f64::from(self.clock_rate);
         let zero = timestamp_offset(tail.iter().map(|known| (known.time, known.wall)), rate);
         let at = |wall: Duration| zero + (wall.as_secs_f64() * rate) as i64;
+        // After a crash, the next node first receives the last seconds at once, so the times in its
+        // recording run ahead. Without this correction, a looping video would match in the wrong
+        // loop.
+        let newest = seen.last().filter(|_| piece.ahead.is_some());
+        let lead = newest.map_or(Duration::ZERO, |newest| {
+            piece.to_local_time(newest.wall).saturating_sub(came)
+        });
         let expected = by_clock.map_or(0, |seen| {
-            at(piece.to_local_time(seen.wall)) - seen.mark.time
+            at(piece.to_local_time(seen.wall).saturating_sub(lead)) - seen.mark.time
         });
         let clocks = Clocks {
             expected,
@@ -618,7 +635,12 @@ impl ReadPlanner {
             // and there is no need to wait.
             Some(_) if !self.candidates.iter().any(is_unseen) => Duration::ZERO,
             Some(_) => OVER_AFTER,
-            None if is_short || self.unreachable.is_subset(&self.responsive) => OVER_AFTER,
+            None if is_short
+                || self.has_viewers
+                || self.unreachable.is_subset(&self.responsive) =>
+            {
+                OVER_AFTER
+            }
             None => self.timeout,
         };
 

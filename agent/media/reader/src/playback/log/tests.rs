@@ -198,7 +198,7 @@ impl World {
                             at: written.part,
                         });
 
-                        log.on_index(*agent, piece, &seen.collect::<Vec<_>>());
+                        log.on_index(*agent, piece, &seen.collect::<Vec<_>>(), EPOCH + now);
                     }
                     None => _ = log.failed(&ask, ReadFailure::Recording),
                 },
@@ -606,7 +606,7 @@ fn new_piece_is_probed_before_remaining_old_ones() {
                 EPOCH,
             ),
             Request::Probe(agent, piece) => {
-                log.on_index(agent, &piece, &[]);
+                log.on_index(agent, &piece, &[], EPOCH);
                 looked.extend(piece.segment.map(|(_, number)| number));
                 now += second;
             }
@@ -973,5 +973,54 @@ fn live_frames_between_losses_stay_in_order_with_a_clock_placed_recording() {
                 &format!("{what}, {again:?}, starts again: {starts_again}"),
             );
         }
+    }
+}
+
+#[test]
+fn looping_video_matches_in_the_right_loop_of_a_recording_that_began_with_buffered_frames() {
+    const STEP: Duration = Duration::from_millis(40);
+    for (period, first) in [(50, 260), (100, 260), (200, 200)] {
+        let delivered = |number: u32| DeliveredFrame {
+            hash: u64::from(number % period),
+            time: i64::from(number) * 3600,
+            wall: EPOCH + STEP * number,
+        };
+        let need = Need {
+            filling: 1,
+            tail: (237..=300).map(delivered).collect(),
+            repeating: (0..u64::from(period)).collect(),
+            fresh_decoder: false,
+            waits: true,
+        };
+        let mut log =
+            ReadPlanner::new(1, RATE as u32, Duration::from_secs(2), need, Duration::ZERO);
+
+        let piece = Piece {
+            node: NodeId::new("next").expect("valid"),
+            start: EPOCH + STEP * 305,
+            end: None,
+            segment: Some(("run".to_owned(), 0)),
+            ahead: Some(0),
+        };
+        let recorded = |number: u32| PieceFrame {
+            mark: FrameSignature {
+                hash: u64::from(number % period),
+                time: i64::from(number - first) * 3600,
+            },
+            keyframe: number == first,
+            wall: piece.start + STEP * (number - first),
+            at: 0,
+        };
+        log.on_index(
+            0,
+            &piece,
+            &(first..325).map(recorded).collect::<Vec<_>>(),
+            EPOCH + STEP * 330,
+        );
+
+        let Request::Read(cursor, _) = log.next(Duration::ZERO) else {
+            panic!("no match with a period of {period}")
+        };
+        assert_eq!(first as usize + cursor.lead, 301, "{period}");
     }
 }
