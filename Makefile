@@ -93,7 +93,8 @@ manual: build ## Run the guides on simulated machines, and update their command 
 	tests/guides/run.py --write --mtxfleet "$(TARGET)/debug/mtxfleet"
 
 .PHONY: soak
-soak: TESTS_NEED = chromium chromium-driver:chromedriver gstreamer1.0-tools:gst-launch-1.0 gstreamer1.0-plugins-good prometheus npm
+soak: TESTS_NEED = chromium chromium-driver:chromedriver gstreamer1.0-tools:gst-launch-1.0 gstreamer1.0-plugins-good \
+	gstreamer1.0-plugins-bad gstreamer1.0-rtsp nftables:nft iproute2:ip prometheus npm
 soak: lint ## Run all tests with new seeds and many cases, plus the failure scenarios (slow)
 	@$(CLIPPY) tests/setup/soak.sh "$(TARGET)/debug" $(SOAK_ARGS)
 	tests/setup/notes.sh summary

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs a small fleet on this machine until you press Ctrl-C: one ingestion node, two distribution nodes and a balancer.
+# Runs a small fleet on this machine until you press Ctrl-C: two ingestion nodes, a distribution node and a balancer.
 # It needs mtxfleet, mediamtx and haproxy on the PATH, listens only on loopback, and keeps its files in ~/mtxfleet-trial.
 set -euo pipefail
 
@@ -17,16 +17,18 @@ create() {
         --set "mediamtx.metrics=http://$3:9998" --set "mediamtx.playback=http://$3:9996" >"$1.init.log"
 }
 
-if [ ! -e dist-2/agent.toml ]; then
-    create ingest-1 ingestion 127.0.0.11
-    for n in 1 2; do
-        mtxfleet invite --config ingest-1/agent.toml | create "dist-$n" distribution "127.0.0.2$n" --from -
-    done
-fi
+# Usage: join NAME ROLE ADDRESS
+join() {
+    [ -e "$1/agent.toml" ] || mtxfleet invite --config ingest-1/agent.toml | create "$@" --from -
+}
+
+[ -e ingest-1/agent.toml ] || create ingest-1 ingestion 127.0.0.11
+join ingest-2 ingestion 127.0.0.12
+join dist-1 distribution 127.0.0.21
 
 # The balancer's helper processes normally outlive it, so that upgrades disconnect no clients. --drain-on-stop stops them.
 trap 'kill $(jobs -p) 2>/dev/null; wait' EXIT
-for node in ingest-1 dist-1 dist-2; do
+for node in ingest-1 ingest-2 dist-1; do
     TZ=UTC mediamtx "$node/mediamtx.yml" >"$node/mediamtx.log" 2>&1 &
     mtxfleet agent --config "$node/agent.toml" >"$node/agent.log" 2>&1 &
 done

@@ -1095,7 +1095,8 @@ Resources:
       Role: !GetAtt PoolRemoverRole.Arn
       Code:
         ZipFile: |
-          import time, boto3, cfnresponse
+          import time, boto3
+          import cfnresponse
           def remove(stack):
             api = boto3.client("autoscaling")
             ours = [{"Name": "tag:mtxfleet:cluster", "Values": [stack]}]

@@ -18,17 +18,12 @@ from pathlib import Path
 
 import segments
 from segments import SECONDS, stamp
-from servers import NODES, ServerError, Servers
+from servers import NODES, ServerError, Servers, cpu_seconds
 
 CAMERAS = 50
 FILES_PER_DAY = 86400 // SECONDS
 NODE = NODES[0]
 IDLE_SECONDS = 35
-
-
-def cpu_seconds(process):
-    fields = Path(f"/proc/{process.pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
 def peak_mib(process):
@@ -109,10 +104,10 @@ async def measure(servers, arrivals, minute):
     result["export_s"] = await median_seconds(servers, f"{2 * segments.FRAMES} frames", "clip", "cam0", *clip)
 
     processes = {name: servers.processes[f"{NODE}-{name}"] for name in ("agent", "mediamtx")}
-    before = {name: cpu_seconds(process) for name, process in processes.items()}
+    before = {name: cpu_seconds(process.pid) for name, process in processes.items()}
     await asyncio.sleep(IDLE_SECONDS)
     for name, process in processes.items():
-        result[f"{name}_idle_cpu_percent"] = 100 * (cpu_seconds(process) - before[name]) / IDLE_SECONDS
+        result[f"{name}_idle_cpu_percent"] = 100 * (cpu_seconds(process.pid) - before[name]) / IDLE_SECONDS
     result["agent_peak_mib"] = peak_mib(processes["agent"])
     result["longest_frame_interval_s"] = max(b - a for a, b in pairwise([*arrivals, time.monotonic()]))
 

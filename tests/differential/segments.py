@@ -2,15 +2,13 @@
 
 import argparse
 import asyncio
-import os
 import struct
 import subprocess
-import tempfile
 import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
-from servers import NODES, Servers
+from servers import NODES, Servers, temporary
 
 SECONDS = 30
 FRAMES = 60
@@ -53,19 +51,13 @@ def with_fleet(retention: str, scenario: Callable[[Servers], Awaitable[None]]) -
     """Runs a scenario on one node of each role, with the programs that the command line names."""
     parser = argparse.ArgumentParser()
     parser.add_argument("binaries", type=Path, help="the directory that contains mtxfleet")
-    programs = dict.fromkeys((*NODES, "balancer"), parser.parse_args().binaries.resolve() / "mtxfleet")
-    mediamtx = os.environ.get("MEDIAMTX_BIN", "mediamtx")
 
-    async def run(directory: Path) -> None:
-        servers = Servers(directory, mediamtx, programs, [f"recording.retention={retention}"], NODES[:2])
-        try:
+    async def run() -> None:
+        with temporary(parser.parse_args().binaries, [f"recording.retention={retention}"], NODES[:2]) as servers:
             await servers.start()
             await scenario(servers)
-        finally:
-            servers.stop()
 
-    with tempfile.TemporaryDirectory() as temporary:
-        asyncio.run(run(Path(temporary)))
+    asyncio.run(run())
 
 
 def restart_agent(servers: Servers, node: str) -> None:

@@ -8,9 +8,10 @@ import random
 import signal
 import socket
 import subprocess
+import tempfile
 import time
 import urllib.request
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import rtsp
@@ -19,6 +20,7 @@ ROLES = ("ingestion", "distribution")
 NODES = tuple(f"{role}-{number}" for number in (1, 2) for role in ROLES)
 START_TIMEOUT = 60
 COMMAND_TIMEOUT = 120
+RTSPS_OFFSET = 232
 # The plain server's queue holds a 2 MB keyframe, so that it never drops packets. The other limits match a node's.
 PLAIN_SETTINGS = {
     "api": True,
@@ -59,6 +61,7 @@ class Servers:
         # Outgoing connections use 127.0.0.1, so they cannot take a port that was chosen on this random address.
         self.host = f"127.{random.randint(128, 254)}.{random.randint(0, 255)}.{random.randint(1, 254)}"
         self.ports: set[int] = set()
+        self.ports_of: dict[str, set[int]] = {}
         self.environment = {
             **{name: value for name, value in os.environ.items() if not name.startswith(("MTXFLEET_", "MTX_"))},
             "MTXFLEET_ASKS_THIS_MACHINE_ONLY": "true",
@@ -79,7 +82,8 @@ class Servers:
             with socket.create_server((self.host, 0)) as probe:
                 port = probe.getsockname()[1]
             if port not in self.ports:
-                self.ports.add(port)
+                # A node derives its TLS port from its RTSP port.
+                self.ports |= {port, port - RTSPS_OFFSET, port + RTSPS_OFFSET}
                 return f"{self.host}:{port}"
 
     def spawn(self, name: str, *command: str | Path) -> None:
@@ -94,14 +98,20 @@ class Servers:
                 process_group=0,
             )
 
-    def stop(self) -> None:
-        for process in self.processes.values():
-            process.kill()
-        # The balancer's and the agents' children outlive their parents. They inherit the directory that `spawn` chose.
+    def pids(self) -> Iterator[int]:
+        """Yields the spawned processes and their children, which inherit the directory that `spawn` chose."""
         for pid in (int(name) for name in os.listdir("/proc") if name.isdigit()):
             with contextlib.suppress(OSError):
                 if self.directory.samefile(f"/proc/{pid}/cwd") and os.getsid(pid) == os.getsid(0):
-                    os.kill(pid, signal.SIGKILL)
+                    yield pid
+
+    def stop(self) -> None:
+        for process in self.processes.values():
+            process.kill()
+        # The balancer's and the agents' children outlive their parents.
+        for pid in self.pids():
+            with contextlib.suppress(OSError):
+                os.kill(pid, signal.SIGKILL)
         for process in self.processes.values():
             process.wait(COMMAND_TIMEOUT)
 
@@ -173,6 +183,7 @@ class Servers:
 
     async def start_node(self, node: str, *arguments: str | Path) -> None:
         role, directory = node.partition("-")[0], self.directory / node
+        taken = set(self.ports)
         rtsp_address = self.free_address()
         keys = {
             "node.id": node,
@@ -194,10 +205,15 @@ class Servers:
             keys["mediamtx.recording_dir"] = directory / "recordings"
             keys["cameras.file"] = self.inventory
             (directory / "recordings").mkdir()
+        self.ports_of[node] = self.ports - taken | {int(self.agents[node].partition(":")[2])}
         flags = [f"--set={key}={value}" for key, value in keys.items()] + [f"--set={text}" for text in self.settings]
         await self.run(
             node, "init", "--role", role, "--advertise", self.host, "--directory", directory, *flags, *arguments
         )
+        self.spawn_node(node)
+
+    def spawn_node(self, node: str) -> None:
+        directory = self.directory / node
         self.spawn(f"{node}-mediamtx", self.mediamtx, directory / "mediamtx.yml")
         self.spawn(f"{node}-agent", self.programs[node], "agent", "--config", directory / "agent.toml")
 
@@ -242,3 +258,20 @@ class Servers:
 
     async def stop_pulling_into_plain(self, path: str) -> None:
         await asyncio.to_thread(call_api, f"http://{self.plain_api}/v3/config/paths/delete/{path}", None, "DELETE")
+
+
+@contextlib.contextmanager
+def temporary(binaries: Path, settings: list[str], nodes: tuple[str, ...] = NODES) -> Iterator[Servers]:
+    """Yields servers that have not been started, and removes their processes and files afterwards."""
+    programs = dict.fromkeys((*NODES, "balancer"), binaries.resolve() / "mtxfleet")
+    with tempfile.TemporaryDirectory() as directory:
+        servers = Servers(Path(directory), os.environ.get("MEDIAMTX_BIN", "mediamtx"), programs, settings, nodes)
+        try:
+            yield servers
+        finally:
+            servers.stop()
+
+
+def cpu_seconds(pid: int) -> float:
+    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")

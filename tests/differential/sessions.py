@@ -1,20 +1,20 @@
-"""Moves a camera and its viewers between nodes after the authentication server has stopped admitting them."""
+"""Checks where and how often the clients of a balancer are authenticated, and who confirms a revocation."""
 
 import asyncio
+import base64
+import hashlib
 import http.server
 import itertools
 import json
-import os
 import struct
 import sys
-import tempfile
 import threading
 from pathlib import Path
 
 import rtsp
 from access_cases import Case, Login
 from access_clients import SAMPLES_PER_PACKET, Client, Refused
-from servers import NODES, ROLES, Servers, call_api
+from servers import NODES, ROLES, call_api, temporary
 
 
 class Provider(http.server.BaseHTTPRequestHandler):
@@ -47,6 +47,10 @@ class Numbered(Client):
             await asyncio.sleep(SAMPLES_PER_PACKET / 8000)
 
 
+def hashed(password):
+    return "sha256:" + base64.b64encode(hashlib.sha256(password.encode()).digest()).decode()
+
+
 def streams(agent):
     return call_api(f"http://{agent}/v1/streams")
 
@@ -59,7 +63,15 @@ def source_nodes(servers):
     return [view["node"] for view in streams(servers.agents[NODES[0]]) if view.get("legs")]
 
 
-async def scenario(servers, tokens):
+async def is_refused(client):
+    try:
+        await client.start()
+    except Refused as refusal:
+        return refusal.status == 401
+    return False
+
+
+async def clients_are_authenticated_once(servers, tokens):
     await servers.start({"authMethod": "internal"})
     viewers, senders = [], []
     for stream, user in ("password", "guest"), ("query", None):
@@ -81,35 +93,49 @@ async def scenario(servers, tokens):
         assert all(after == before + 1 for before, after in itertools.pairwise(viewer.numbers)), viewer.numbers
     assert len(tokens) == 4, tokens
 
-    try:
-        await Numbered(servers.fleet_output, None, "once-query-viewer", "query").start()
-        raise AssertionError("a used token was admitted")
-    except Refused as refusal:
-        assert refusal.status == 401 and len(tokens) == 5, (refusal, tokens)
+    assert await is_refused(Numbered(servers.fleet_output, None, "once-query-viewer", "query"))
+    assert len(tokens) == 5, tokens
 
-    for node, agent in servers.agents.items():
-        config = servers.directory / node / "agent.toml"
-        await servers.run(node, "settings", "adopt", "--config", config, "--agent", f"http://{agent}")
+
+async def silent_balancer_is_named(servers):
+    await servers.start({"authMethod": "internal"})
     for name in "first", "second":
         await servers.operate("user", "add", name, "--watch", "*")
     assert "No confirmation" not in (output := await servers.operate("user", "remove", "first")), output
     servers.kill("balancer")
     assert "No confirmation from balancer" in (output := await servers.operate("user", "remove", "second")), output
-    print("4 clients were authenticated once each, and moved without loss")
 
 
-async def main(directory):
+async def open_owner_admits_no_viewer(servers):
+    """Only the distribution node requires a password, in its own agent.toml."""
+    await servers.start()
+    with (servers.directory / NODES[1] / "agent.toml").open("a") as config:
+        config.write(f'\n[[access.user]]\nname = "anna"\npassword = "{hashed("a-long-password")}"\nwatch = ["*"]\n')
+    await servers.run(NODES[1], "reload", "--agent", f"http://{servers.agents[NODES[1]]}")
+    camera = Numbered(servers.fleet_input, None, "", "cam1", publishes=True)
+    await camera.start()
+    sender = asyncio.create_task(camera.send_packets())
+    await servers.require("an owner", lambda: is_announced(servers, "cam1"))
+    await Numbered(servers.fleet_output, "anna", "a-long-password", "cam1").start()
+    # The new rules take a moment to reach MediaMTX and the balancer.
+    for _ in range(30):
+        if await is_refused(Numbered(servers.fleet_output, None, "", "cam1")):
+            return sender.cancel()
+        await asyncio.sleep(1)
+    raise AssertionError("an anonymous viewer was admitted")
+
+
+async def main(binaries):
     provider = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Provider)
     provider.tokens = []
     threading.Thread(target=provider.serve_forever, daemon=True).start()
-    programs = dict.fromkeys((*NODES, "balancer"), Path(sys.argv[1]).resolve() / "mtxfleet")
-    settings = [f"access.http=http://127.0.0.1:{provider.server_port}/"]
-    servers = Servers(directory, os.environ.get("MEDIAMTX_BIN", "mediamtx"), programs, settings)
-    try:
-        await scenario(servers, provider.tokens)
-    finally:
-        servers.stop()
+    with temporary(binaries, [f"access.http=http://127.0.0.1:{provider.server_port}/"]) as servers:
+        await clients_are_authenticated_once(servers, provider.tokens)
+    with temporary(binaries, [], NODES[:2]) as servers:
+        await silent_balancer_is_named(servers)
+    with temporary(binaries, [], NODES[:2]) as servers:
+        await open_owner_admits_no_viewer(servers)
+    print("4 clients were authenticated once each, and moved without loss")
 
 
-with tempfile.TemporaryDirectory() as temporary:
-    asyncio.run(main(Path(temporary)))
+asyncio.run(main(Path(sys.argv[1])))

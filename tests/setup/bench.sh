@@ -9,7 +9,7 @@ shift
 names=("$@")
 if [ ${#names[@]} -eq 0 ]; then
     mapfile -t names < <(sed -n 's/^        "\(.*\)" => .*/\1/p' benches/src/main.rs)
-    names+=(recordings)
+    names+=(recordings fleet_cost)
 fi
 
 # The benchmarks in `waiting` count frames or wait for timers and use about half of two cores, so the rows of that array
@@ -28,8 +28,8 @@ run() {
         [[ " ${names[*]} " == *" $name "* ]] || continue
         began=$SECONDS
         command=("$target/release/mtxfleet-bench" "$name")
-        if [ "$name" = recordings ]; then
-            command=(env MEDIAMTX_BIN="$("$target/release/mtxfleet-find-server")" python3 -B tests/differential/recordings_bench.py "$target/release")
+        if [ -e "tests/differential/${name}_bench.py" ]; then
+            command=(env MEDIAMTX_BIN="$("$target/release/mtxfleet-find-server")" python3 -B "tests/differential/${name}_bench.py" "$target/release")
         fi
         nice -n "$1" "${command[@]}" 2>&1 >"$results/$name.json" | sed -u "s/^/$name: /" >&2 ||
             echo "$name" >>"$results/failed"

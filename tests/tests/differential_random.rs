@@ -26,6 +26,32 @@ async fn fleet_refuses_what_mediamtx_refuses_for_a_new_seed() {
         .expect("no case differs");
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn awkward_cameras_survive_drains_crashes_and_network_cuts() {
+    let _turn = cluster::turn_alone().await;
+    let arguments = [
+        "--gstreamer",
+        "--count",
+        "30",
+        "--events",
+        "drain",
+        "crash",
+        "cut",
+    ];
+    differential::run("disruptions.py", &arguments, Duration::from_secs(1800))
+        .await
+        .expect("no viewer is harmed");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn drains_lose_nothing_while_all_cores_are_busy() {
+    let _turn = cluster::turn_alone().await;
+    let arguments = ["--gstreamer", "--busy", "--count", "6", "--events", "drain"];
+    differential::run("disruptions.py", &arguments, Duration::from_secs(1800))
+        .await
+        .expect("no viewer is harmed");
+}
+
 fn new_seed() -> String {
     SystemTime::now()
         .duration_since(UNIX_EPOCH)

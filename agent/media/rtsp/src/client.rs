@@ -313,6 +313,11 @@ impl Client {
     /// Formats a request. `extra` holds additional header lines, each complete with its line
     /// ending.
     fn format(&mut self, method: &str, url: &str, extra: &str) -> Result<String, ClientError> {
+        // Parts of the URL come from the server, and a line break would start another request.
+        if url.contains(char::is_control) {
+            return Err(io::Error::other("the URL contains a control character").into());
+        }
+
         self.cseq += 1;
         let cseq = self.cseq;
         let user_agent = self.user_agent;

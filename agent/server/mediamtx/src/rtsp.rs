@@ -1,4 +1,4 @@
-//! Sends single RTSP requests (RFC 2326) for probes and warm readers, which need the exact response
+//! Sends single RTSP requests (RFC 2326) for probes, which need the exact response
 //! to each. Framing and size limits are those of [`mtxfleet_rtsp::message`].
 
 use std::io;
@@ -7,9 +7,6 @@ use bytes::BytesMut;
 use mtxfleet_rtsp::message::read_raw;
 use rtsp_types::Message;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
-
-/// The `a=control` value that refers to the whole stream (RFC 2326, appendix C.1.1).
-pub(crate) const WHOLE_STREAM: &str = "*";
 
 #[derive(Debug)]
 pub struct Connection<S> {

@@ -351,7 +351,7 @@ fn node_pulls_its_share_after_settling_and_comparing_paths() {
 }
 
 #[test]
-fn cameras_are_taken_over_from_dead_node_but_not_suspect() {
+fn cameras_are_taken_over_from_a_suspect_whose_port_gives_no_answer() {
     let mut site = Site::in_service("");
     let all = [id("a"), id("b"), id("me")];
     site.delivers("a", &site.share("a", all.clone().into()));
@@ -359,8 +359,9 @@ fn cameras_are_taken_over_from_dead_node_but_not_suspect() {
 
     let before = site.paths.clone();
     site.peers.get_mut("a").expect("there").alive = false;
+    site.events();
     site.advance(3);
-    assert_eq!(site.paths, before, "a suspect node may return shortly");
+    assert!(site.paths.len() > before.len());
 
     site.peers
         .get_mut("b")
@@ -369,7 +370,6 @@ fn cameras_are_taken_over_from_dead_node_but_not_suspect() {
         .as_mut()
         .expect("set")
         .suspects = vec![id("a")];
-    site.events();
     site.advance(5);
     assert_eq!(site.paths, site.mine());
 

@@ -272,6 +272,12 @@ mod tests {
 
     #[test]
     fn losslessness_is_claimed_only_where_it_was_reported() {
+        let mut unproven = moved("plates", Some(0));
+        unproven["unproven"] = json!(true);
+        assert_eq!(
+            summary(&[unproven], 0, 0),
+            "1 worker moved. Losses are unknown for 1 connection."
+        );
         assert_eq!(summary(&[], 0, 0), "No clients were affected.");
         assert_eq!(
             summary(&[], 2, 0),

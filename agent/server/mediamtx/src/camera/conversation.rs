@@ -190,17 +190,12 @@ pub(crate) fn track_of_response(answer: &[u8]) -> Option<String> {
 
 /// Returns the URL of the first video track, or of the first track if there is no video.
 fn track(described: &Response, url: &str) -> String {
-    let text = String::from_utf8_lossy(&described.body);
-    let sections: Vec<&str> = text.split("\nm=").skip(1).collect();
-    let section = sections
+    let tracks = mtxfleet_rtsp::sdp::Description::parse(&described.body).medias;
+    let track = tracks
         .iter()
-        .find(|section| section.starts_with("video"))
-        .or(sections.first());
-    let control = section.and_then(|section| {
-        section
-            .lines()
-            .find_map(|line| line.trim().strip_prefix("a=control:"))
-    });
+        .find(|track| track.kind == "video")
+        .or(tracks.first());
+    let control = track.and_then(|track| track.control.as_deref());
     let base = described
         .header("Content-Base")
         .or(described.header("Content-Location"))

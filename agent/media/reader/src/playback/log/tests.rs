@@ -977,9 +977,9 @@ fn live_frames_between_losses_stay_in_order_with_a_clock_placed_recording() {
 }
 
 #[test]
-fn looping_video_matches_in_the_right_loop_of_a_recording_that_began_with_buffered_frames() {
+fn next_owners_recording_continues_exactly_despite_buffered_frames_loops_and_jitter() {
     const STEP: Duration = Duration::from_millis(40);
-    for (period, first) in [(50, 260), (100, 260), (200, 200)] {
+    for (period, first, jitter) in [(50, 260, 0), (100, 260, 0), (200, 200, 0), (1000, 260, 500)] {
         let delivered = |number: u32| DeliveredFrame {
             hash: u64::from(number % period),
             time: i64::from(number) * 3600,
@@ -1005,7 +1005,7 @@ fn looping_video_matches_in_the_right_loop_of_a_recording_that_began_with_buffer
         let recorded = |number: u32| PieceFrame {
             mark: FrameSignature {
                 hash: u64::from(number % period),
-                time: i64::from(number - first) * 3600,
+                time: i64::from(number - first) * 3600 + jitter * i64::from(number > 295),
             },
             keyframe: number == first,
             wall: piece.start + STEP * (number - first),
