@@ -223,6 +223,9 @@ class Template(unittest.TestCase):
                 self.assertIn("ManagedPolicyArns: [!Ref RightsOfMachines", role, name)
         self.assertIn("ssmmessages:OpenDataChannel", resource("RightsOfMachines"))
 
+    def test_response_module_is_imported_in_the_only_form_that_cloudformation_recognises(self) -> None:
+        self.assertRegex(TEMPLATE, r"(?m)^ +import cfnresponse$")
+
     def test_maximum_group_sizes_cover_the_cameras_and_readers(self) -> None:
         for role, metric in (("Ingestion", "Cameras"), ("Distribution", "Readers")):
             policy = (ROOT / f"leader/src/{role.lower()}_orchestrator.rs").read_text()

@@ -254,7 +254,8 @@ class Control:
             while len(self.extra_cameras) < int(query["count"]):
                 stream = f"extra{len(self.extra_cameras)}"
                 camera = keep_connected("extra", f"{os.environ['PUBLISH_URL']}/{stream}", publish)
-                viewer = keep_connected("extra", f"{os.environ['VIEWER_URL']}/{stream}", UncheckedReader())
+                # Only a worker adds load to the distribution nodes.
+                viewer = keep_connected("extra", f"{os.environ['VIEWER_URL']}/{stream}?worker=extra", UncheckedReader())
                 self.extra_cameras.append(asyncio.gather(camera, viewer))
         elif path == "/api":
             self.api_is_open = query["open"] == "1"

@@ -206,8 +206,8 @@ class Test:
             return
         # A test machine is usually overloaded, which must not add replicas, so the CPU limit is off.
         policy = {"headroom": 0, "up_window": "4s", "down_window": "10s", "cpu_limit": 0}
-        # Each of the two balancers may read every camera.
-        readers = 2 * self.options.cameras + self.options.workers
+        # The workers fit on two nodes, and the extra load of `autoscale` needs a third.
+        readers = (2 * self.options.cameras + self.options.workers) * 2 // 5
         policies = {
             "ingestion": {**policy, "cameras_per_node": self.options.cameras},
             "distribution": {**policy, "readers_per_node": readers},

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use aws_sdk_autoscaling::config::Credentials;
 use aws_smithy_xml::decode::{Document, ScopedDecoder, try_data};
+use futures::FutureExt as _;
 use jiff::Timestamp;
 use mtxfleet_wire::{UnixMillis, with_causes};
 use reqwest::header::{AUTHORIZATION, CONTENT_TYPE};
@@ -62,10 +63,11 @@ impl PodIdentity {
             .zip(variable("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"));
         let (key, endpoint, token_file, role_arn) = match (web_identity, agent) {
             (Some((role_arn, token_file)), _) => {
-                let default = format!(
-                    "https://sts.{}.amazonaws.com",
-                    region.as_deref().unwrap_or("us-east-1")
-                );
+                // The SDK computes endpoints from built-in rules, so this never waits.
+                let default =
+                    crate::services::address("sts", region.as_deref().unwrap_or("us-east-1"))
+                        .now_or_never()
+                        .ok_or("cannot determine the STS endpoint")??;
                 let endpoint =
                     variable("AWS_ENDPOINT_URL_STS").or_else(|| variable("AWS_ENDPOINT_URL"));
                 (
@@ -313,5 +315,22 @@ mod tests {
                     .ends_with("403 Forbidden: Not authorized")
             );
         }
+    }
+
+    #[test]
+    fn sts_endpoint_is_in_the_partition_of_the_region() {
+        _ = rustls::crypto::ring::default_provider().install_default();
+        let variable = |name: &str| match name {
+            "AWS_REGION" => Some("cn-north-1".to_owned()),
+            "AWS_ROLE_ARN" | "AWS_WEB_IDENTITY_TOKEN_FILE" => Some("unused".to_owned()),
+            _ => None,
+        };
+
+        // Tests may use only local endpoints, so the address may appear in an error instead.
+        let outcome = PodIdentity::from_variables(variable);
+        assert!(
+            format!("{outcome:?}").contains("sts.cn-north-1.amazonaws.com.cn"),
+            "{outcome:?}"
+        );
     }
 }

@@ -94,7 +94,7 @@ impl Aws {
 
 /// Returns the URL of a service. The domain depends on the region's partition, so it is taken from
 /// the SDK's Auto Scaling endpoint.
-async fn address(service: &str, region: &str) -> Result<String, String> {
+pub(crate) async fn address(service: &str, region: &str) -> Result<String, String> {
     let parameters = Params::builder()
         .region(region)
         .build()

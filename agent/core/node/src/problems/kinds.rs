@@ -105,7 +105,7 @@ kinds! {
          /etc/mtxfleet/agent.toml && systemctl restart mtxfleet";
     /// Every ingestion node, or every distribution node, is down, unhealthy or drained.
     /// Impact: Without an ingestion node, cameras cannot publish. Without a distribution node,
-    /// viewers and workers cannot read.
+    /// browsers and workers cannot read, and a balancer may refuse new RTSP viewers.
     /// Diagnosis: List the state of each node.
     /// $ mtxfleet status
     /// Fix: Repair a failed node, or return a drained node to service.

@@ -490,14 +490,26 @@ impl ReadPlanner {
                     && (seen.mark.time + found.ticks).abs_diff(known.time) <= rounding as u64
             };
             let known = |seen: &PieceFrame| tail.iter().rposition(|known| same(seen, known));
-let (at, known) = seen.iter().enumerate().rev().find_map(|(at, seen)| Some((at, known(seen)?)))?;
+            let (at, known) = seen
+                .iter()
+                .enumerate()
+                .rev()
+                .find_map(|(at, seen)| Some((at, known(seen)?)))?;
 
-// If the camera stamps frames for each connection separately, later delivered frames match only by content.
-let later = (at + 1..seen.len()).zip(&tail[known + 1..]);
-Some(match later.take_while(|(at, known)| seen[*at].mark.hash == known.hash).last() {
-Some((at, known)) => (at, known.time - seen[at].mark.time, known.wall),
-None => (at, found.ticks, tail[known].wall), }) });
-// A camera that loops a clip has identical frames in old pieces of the recording. If the
+            // If the camera stamps frames for each connection separately, later delivered frames
+            // match only by content.
+            let later = (at + 1..seen.len()).zip(&tail[known + 1..]);
+            Some(
+                match later
+                    .take_while(|(at, known)| seen[*at].mark.hash == known.hash)
+                    .last()
+                {
+                    Some((at, known)) => (at, known.time - seen[at].mark.time, known.wall),
+                    None => (at, found.ticks, tail[known].wall),
+                },
+            )
+        });
+        // A camera that loops a clip has identical frames in old pieces of the recording. If the
         // machines' clocks agree, reject a match whose capture time is too old.
         let found = found
             .filter(|(at, _, wall)| seen[*at].wall + 2 * DRIFT >= *wall || !self.clocks_agree());
