@@ -17,7 +17,7 @@ import awkward_cameras as cameras
 from batch import wait_until
 from client import Client
 from pairs import ClientSpec
-from servers import NODES, call_api, temporary
+from servers import NODES, ServerError, call_api, temporary
 from video import FU_A
 
 SOURCE = "ffmpeg -v error -re -f lavfi -i testsrc2=s=160x120:r=10,noise=alls=30:allf=t -c:v libx264 -preset ultrafast"
@@ -113,10 +113,20 @@ def nft(command):
     subprocess.run(["nft", command], check=True, timeout=30)
 
 
+async def wait_until_drainable(servers, node):
+    """After a failure, the other node needs some seconds to count as healthy again."""
+    for _ in range(60):
+        try:
+            return await servers.operate("drain", node, "--dry-run")
+        except ServerError:
+            await asyncio.sleep(1)
+
+
 async def disrupt(servers, event, node, comparisons):
     """Returns the product's own report, if the event has one."""
     report = ""
     if event == "drain":
+        await wait_until_drainable(servers, node)
         report = await servers.operate("drain", node, "--keep", "--wait")
         await servers.operate("undrain", node)
     elif event == "crash":

@@ -225,7 +225,8 @@ class Servers:
     async def wait_in_service(self, *nodes: str) -> None:
         def in_service(agent: str) -> bool:
             members = call_api(f"http://{agent}/v1/fleet")["members"]
-            states = {member["node"]: (member["load"] or {}).get("state") for member in members}
+            alive = (member for member in members if member["liveness"] == "alive")
+            states = {member["node"]: (member["load"] or {}).get("state") for member in alive}
             return all(states.get(node) == "active" for node in nodes)
 
         await self.require(f"{', '.join(nodes)} to be in service", lambda: all(map(in_service, self.agents.values())))

@@ -230,7 +230,7 @@ async fn fleet_credentials_open_a_protected_stream() {
 
     let refused = refusal(server.rtsp).await;
     assert!(
-        refused.starts_with("DESCRIBE failed with status 401: set the fleet's credentials"),
+        refused.contains("401 Unauthorized: set the fleet's credentials"),
         "{refused}"
     );
 }
