@@ -3,6 +3,7 @@
 Each machine is a set of Linux namespaces on a private bridge that has no route to any other network.
 """
 
+import contextlib
 import ctypes
 import os
 import shutil
@@ -114,7 +115,9 @@ class Machine:
                 start_new_session=True,
             )
         process.stdin.write(b"secret\n")
-        process.stdin.close()
+        # A short script may have exited already.
+        with contextlib.suppress(BrokenPipeError):
+            process.stdin.close()
         return process
 
     def run(self, script, timeout=300):
