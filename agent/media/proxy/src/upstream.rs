@@ -1,7 +1,8 @@
 //! Chooses the credentials and the node with which a shared stream is read. The proxy reuses the
-//! credentials of one of the stream's viewers, each of which a node has already accepted. If a node
-//! rejects them, the proxy tries another viewer's. If rejections continue, the affected viewers are
-//! disconnected and must authenticate again.
+//! credentials of one of the stream's viewers, each of which a node has already accepted. A session
+//! grant replaces them if the viewer has one. If a node rejects them, the proxy tries another
+//! viewer's. If rejections continue, the affected viewers are disconnected and must authenticate
+//! again.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, RandomState};

@@ -69,7 +69,7 @@ impl Default for Grants {
 
 impl Tickets {
     /// Prepares a new client's DESCRIBE or ANNOUNCE for `node`. `address` is the client's address,
-    /// if the nodes are told about it.
+    /// if the balancer forwards client addresses.
     pub async fn authorize(
         &self,
         node: &Node,

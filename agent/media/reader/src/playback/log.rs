@@ -444,9 +444,9 @@ impl ReadPlanner {
         let rate = f64::from(self.clock_rate);
         let zero = timestamp_offset(tail.iter().map(|known| (known.time, known.wall)), rate);
         let at = |wall: Duration| zero + (wall.as_secs_f64() * rate) as i64;
-        // After a crash, the next node first receives the last seconds at once, so the times in its
-        // recording run ahead. Without this correction, a looping video would match in the wrong
-        // loop.
+        // After a crash, the next node receives the buffered frames in one burst, so the times in
+        // its recording run ahead. Without this correction, a looping video would match in the
+        // wrong loop.
         let newest = seen.last().filter(|_| piece.ahead.is_some());
         let lead = newest.map_or(Duration::ZERO, |newest| {
             piece.to_local_time(newest.wall).saturating_sub(came)
