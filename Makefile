@@ -59,8 +59,9 @@ lint: ## Check formatting, run the linters and build the test binaries
 	$(CARGO) build --locked --workspace --lib --bins --tests --examples &
 	built=$$!
 	trap 'kill $$built 2>/dev/null || true' EXIT
-	tests/setup/install-missing.sh shellcheck python3-venv curl openssl systemd:systemd-analyze $(TESTS_NEED)
+	tests/setup/install-missing.sh shellcheck npm python3-venv curl openssl systemd:systemd-analyze $(TESTS_NEED)
 	tests/setup/lint-scripts.sh "$(TARGET)"
+	tests/setup/lint-javascript.sh "$(TARGET)"
 	tests/setup/check-links.py
 	packaging/check.sh
 	wait $$built

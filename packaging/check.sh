@@ -40,6 +40,7 @@ if command -v dpkg-deb >/dev/null; then
     second=$(dpkg-deb --fsys-tarfile "$package" | tar -xO ./usr/lib/systemd/system/mtxfleet@.service)
     grep -q '^PropagatesReloadTo=mtxfleet-doorman@%i\.service$' <<<"$second" ||
         failed "mtxfleet@.service reloads the wrong instance of mtxfleet-doorman"
+    grep -q '^After=.* mediamtx@%i\.service' <<<"$second" || failed "mtxfleet@.service is not ordered after its own MediaMTX"
 else
     tests/setup/notes.sh skipped "Debian package" "no dpkg-deb"
 fi

@@ -37,10 +37,10 @@ install -d -m 755 "$root/etc/mtxfleet" "$root/etc/mtxfleet-lb" "$units" "$docume
 "$program" man "$manual"
 find "$manual" -type f -exec chmod 644 {} + -exec gzip -9n {} +
 install -m 644 packaging/systemd/* "$units"
-# `%i` is empty in a non-template unit, so one file serves as both. Each instance needs its own mtxfleet-doorman
-# instance.
+# `%i` is empty in a non-template unit, so one file serves as both. Each instance needs its own instances of
+# mtxfleet-doorman and mediamtx.
 for unit in mtxfleet mtxfleet-doorman mediamtx; do
-    sed 's/mtxfleet-doorman\.service/mtxfleet-doorman@%i.service/g' "packaging/systemd/$unit.service" >"$units/$unit@.service"
+    sed -E 's/(mtxfleet-doorman|mediamtx)\.service/\1@%i.service/g' "packaging/systemd/$unit.service" >"$units/$unit@.service"
     chmod 644 "$units/$unit@.service"
 done
 # For balancers set up by older releases, which keep their files in /etc/mtxfleet and run as the agent's user.

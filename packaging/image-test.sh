@@ -19,3 +19,6 @@ else
     tests/setup/notes.sh skipped "the package's policy checks" "lintian is not installed"
 fi
 python3 packaging/tests/image_test.py "$@"
+if [ $# -eq 0 ]; then
+    python3 packaging/tests/up_test.py
+fi

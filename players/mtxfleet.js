@@ -100,7 +100,10 @@
       this.address = new URL(answer.headers.get('Location'), this.url);
       this.node = nodeIn(this.address);
       if (this.isClosed) return this.close();
-      await peer.setRemoteDescription({ type: 'answer', sdp: await answer.text() });
+      const description = await answer.text();
+      const sent = description.split('\nm=').filter((media) => media.includes('a=ssrc:'));
+      options.player.format = { codecs: sent.flatMap((media) => /a=rtpmap:\d+ ([^/]+)/.exec(media)?.[1] ?? []) };
+      await peer.setRemoteDescription({ type: 'answer', sdp: description });
       await sleep(CONNECT_WITHIN);
       if (['new', 'connecting'].includes(peer.connectionState)) ended('The WebRTC connection timed out. A firewall may be blocking its media port.');
     }
@@ -126,6 +129,9 @@
       this.hls.on(Hls.Events.MANIFEST_LOADED, (_, { networkDetails }) => (this.node = nodeIn(networkDetails.responseURL)));
       // A session lives on one node: what is refused once is refused for good, and the next one can be opened while this one's
       // pictures last.
+      this.hls.on(Hls.Events.MANIFEST_LOADED, (_, { levels: [level] = [] }) => {
+        options.player.format = { codecs: level?.attrs.CODECS?.split(',') ?? [], width: level?.width, height: level?.height };
+      });
       this.hls.on(Hls.Events.ERROR, (_, { fatal, details, response }) => {
         if (fatal || response?.code >= 400) ended(`HLS playback failed: ${details}${response?.code ? ` (HTTP ${response.code})` : ''}`);
       });
@@ -282,6 +288,10 @@
     /** The node that it comes from. */
     get node() {
       return this.leg?.session.node;
+    }
+
+    get format() {
+      return this.options.player.format;
     }
 
     close() {

@@ -13,6 +13,8 @@ use mtxfleet_sys::tls;
 
 use crate::command::api::{Listing, NodeArgs};
 use crate::command::exit::{self, ExitError};
+use crate::command::machine::shutdown;
+use crate::command::up;
 use crate::command::{
     agent, apply, auth_fallback, availability, backup, balancer, camera, check_config, clip,
     control, decisions, drain, forget, import, init, local_cloud, man, node_relay, recordings,
@@ -28,11 +30,23 @@ mod help;
 #[derive(Debug, Parser)]
 #[command(version)]
 pub(crate) enum Command {
+    /// Start a complete fleet on this machine, replace a MediaMTX server, or join a fleet.
+    Up(up::Up),
+    /// Drain this machine because it is shutting down.
+    BeforeShutdown(shutdown::BeforeShutdown),
+    /// Return to service what `before-shutdown` drained.
+    AfterBoot(shutdown::AfterBoot),
+    /// Exit with 0 if a balancer is ready. keepalived uses this as its health check.
+    BalancerReady {
+        /// The balancer's --health-bind address.
+        address: std::net::SocketAddr,
+    },
     /// Set this machine up as a node by writing its configuration, secrets and mediamtx.yml.
     Init(init::Init),
     /// Print an invitation with which another machine joins this fleet.
     ///
-    /// Pass the output to `mtxfleet init --from -`. It contains the fleet's secrets.
+    /// Pass the output to `mtxfleet up --join -` or `mtxfleet init --from -`. It contains the
+    /// fleet's secrets.
     Invite(init::Invite),
     /// Import cameras, users and retention from a mediamtx.yml, or cameras from a spreadsheet.
     Import(import::Import),
@@ -50,12 +64,13 @@ pub(crate) enum Command {
     Drain(drain::Drain),
     /// Cancel a drain, or return a drained node or balancer to service.
     Undrain(undrain::Undrain),
-    /// Apply pending MediaMTX settings by draining and undraining one node at a time.
+    /// Apply pending MediaMTX settings or a new binary by draining and undraining one node at a
+    /// time.
     Apply(apply::Apply),
-    /// Show the health of the fleet and its nodes.
+    /// Show the health of the fleet and its machines.
     Status(status::Status),
     /// List the streams, with the nodes that carry them and their viewers.
-    Streams(Listing),
+    Streams(streams::Streams),
     /// List when a stream was recorded, on which nodes, and where the gaps are.
     Recordings(recordings::Recordings),
     /// Save a time range of a stream's recordings as an MP4 file.
@@ -157,6 +172,10 @@ pub async fn main() -> ExitCode {
 async fn run(command: Command) -> anyhow::Result<()> {
     tls::install_crypto();
     match command {
+        Command::Up(up) => up.run().await,
+        Command::BeforeShutdown(command) => command.run().await,
+        Command::AfterBoot(command) => command.run().await,
+        Command::BalancerReady { address } => balancer::check_ready(address).await,
         Command::Init(init) => init.run(),
         Command::Invite(invite) => invite.run().await,
         Command::Import(import) => import.run().await,

@@ -143,6 +143,9 @@ pub struct DistributionFrontends {
     pub rtsp: Frontend,
     pub hls: Option<Frontend>,
     pub whep: Option<Frontend>,
+    /// The agents' HTTP ports, which serve the list of cameras at the root of the HLS and WHEP
+    /// frontends. Default: none.
+    pub camera_pages: Option<Vec<Server>>,
     /// A server's maximum load as a percentage of the mean load. It must exceed 100.
     ///
     /// Above that load, new connections for the server's streams go to other servers. At low load
@@ -157,6 +160,7 @@ impl DistributionFrontends {
             rtsp,
             hls: None,
             whep: None,
+            camera_pages: None,
             balance_factor: 150,
         }
     }
@@ -408,6 +412,15 @@ impl Haproxy {
             }
         }
 
+        // The program that serves RTSP instead of HAProxy can do so for both roles on one port.
+        listeners.dedup_by(|second, first| {
+            self.rtsp_elsewhere
+                && first.1 == second.1
+                && matches!(
+                    (first.0, second.0),
+                    ("ingestion", "distribution.rtsp") | ("tls.ingestion", "tls.distribution")
+                )
+        });
         setting::distinct(&listeners)
     }
 

@@ -116,6 +116,7 @@ fn balancer_with_static_server_lists() {
         servers: servers(&["ing-1", "ing-2"], 8554),
     });
     balancer.distribution = Some(DistributionFrontends {
+        camera_pages: None,
         rtsp: Frontend {
             bind: at("0.0.0.0:9554"),
             servers: servers(&dist, 8554),

@@ -465,7 +465,7 @@ class Package(OnMachines):
 
         *set_up, drain_every_node = production.steps()
         self.began("".join(production.run(step, fleet) for step in set_up))
-        camera, viewer = self.url("camera", fleet["lb-1"]), self.url("viewer", fleet["lb-1"], 9554)
+        camera, viewer = self.url("camera", fleet["lb-1"]), self.url("viewer", fleet["lb-1"])
         video = self.ends.enter_context(production.video(f"{camera}/cam1", f"{viewer}/cam1", self.folder))
 
         for machine in fleet.values():

@@ -19,7 +19,7 @@ from typing import TypeVar
 
 KERNEL = "linux-image-cloud-arm64" if platform.machine() == "aarch64" else "linux-image-cloud-amd64"
 """The kernel for fully emulated machines. Containers use the host's kernel."""
-PACKAGES = f"systemd,systemd-sysv,dbus,iproute2,ca-certificates,cloud-init,openssh-server,sudo,haproxy,tini,{KERNEL}"
+PACKAGES = f"systemd,systemd-sysv,dbus,iproute2,ca-certificates,cloud-init,openssh-server,sudo,haproxy,keepalived,tini,{KERNEL}"
 """These include the packages of the Containerfile, because the test builds that image without a network."""
 TIMEOUT = 60.0
 SWITCH = f"mtxfleet-{os.getpid()}"
@@ -175,7 +175,7 @@ class Machine:
         # Without the prefix, killing nspawn would leave its container running.
         command = (
             *DIE_WITH_PARENT,
-            *f"systemd-nspawn --quiet --register=no --keep-unit --machine={self.name} --boot".split(),
+            *f"systemd-nspawn --quiet --register=no --keep-unit --capability=CAP_NET_ADMIN --machine={self.name} --boot".split(),
         )
         begun = time.monotonic()
         with (self._folder / "console").open("ab") as log:

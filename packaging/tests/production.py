@@ -1,4 +1,4 @@
-"""Runs the steps of the production guide on booted machines, and counts the frames that a viewer receives."""
+"""Runs the steps of the guide to separate roles on booted machines, and counts the frames that a viewer receives."""
 
 import contextlib
 import re
@@ -21,7 +21,7 @@ FFMPEG = ("ffmpeg", "-nostdin", "-loglevel", "error")
 
 def steps() -> list[re.Match[str]]:
     """Returns the steps for the fleet's machines. `video` replaces those for the reader's own computer."""
-    guide = (ROOT / "docs/start/production.md").read_text().replace("10.0.0.", "10.77.0.")
+    guide = (ROOT / "docs/deploy/separate-roles.md").read_text().replace("10.0.0.", "10.77.0.")
     return [step for step in STEP.finditer(guide) if step["machines"] not in (None, "laptop")]
 
 

@@ -58,7 +58,7 @@ class Machine:
     def __init__(self, name, work):
         self.name, self.directory = name, work / name
         self.home = self.directory / "home"
-        for path in "home", "lib/mediamtx", "lib/mtxfleet", "doc", "run":
+        for path in "home", "lib/mediamtx", "lib/mtxfleet", "doc", "run/systemd/system":
             (self.directory / path).mkdir(parents=True)
         etc = self.directory / "etc"
         # Files that only the real root can read are left out.

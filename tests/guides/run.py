@@ -29,7 +29,7 @@ import machines
 from machines import ROOT, Machine
 from steps import STEP
 
-FLEET_WITH_CLIENTS = ["start/production.md", "connect/cameras.md", "connect/rtsp.md"]
+FLEET_WITH_CLIENTS = ["deploy/separate-roles.md", "connect/cameras.md", "connect/rtsp.md"]
 # Each scenario starts with new machines, and runs its pages in order.
 SCENARIOS = {
     "quick-start": ["start/quick-start.md"],
@@ -51,13 +51,14 @@ SCENARIOS = {
         "operate/tls.md",
         "operate/backup.md",
     ],
-    "autoscaling": ["start/production.md", "operate/autoscaling.md"],
+    "autoscaling": ["deploy/separate-roles.md", "operate/autoscaling.md"],
+    "production": ["start/production.md"],
     "migrate": ["start/migrate.md"],
     "local-cloud": ["operate/local-cloud.md"],
     "simulate": ["ref/simulate.md"],
 }
 # The camera, the viewer and the relay that these pages start stay connected for the pages that follow.
-KEEP_RUNNING = {"production.md", "rtsp.md"}
+KEEP_RUNNING = {"separate-roles.md", "rtsp.md"}
 CREDENTIALS = re.compile(r"rtsps?://([\w.-]+):([^@\s]+)@")
 # Every simulated machine runs its commands as root, for whom Chromium's sandbox does not work.
 CHROMIUM_OPTIONS = (

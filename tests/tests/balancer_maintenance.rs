@@ -73,7 +73,7 @@ async fn must(cluster: &TestCluster, command: &[&str]) -> Result<String> {
 
 async fn status_shows(cluster: &TestCluster, text: &str) -> Result<()> {
     wait_for(format!("`status` to show `{text}`"), TIMEOUT, async || {
-        let output = must(cluster, &["status"]).await?;
+        let output = must(cluster, &["status", "--nodes"]).await?;
         ensure!(
             output
                 .split_whitespace()
@@ -238,7 +238,7 @@ async fn stopped_balancer_is_reported_and_exits_once_drained_and_dead_one_is_rep
         killed.elapsed()
     );
 
-    let output = must(&cluster, &["status"]).await?;
+    let output = must(&cluster, &["status", "--nodes"]).await?;
     let problems = output.split("\nNODE ").next().unwrap_or_default();
     ensure!(
         problems.contains("lb-2") && !problems.contains("lb-1"),

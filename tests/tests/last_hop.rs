@@ -41,7 +41,12 @@ pub async fn clients_survive_upgrade_and_events(
             async || -> Result<()> {
                 let (_, printed) = operator::mtxfleet(
                     &scenario.cluster.token,
-                    &[command, "--agent", &scenario.cluster.nodes[0].agent.url()],
+                    &[
+                        command,
+                        "--nodes",
+                        "--agent",
+                        &scenario.cluster.nodes[0].agent.url(),
+                    ],
                 )
                 .await?;
                 ensure!(

@@ -21,6 +21,7 @@ mod merge {
     pub mod set_up;
     pub mod settings;
     pub mod skips;
+    pub mod up;
 }
 
 /// Run by `make soak`.

@@ -65,7 +65,7 @@ impl Fleet {
 
     async fn wait_in_service(&self) -> Result<()> {
         wait_for("three nodes in service", TIMEOUT, async || -> Result<()> {
-            let shown = self.run(&["status"])?;
+            let shown = self.run(&["status", "--nodes"])?;
             ensure!(shown.matches(" active").count() == 3, "{shown}");
             Ok(())
         })
@@ -204,7 +204,7 @@ impl Fleet {
             "the camera to be listed",
             TIMEOUT,
             async || -> Result<()> {
-                let shown = self.run(&["streams"])?;
+                let shown = self.run(&["streams", "--nodes"])?;
                 ensure!(shown.contains("cam1"), "{shown}");
                 Ok(())
             },

@@ -36,6 +36,8 @@ pub struct Source {
     pub users: Vec<UserEntry>,
     /// Other fleet settings, by dotted key.
     pub settings: Vec<(&'static str, Value)>,
+    /// The old server's addresses, if the file is a `mediamtx.yml`.
+    pub listeners: Option<mediamtx::listeners::Listeners>,
     /// The `recordPath` patterns under which the old server stored fMP4 recordings.
     pub record_paths: Vec<String>,
     /// Messages about the parts of the file that cannot be imported, and what to do instead.

@@ -1,6 +1,7 @@
 //! Reads the `mediamtx.yml` of a standalone server. Defaults and deprecated names follow
 //! `internal/conf` of MediaMTX 1.20.1.
 
+pub mod listeners;
 mod paths;
 mod retention;
 mod users;
@@ -16,6 +17,8 @@ pub struct Options {
     /// The file is a node's `mediamtx.overrides`. Keys that it lacks then have the fleet's defaults
     /// instead of MediaMTX's.
     pub is_own_settings: bool,
+    /// The fleet takes over the server's ports, as with `mtxfleet up`.
+    pub takes_ports: bool,
 }
 
 /// Whether the text is a MediaMTX configuration rather than a spreadsheet.
@@ -60,7 +63,19 @@ pub(super) fn read(text: &str, options: Options) -> Result<Source, String> {
     retention::import(root, &paths, options, &mut source);
     if !options.is_own_settings {
         users::import(root, &paths, options, &mut source);
-        report_server_settings(root, &mut source.skipped);
+        match listeners::Listeners::read(root) {
+            Ok(found) => {
+                let origins = listeners::origins(root, &found);
+                if options.takes_ports && !origins.is_empty() {
+                    source
+                        .settings
+                        .push(("access.origins", origins.into_iter().collect()));
+                }
+                source.listeners = Some(found);
+            }
+            Err(problem) => source.errors.push(problem),
+        }
+        report_server_settings(root, options, &mut source.skipped);
     }
     Ok(source)
 }
@@ -152,7 +167,7 @@ fn is_set(value: &Yaml) -> bool {
 
 /// Reports the listeners and hooks that clients may depend on. They are configured per node, not in
 /// the fleet settings.
-fn report_server_settings(root: &Map, skipped: &mut Vec<String>) {
+fn report_server_settings(root: &Map, options: Options, skipped: &mut Vec<String>) {
     let is_on = |key: &str| root.get(key).is_some_and(is_set);
     let address = |key: &str, default: &str| match text(root.get(key)).unwrap_or(default) {
         port if port.starts_with(':') => format!("0.0.0.0{port}"),
@@ -173,7 +188,11 @@ fn report_server_settings(root: &Map, skipped: &mut Vec<String>) {
         }
     }
 
-    if !keys.is_empty() {
+    if options.takes_ports {
+        skipped.extend(keys.iter().filter(|key| key.starts_with("srt")).map(|key| {
+            format!("SRT is not enabled. If cameras use it, add {key} to [mediamtx] in agent.toml.")
+        }));
+    } else if !keys.is_empty() {
         skipped.push(format!(
             "Protocols other than RTSP are not enabled. If clients use them, add these settings \
              to [mediamtx] in agent.toml: {settings}. HLS and WebRTC are served by distribution \
@@ -183,7 +202,10 @@ fn report_server_settings(root: &Map, skipped: &mut Vec<String>) {
     }
 
     let rtsp = address("rtspAddress", ":8554");
-    if let Some((_, port)) = rtsp.rsplit_once(':').filter(|(_, port)| *port != "8554") {
+    if let Some((_, port)) = rtsp
+        .rsplit_once(':')
+        .filter(|(_, port)| *port != "8554" && !options.takes_ports)
+    {
         skipped.push(format!(
             "The old server's RTSP port {port} is not imported. To make the new MediaMTX listen \
              on that port, set mediamtx.rtsp = \"127.0.0.1:{port}\" in agent.toml."

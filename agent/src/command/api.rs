@@ -1,6 +1,7 @@
 //! The HTTP client that subcommands use to call an agent's API, and the command-line flags that
 //! select the agent.
 
+use std::path::Path;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -120,6 +121,17 @@ impl Api {
         })
     }
 
+    /// Creates a client for the agent with this configuration file, ignoring the environment.
+    pub fn of_config(config: &Path) -> anyhow::Result<Self> {
+        let (agent, token) = local::access_of(config)?;
+        Ok(Self {
+            client: client(None)?,
+            agent,
+            token,
+            needs_tls: false,
+        })
+    }
+
     pub async fn fleet(&self) -> anyhow::Result<FleetView> {
         self.get("/v1/fleet").await
     }
@@ -157,9 +169,15 @@ impl Api {
             .unwrap_or_default()
     }
 
-    /// Returns the balancers that report their state, or an empty list if the request fails.
-    pub async fn balancer_states(&self) -> Vec<mtxfleet_wire::BalancerView> {
-        self.get("/v1/balancers").await.unwrap_or_default()
+    /// Returns the balancers that report their state. An agent of an earlier release knows none.
+    pub async fn balancer_states(&self) -> anyhow::Result<Vec<mtxfleet_wire::BalancerView>> {
+        let response = self
+            .send(self.client.get(self.url("/v1/balancers")))
+            .await?;
+        if response.status() == StatusCode::NOT_FOUND {
+            return Ok(Vec::new());
+        }
+        read(response).await
     }
 
     /// Returns the current or latest drain, or `None` if there has been none since the agent

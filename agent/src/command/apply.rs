@@ -28,8 +28,8 @@ const REASON: &str = "mtxfleet apply";
 const APPLY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How many times to poll for nodes with pending settings before concluding that there are none. An
-/// agent takes up to 3 s to notice a change.
-const MAX_IDLE_POLLS: u32 = 20;
+/// agent takes up to 5 s to notice a change.
+const MAX_IDLE_POLLS: u32 = 28;
 
 #[derive(Debug, clap::Args)]
 pub struct Apply {
@@ -51,6 +51,23 @@ pub struct Apply {
 }
 
 impl Apply {
+    /// Applies the pending settings of all nodes.
+    pub(super) async fn all(api: Api) -> anyhow::Result<()> {
+        let access = AgentAccess {
+            agent: None,
+            token_file: None,
+        };
+        Self {
+            nodes: Vec::new(),
+            force: false,
+            json: false,
+            looks: MAX_IDLE_POLLS,
+            access,
+        }
+        .run_with(api)
+        .await
+    }
+
     /// Drains each node that has pending MediaMTX settings, waits until it has applied them, and
     /// returns it to service.
     ///
@@ -59,7 +76,10 @@ impl Apply {
     /// Fails if a node cannot be drained or does not apply its settings. That node and the
     /// remaining nodes are left as they are.
     pub async fn run(self) -> anyhow::Result<()> {
-        let api = Api::new(&self.access)?;
+        self.run_with(Api::new(&self.access)?).await
+    }
+
+    async fn run_with(&self, api: Api) -> anyhow::Result<()> {
         let fleet = api.fleet().await?;
         self.nodes
             .iter()

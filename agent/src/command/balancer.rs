@@ -1,6 +1,7 @@
 //! `mtxfleet balancer` runs a load balancer whose backends follow the fleet's membership. This
 //! module only parses flags. The `mtxfleet-haproxy` and `mtxfleet-proxy` crates do the work.
 
+use std::net::IpAddr;
 use std::net::SocketAddr;
 use std::num::{NonZeroU32, NonZeroUsize};
 use std::path::PathBuf;
@@ -10,12 +11,15 @@ use anyhow::Context as _;
 use mediamtx_config::Tls;
 use mtxfleet_config::units;
 use mtxfleet_daemon::adapter::certificates;
+use mtxfleet_daemon::adapter::systemd::Systemd;
 use mtxfleet_daemon::process::{init_default_logging, stop_signal};
 use mtxfleet_haproxy::{Config, Frontends};
 use mtxfleet_proxy::drain::DrainSettings;
 use mtxfleet_proxy::process::{RtspSettings, finish_stop};
 use mtxfleet_wire::decode_text;
 
+use super::exit::Exit;
+use super::init::machine;
 use super::player_ports::PlayerPorts;
 
 #[derive(Debug, clap::Args)]
@@ -32,10 +36,18 @@ pub struct Balancer {
     /// nodes in that zone (`node.zone`) while they have capacity [default: the host name].
     #[arg(long)]
     name: Option<String>,
+    /// Host name or IP address at which clients reach this balancer. Commands print it in URLs
+    /// unless there is a --floating-address [default: this machine's address].
+    #[arg(long, value_name = "HOST")]
+    advertise: Option<String>,
+    /// IP address that keepalived moves between balancers. If this machine has it, a drain
+    /// disconnects all clients immediately, before the address moves.
+    #[arg(long, value_name = "IP")]
+    floating_address: Option<IpAddr>,
     /// Address to listen on for cameras that publish over RTSP.
     #[arg(long, required_unless_present = "distribution_bind")]
     ingestion_bind: Option<SocketAddr>,
-    /// Address to listen on for RTSP viewers and workers.
+    /// Address to listen on for RTSP viewers and workers. It may be the same as --ingestion-bind.
     #[arg(long)]
     distribution_bind: Option<SocketAddr>,
     #[command(flatten)]
@@ -133,6 +145,24 @@ impl BalancerRtsp {
     }
 }
 
+/// Fails unless the balancer with this `--health-bind` address is ready.
+pub async fn check_ready(address: SocketAddr) -> anyhow::Result<()> {
+    let client = mtxfleet_sys::agent_credentials::direct_to(Vec::new())
+        .timeout(Duration::from_secs(2))
+        .build()?;
+    let response = client
+        .get(format!("http://{address}/readyz"))
+        .send()
+        .await
+        .context("the balancer is not running")?;
+    anyhow::ensure!(
+        response.status().is_success(),
+        "the balancer is not ready: {}",
+        response.text().await?.trim()
+    );
+    Ok(())
+}
+
 /// Returns the first readable default token file: the balancer's own copy, then the copy that every
 /// node has.
 fn default_worker_token_file() -> Option<PathBuf> {
@@ -151,14 +181,39 @@ impl Balancer {
         let certificate = self.certificate.clone();
         let dir = self.dir.clone();
         let drain_within = self.drain_on_stop;
-        let balancer = mtxfleet_haproxy::Balancer::new(self.config()?)?;
+        let systemd = Systemd::from_env();
+        let mut balancer = match self
+            .config()
+            .and_then(|config| Ok(mtxfleet_haproxy::Balancer::new(config)?))
+        {
+            // The unit does not restart after this exit code. A missing file may still appear, so
+            // it is retried.
+            Err(error)
+                if systemd.is_some()
+                    && matches!(
+                        error.downcast_ref(),
+                        Some(mtxfleet_haproxy::Error::Setting(_))
+                    ) =>
+            {
+                return Err(Exit::Refused.with(format!("{error:#}")));
+            }
+            created => created?,
+        };
+        let running = async move {
+            if let Some(systemd) = systemd {
+                balancer.start().await?;
+                systemd.notify_ready();
+            }
+            Err(balancer.run().await.into())
+        };
+
         if let Some(file) = certificate {
             tokio::spawn(certificates::log_daily(file));
         }
 
         tokio::select! {
             () = stopped => {}
-            refused = balancer.run() => return Err(refused.into()),
+            failed = running => return failed,
         }
 
         let has_exited = finish_stop(&dir, drain_within).await;
@@ -183,7 +238,28 @@ impl Balancer {
         Ok(())
     }
 
+    fn host(&self) -> Option<String> {
+        let bound = self
+            .distribution_bind
+            .or(self.ingestion_bind)
+            .map(|bind| bind.ip())
+            .filter(|ip| !ip.is_unspecified());
+        let detected = || {
+            Some(
+                bound
+                    .or_else(|| machine::default_address().ok())?
+                    .to_string(),
+            )
+        };
+        let given = self
+            .floating_address
+            .map(|address| address.to_string())
+            .or_else(|| self.advertise.clone());
+        given.or_else(detected).as_deref().map(machine::url_host)
+    }
+
     fn config(self) -> anyhow::Result<Config> {
+        let host = self.host();
         let read = |file: &PathBuf| {
             let text = std::fs::read(file).and_then(decode_text);
             text.with_context(|| format!("cannot read the token from {}", file.display()))
@@ -225,6 +301,8 @@ impl Balancer {
             ingestion_rtmp: self.players.ingestion_rtmp_bind,
             distribution_rtmp: self.players.rtmp_bind,
             rtmp_port: self.players.rtmp_port,
+            distribution_rtmp_port: self.players.distribution_rtmp_port,
+            host,
             max_connections: self.max_connections,
             agents: self.agents_bind,
             send_proxy: self.send_proxy,
@@ -250,6 +328,7 @@ impl Balancer {
             drain: DrainSettings {
                 delay: self.drain_delay,
                 rate: self.drain_rate.get(),
+                floating_address: self.floating_address,
             },
             threads: self.threads,
         })

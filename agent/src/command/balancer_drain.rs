@@ -38,7 +38,7 @@ impl Balancer {
         }
 
         let mut lists = api
-            .call_all(async |agent| anyhow::Ok(agent.balancer_states().await))
+            .call_all(async |agent| agent.balancer_states().await)
             .await?;
 
         // Sort by node, so that every operator's command picks the same agent. That agent can then
@@ -116,8 +116,23 @@ impl Balancer {
         print_result(
             json,
             &view,
-            format!("{name} is out of service after {seconds:.1} s: {clients} disconnected\n"),
+            format!(
+                "balancer {name} is out of service after {seconds:.1} s: {clients} disconnected\n"
+            ),
         )
+    }
+
+    /// Fails if the agent would refuse the drain.
+    pub(super) async fn check_drain(
+        &self,
+        command: BalancerDrainCommand,
+    ) -> anyhow::Result<BalancerView> {
+        let command = BalancerDrainCommand {
+            balancer: self.name.clone(),
+            dry_run: true,
+            ..command
+        };
+        self.agent.post("/v1/balancers/drain", &command).await
     }
 
     pub(super) async fn undrain(&self, json: bool) -> anyhow::Result<()> {
@@ -125,7 +140,11 @@ impl Balancer {
             balancer: self.name.clone(),
         };
         let view: BalancerView = self.agent.post("/v1/balancers/undrain", &command).await?;
-        print_result(json, &view, format!("{} is back in service\n", self.name))
+        print_result(
+            json,
+            &view,
+            format!("balancer {} is back in service\n", self.name),
+        )
     }
 
     /// Prints the drain's progress until the balancer is drained.
@@ -166,7 +185,7 @@ impl Balancer {
 
             tokio::time::sleep(POLL_INTERVAL).await;
             let poll = async || {
-                let mut views = self.agent.balancer_states().await.into_iter();
+                let mut views = self.agent.balancer_states().await.ok()?.into_iter();
                 views.find(|view| {
                     view.status.balancer == *name
                         && (view.responding || view.status.state == BalancerState::Drained)

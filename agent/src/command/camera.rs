@@ -107,7 +107,12 @@ impl Add {
         };
 
         let ((), rollout) = change(&api, &format!("camera {name} added"), add).await?;
-        print_text(format!("{answer}\nAdded camera {name}. {rollout}\n"))
+        print_text(format!("{answer}\nAdded camera {name}. {rollout}\n"))?;
+
+        let urls = super::urls::of_fleet(&api).await?;
+        let rtsp = urls.watch.map(|base| format!("  {base}{name}\n"));
+        let page = urls.browser.map(|base| format!("  {base}#{name}\n"));
+        print_text(rtsp.into_iter().chain(page).collect::<String>())
     }
 
     /// Collects the camera's keys. Prompts for the password if there is a user and the URL has no

@@ -15,6 +15,7 @@ use mtxfleet_wire::{
 use super::api::{AGENT_RESTART_TIMEOUT, AgentAccess, Api, POLL_INTERVAL, wait_for};
 use super::balancer_drain::Balancer;
 use super::exit::Exit;
+use super::machine::Machine;
 use super::output::{print_json, print_result, print_text};
 
 /// A progress line in which only numbers changed is printed again after this many polls (10 s).
@@ -25,11 +26,14 @@ const SLOW_PHASE_SECONDS: f64 = 2.0;
 
 #[derive(Debug, clap::Args)]
 pub struct Drain {
-    /// The node or balancer to drain [default: the node of the agent that is contacted].
+    /// The node, balancer or machine to drain [default: the node of the agent that is contacted].
     node: Option<NodeId>,
     /// The name refers to a balancer. Needed only if a node has the same name.
     #[arg(long, requires = "node")]
     balancer: bool,
+    /// Drain the nodes and then the balancer of a machine, and wait until they are done.
+    #[arg(long, conflicts_with = "balancer")]
+    machine: bool,
     /// Drain even if too few nodes or no balancer would remain, or if Redis is unreachable.
     #[arg(long)]
     force: bool,
@@ -68,6 +72,21 @@ impl Drain {
         let within_seconds = self
             .within
             .map(|within| within.as_secs().try_into().unwrap_or(u32::MAX));
+        if self.machine {
+            let command = DrainCommand {
+                force,
+                keep,
+                reason,
+                dry_run,
+                within_seconds,
+                ..DrainCommand::default()
+            };
+            return Machine::find(&api, self.node.as_ref())
+                .await?
+                .drain(command, self.json)
+                .await;
+        }
+
         if let Some(balancer) = Balancer::find(&api, self.node.as_ref(), self.balancer).await? {
             let command = BalancerDrainCommand {
                 force,
@@ -140,7 +159,7 @@ pub fn refused(what: &str, refusal: &DrainRefusal, json: bool) -> anyhow::Result
 }
 
 /// Describes what a drain would do if it started now.
-fn describe_preview(
+pub(super) fn describe_preview(
     view: &DrainView,
     preview: &DrainPreview,
     balancers: &[BalancerRecord],

@@ -1,7 +1,7 @@
 //! `mtxfleet import` shows what a `mediamtx.yml` or a spreadsheet would change in the fleet
 //! settings, asks, and then makes all changes as one version.
 
-mod old_recordings;
+pub(super) mod old_recordings;
 
 use std::fmt::Write as _;
 use std::path::PathBuf;
@@ -27,7 +27,7 @@ use super::{camera, input, user};
 
 /// The size limit for an imported file. It is far more than needed for the number of cameras that
 /// fit in the fleet settings.
-const MAX_FILE_BYTES: u64 = 16 << 20;
+pub(super) const MAX_FILE_BYTES: u64 = 16 << 20;
 
 /// The number of additions of one kind that are listed without `--dry-run`.
 const MAX_LISTED: usize = 20;
@@ -109,6 +109,7 @@ impl Import {
         let options = Options {
             allow_anonymous: self.allow_anonymous,
             is_own_settings,
+            takes_ports: false,
         };
         let mut source = mtxfleet_import::read(&bytes, options)
             .map_err(|problem| anyhow!("cannot import {file}: {problem}"))?;
@@ -130,7 +131,13 @@ impl Import {
 
         let mut planned = document(&current)?;
         let outcome = apply(&source, &current, &mut planned)?;
-        let recordings = OldRecordings::find(&self, &mut source, node.as_ref(), &planned)?;
+        let recordings = OldRecordings::find(
+            &self.file.with_file_name(""),
+            self.recordings.as_deref(),
+            &mut source,
+            node.as_ref(),
+            &planned,
+        )?;
         let changes: Vec<Change> = outcome
             .changes
             .iter()
@@ -262,7 +269,12 @@ impl Import {
     }
 }
 
-fn report(changes: &[Change], source: &Source, notes: &[String], lists_all: bool) -> String {
+pub(super) fn report(
+    changes: &[Change],
+    source: &Source,
+    notes: &[String],
+    lists_all: bool,
+) -> String {
     let mut text = match changes {
         [] => "There is nothing to change.\n".to_owned(),
         changes => changes_table(changes, lists_all),

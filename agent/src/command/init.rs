@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, bail, ensure};
 use mtxfleet_config::saved::disk::INITIAL_FILE;
 use mtxfleet_config::{Cloud, CloudDriver, ClusterTls, Config};
+use mtxfleet_daemon::account::as_owner_of;
 use mtxfleet_daemon::account::{CONFIG_DIR, Owner, become_owner_of};
 
 use mtxfleet_import::backup::Backup;
@@ -29,12 +30,12 @@ use super::render::render_mediamtx;
 
 mod backup;
 mod config_dir;
-mod initial_settings;
-mod invite;
+pub(super) mod initial_settings;
+pub(super) mod invite;
 pub mod local;
-mod machine;
-mod old_server;
-mod settings;
+pub(super) mod machine;
+pub(super) mod old_server;
+pub(super) mod settings;
 
 pub use backup::portable_config;
 pub use invite::Invite;
@@ -60,7 +61,7 @@ const SECOND_NODE_ADDRESSES: [(&str, &str); 5] = [
     ("resolver.listen", "127.0.0.1:9700"),
 ];
 
-const RECORDING_DIR: &str = "/var/lib/mediamtx/recordings";
+pub(super) const RECORDING_DIR: &str = "/var/lib/mediamtx/recordings";
 
 #[derive(Debug, clap::Args)]
 pub struct Init {
@@ -95,6 +96,11 @@ pub struct Init {
     /// only.
     #[arg(long, conflicts_with_all = ["join", "beside"])]
     open: bool,
+    // The keys and the initial settings that `mtxfleet up` has prepared.
+    #[arg(skip)]
+    keys: Option<InitKeys>,
+    #[arg(skip)]
+    initial: Option<InitialSettings>,
 }
 
 /// The validated files that `init` will write.
@@ -111,6 +117,33 @@ struct Plan {
 }
 
 impl Init {
+    /// Writes one node of `mtxfleet up`. The distribution node is the machine's second node.
+    pub(super) fn create(
+        directory: &Path,
+        role: Role,
+        keys: Option<InitKeys>,
+        set: Vec<String>,
+        initial: Option<InitialSettings>,
+        has_units: bool,
+    ) -> anyhow::Result<()> {
+        let init = Self {
+            role: Some(role.to_string()),
+            advertise: None,
+            join: Vec::new(),
+            set,
+            from: None,
+            directory: directory.to_owned(),
+            beside: role == Role::Distribution,
+            open: false,
+            keys,
+            initial,
+        };
+        as_owner_of(directory, || {
+            let plan = init.plan(has_units, None)?;
+            config_dir::write(&plan.dir, &plan.files).map(drop)
+        })
+    }
+
     /// Sets this machine up as a node by writing its configuration and secrets.
     ///
     /// # Errors
@@ -155,6 +188,7 @@ impl Init {
 
         let second_role = role.filter(|_| self.beside);
         let open = self.open;
+        let initial = self.initial.take();
         let (mut settings, restored) = self.requested_keys()?;
         let is_ingestion = settings.text("node.role") == Some(Role::Ingestion.as_str());
         let old_server = old_server.filter(|_| is_ingestion && second_role.is_none());
@@ -187,6 +221,7 @@ impl Init {
             Some(backup) => Some(InitialSettings::restored(
                 mtxfleet_config_reader::renamed::to_former(&backup.settings),
             )),
+            None if initial.is_some() => initial,
             None => is_new_fleet
                 .then(|| InitialSettings::new(&dir, &settings, open))
                 .transpose()?,
@@ -270,7 +305,7 @@ impl Init {
     /// Collects the requested keys from the `--from` file, then overrides them with the flags. Also
     /// returns the backup, if the file is one.
     fn requested_keys(self) -> anyhow::Result<(InitKeys, Option<Backup>)> {
-        let mut from = None;
+        let mut from = self.keys;
         let mut restored = None;
         if let Some(file) = &self.from {
             let text = input::text(file, mtxfleet_import::backup::MAX_BYTES)?;
@@ -582,7 +617,7 @@ fn check(
 }
 
 /// Parses the contents of the `--from` file. `file` is only used in error messages.
-fn parse_input(file: &Path, text: &str) -> anyhow::Result<InitKeys> {
+pub(super) fn parse_input(file: &Path, text: &str) -> anyhow::Result<InitKeys> {
     let (shown, hint) = if file == Path::new("-") {
         let hint = "; if you piped `mtxfleet invite` into this command, run the part before the `|` \
              alone to see whether SSH or sudo fails";

@@ -24,6 +24,7 @@ pub mod init;
 pub mod input;
 pub mod local_cloud;
 mod local_time;
+pub mod machine;
 pub mod man;
 pub mod node_relay;
 mod player_ports;
@@ -41,6 +42,8 @@ pub mod simulate;
 pub mod status;
 pub mod streams;
 pub mod undrain;
+pub mod up;
+mod urls;
 pub mod user;
 pub mod workers;
 

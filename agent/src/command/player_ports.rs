@@ -22,9 +22,12 @@ pub struct PlayerPorts {
     /// Address to listen on for RTMP viewers.
     #[arg(long, requires = "distribution_bind")]
     pub rtmp_bind: Option<SocketAddr>,
-    /// RTMP port of all nodes.
+    /// RTMP port of the nodes.
     #[arg(long, default_value_t = 1935)]
     pub rtmp_port: u16,
+    /// RTMP port of the distribution nodes [default: --rtmp-port].
+    #[arg(long)]
+    pub distribution_rtmp_port: Option<u16>,
 }
 
 impl PlayerPorts {

@@ -264,12 +264,16 @@ impl HaproxyFlags {
         };
         let ingestion = servers(&self.ingestion)?;
         let distribution = servers(&self.distribution)?;
-        let at = |bind: Option<SocketAddr>, nodes| {
-            bind.map(|bind| frontend(bind, at_port(nodes, self.players.rtmp_port)))
+        let at = |bind: Option<SocketAddr>, nodes, port: Option<u16>| {
+            bind.map(|bind| frontend(bind, at_port(nodes, port.unwrap_or(self.players.rtmp_port))))
         };
         let rtmp = RtmpFrontends {
-            ingestion: at(self.players.ingestion_rtmp_bind, &ingestion),
-            distribution: at(self.players.rtmp_bind, &distribution),
+            ingestion: at(self.players.ingestion_rtmp_bind, &ingestion, None),
+            distribution: at(
+                self.players.rtmp_bind,
+                &distribution,
+                self.players.distribution_rtmp_port,
+            ),
         };
         let all_nodes = [&ingestion[..], &distribution].concat();
         let agents = self

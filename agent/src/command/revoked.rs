@@ -57,11 +57,13 @@ impl Ended {
             };
             let answers: Vec<&RevocationsView> = views.iter().flat_map(|(_, view)| view).collect();
             let is_withdrawn = answers.iter().any(|view| view.withdrawn.is_some());
-            let mut balancers = if is_withdrawn {
+            let listed = if is_withdrawn {
                 api.balancer_states().await
             } else {
-                Vec::new()
+                Ok(Vec::new())
             };
+            let unlisted = listed.is_err().then(|| "the balancers".to_owned());
+            let mut balancers = listed.unwrap_or_default();
             balancers.retain(|balancer| is_unconfirmed(&balancer.status, &answers));
             let is_pending = answers.iter().any(|view| view.in_progress)
                 || balancers.iter().any(|balancer| balancer.responding);
@@ -84,6 +86,7 @@ impl Ended {
                             .into_iter()
                             .map(|balancer| balancer.status.balancer),
                     )
+                    .chain(unlisted)
                     .collect(),
             };
         }

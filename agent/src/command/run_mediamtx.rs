@@ -93,7 +93,7 @@ impl RunMediamtx {
     }
 }
 
-async fn terminate(child: &mut Child) -> anyhow::Result<()> {
+pub(super) async fn terminate(child: &mut Child) -> anyhow::Result<()> {
     if let Some(pid) = child.id().and_then(|id| Pid::from_raw(id.cast_signed())) {
         kill_process(pid, Signal::TERM)?;
     }

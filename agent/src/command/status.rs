@@ -1,5 +1,7 @@
-//! `mtxfleet status` prints the fleet's health summary and a table of its nodes, as one agent sees
-//! them.
+//! `mtxfleet status` prints the fleet's health summary and a table of its machines or nodes, as one
+//! agent sees them.
+
+mod machines;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -29,6 +31,9 @@ pub struct Status {
     /// Refresh every second until interrupted.
     #[arg(long, conflicts_with = "json")]
     watch: bool,
+    /// Show a row for each node and balancer instead of each machine.
+    #[arg(long)]
+    nodes: bool,
 }
 
 impl Status {
@@ -41,18 +46,18 @@ impl Status {
             return print_json(&api.fleet().await?);
         }
         if !self.watch {
-            return print_text(fetch_status(&api).await?);
+            return print_text(fetch_status(&api, self.nodes).await?);
         }
-        watch(&api, REFRESH_INTERVAL).await
+        watch(&api, self.nodes, REFRESH_INTERVAL).await
     }
 }
 
 /// Refreshes the status until standard output is closed.
-async fn watch(api: &Api, interval: Duration) -> anyhow::Result<()> {
+async fn watch(api: &Api, by_node: bool, interval: Duration) -> anyhow::Result<()> {
     loop {
         // Show the error and continue, because the agent may be restarting.
         redraw(
-            fetch_status(api)
+            fetch_status(api, by_node)
                 .await
                 .unwrap_or_else(|error| format!("{error:#}\n")),
         )?;
@@ -71,7 +76,7 @@ fn check(health: &HealthView, json: bool) -> anyhow::Result<()> {
     }
 }
 
-async fn fetch_status(api: &Api) -> anyhow::Result<String> {
+async fn fetch_status(api: &Api, by_node: bool) -> anyhow::Result<String> {
     let (fleet, health, balancers, states) = tokio::join!(
         api.fleet(),
         api.health(),
@@ -82,9 +87,22 @@ async fn fetch_status(api: &Api) -> anyhow::Result<String> {
         |error| format!("health summary unavailable: {error:#}\n\n"),
         |health| health::render(&health) + "\n",
     );
+    let fleet = fleet?;
+    let states = states?;
+    let clients = BalancerClients::of(&balancers, None);
+
     Ok(summary
-        + &render(&fleet?)
-        + &balancer_table(&BalancerClients::of(&balancers, None), &states))
+        + &match by_node {
+            true => render(&fleet) + &balancer_table(&clients, &states),
+            false => machines::render(&fleet, &clients, &states),
+        })
+}
+
+fn balancer_state(view: &BalancerView) -> &'static str {
+    match view.status.state {
+        state if view.responding || state == BalancerState::Drained => state.as_str(),
+        _ => "down",
+    }
 }
 
 fn balancer_table(through: &BalancerClients<'_>, states: &[BalancerView]) -> String {
@@ -99,10 +117,7 @@ fn balancer_table(through: &BalancerClients<'_>, states: &[BalancerView]) -> Str
         let state = states
             .iter()
             .find(|view| view.status.balancer == *name)
-            .map(|view| match view.status.state {
-                state if view.responding || state == BalancerState::Drained => state.as_str(),
-                _ => "down",
-            });
+            .map(balancer_state);
         let [cameras, viewers] =
             [&through.cameras, &through.viewers].map(|counts| or_dash(counts.get(name)));
         table.row(vec![(*name).to_owned(), cameras, viewers, or_dash(state)]);
@@ -136,7 +151,8 @@ fn render(fleet: &FleetView) -> String {
         .column("REDIS", |member| {
             metric(member, |load| Some(if load.redis? { "yes" } else { "no" }))
         })
-        .column("DRAIN", |member| or_dash(drain(member)));
+        .column("DRAIN", |member| or_dash(drain(member)))
+        .column("VERSION", |member| metric(member, version));
 
     let shown = if fleet
         .members
@@ -155,6 +171,10 @@ fn render(fleet: &FleetView) -> String {
         node = fleet.seen_by,
         table = shown.table
     )
+}
+
+fn version(load: &LoadReport) -> Option<String> {
+    Some(load.mediamtx_version.clone()).filter(|version| !version.is_empty())
 }
 
 /// Returns how far back a node's recordings go, unless they are only a short buffer.
@@ -239,9 +259,12 @@ mod tests {
     async fn fleet_is_shown_when_the_health_summary_is_unavailable() {
         let fleet =
             async || Json(json!({ "cluster": "a", "seen_by": "d1", "at": 1, "members": [] }));
-        let shown = fetch_status(&agent(Router::new().route("/v1/fleet", get(fleet))).await)
-            .await
-            .expect("it answers");
+        let shown = fetch_status(
+            &agent(Router::new().route("/v1/fleet", get(fleet))).await,
+            true,
+        )
+        .await
+        .expect("it answers");
         assert!(
             shown.starts_with("health summary unavailable: the agent returned 404")
                 && shown.contains("has 0 nodes, as seen by d1"),
@@ -265,7 +288,7 @@ mod tests {
             }
         };
         tokio::select! {
-            ended = watch(&api, Duration::ZERO) => panic!("{ended:?}"),
+            ended = watch(&api, false, Duration::ZERO) => panic!("{ended:?}"),
             () = three_refreshes => {}
         }
     }

@@ -1,9 +1,10 @@
-//! `mtxfleet streams` lists every stream with its owner and its readers on each node.
+//! `mtxfleet streams` lists every stream  with its owner and its readers.
 
 use std::collections::BTreeSet;
 
 use mtxfleet_node::drain::summary::viewers_behind;
 use mtxfleet_sys::clock::Clock;
+use mtxfleet_wire::UnixMillis;
 use mtxfleet_wire::{BalancerClients, BalancerRecord, StreamName, StreamView, UnprotectedClients};
 use serde::Serialize;
 
@@ -64,7 +65,21 @@ impl std::fmt::Display for Unprotected<'_> {
     }
 }
 
-pub async fn run(Listing { access, json }: Listing) -> anyhow::Result<()> {
+#[derive(Debug, clap::Args)]
+pub struct Streams {
+    #[command(flatten)]
+    listing: Listing,
+    /// Show a row for each node that carries a stream.
+    #[arg(long)]
+    nodes: bool,
+}
+
+pub async fn run(
+    Streams {
+        listing: Listing { access, json },
+        nodes,
+    }: Streams,
+) -> anyhow::Result<()> {
     let api = Api::new(&access)?;
     let mut streams: Vec<StreamView> = api.get("/v1/streams").await?;
     let balancers = api.balancers().await;
@@ -96,6 +111,79 @@ pub async fn run(Listing { access, json }: Listing) -> anyhow::Result<()> {
         )
     });
 
+    print_text(if nodes {
+        by_node(&streams, &balancers, now)
+    } else {
+        by_stream(&streams, &balancers, now)
+    })?;
+    let lines: String = unprotected(&balancers)
+        .map(|clients| format!("\n  {clients}"))
+        .collect();
+    if lines.is_empty() {
+        Ok(())
+    } else {
+        print_text(format!(
+            "\nThese clients cannot be moved, so a drain will disconnect them:{lines}"
+        ))
+    }
+}
+
+/// `streams` must be sorted by name.
+fn by_stream(streams: &[StreamView], balancers: &[BalancerRecord], now: UnixMillis) -> Table {
+    let mut table = Table::new(&[
+        "STREAM", "OWNER", "STATE", "BITRATE", "VIEWERS", "WORKERS", "UPTIME", "PROBLEM",
+    ]);
+    for views in streams.chunk_by(|a, b| a.stream.name == b.stream.name) {
+        let rank = |view: &&StreamView| {
+            (
+                view.stream.owned,
+                view.why.is_some(),
+                view.stream.flowing,
+                view.stream.claim,
+            )
+        };
+        let Some(StreamView { stream, node, why }) = views.iter().max_by_key(rank) else {
+            continue;
+        };
+        let state = match (stream.owned && stream.ready, stream.flowing) {
+            (true, true) => "streaming",
+            (true, false) => "stalled",
+            (false, _) => "offline",
+        };
+
+        let readers = || {
+            views
+                .iter()
+                .flat_map(|view| &view.stream.legs)
+                .map(|leg| &leg.worker)
+        };
+        let workers: BTreeSet<_> = readers()
+            .filter(|worker| worker.balancer_among(balancers).is_none())
+            .collect();
+        let reading: BTreeSet<_> = readers()
+            .filter_map(|worker| worker.balancer_among(balancers))
+            .collect();
+        let viewers = reading
+            .into_iter()
+            .map(|balancer| viewers_behind(balancer, &stream.name, balancers))
+            .chain(views.iter().map(|view| view.stream.readers))
+            .fold(0, u32::saturating_add);
+
+        table.row(vec![
+            stream.name.to_string(),
+            or_dash((stream.owned || why.is_some()).then_some(node)),
+            state.to_owned(),
+            or_dash(stream.bitrate),
+            viewers.to_string(),
+            workers.len().to_string(),
+            or_dash((stream.owned && stream.ready).then(|| age(now.since(stream.live_since())))),
+            why.map(|why| why.to_string()).unwrap_or_default(),
+        ]);
+    }
+    table
+}
+
+fn by_node(streams: &[StreamView], balancers: &[BalancerRecord], now: UnixMillis) -> Table {
     // For a camera that sends no data, the owner is the node that is trying to pull it.
     let has = |view: &&StreamView| view.stream.owned || view.why.is_some();
     let owner = |name: &StreamName| {
@@ -106,7 +194,7 @@ pub async fn run(Listing { access, json }: Listing) -> anyhow::Result<()> {
             .map(|v| &v.node)
     };
     let through = |view: &StreamView| {
-        let through = BalancerClients::of(&balancers, Some(&view.stream.name)).to_string();
+        let through = BalancerClients::of(balancers, Some(&view.stream.name)).to_string();
         (!through.is_empty() && owner(&view.stream.name) == Some(&view.node)).then_some(through)
     };
 
@@ -116,16 +204,16 @@ pub async fn run(Listing { access, json }: Listing) -> anyhow::Result<()> {
             .stream
             .legs
             .iter()
-            .filter_map(|leg| leg.worker.balancer_among(&balancers))
+            .filter_map(|leg| leg.worker.balancer_among(balancers))
             .collect();
         let behind = reading
             .into_iter()
-            .map(|balancer| viewers_behind(balancer, &view.stream.name, &balancers));
+            .map(|balancer| viewers_behind(balancer, &view.stream.name, balancers));
         behind.fold(view.stream.readers, u32::saturating_add)
     };
 
     let yes = |what: bool| if what { "yes" } else { "no" };
-    let shown = Table::of(&streams)
+    let shown = Table::of(streams)
         .column("STREAM", |view| &view.stream.name)
         .column("OWNER", |view| or_dash(owner(&view.stream.name)))
         .column("NODE", |view| &view.node)
@@ -136,7 +224,7 @@ pub async fn run(Listing { access, json }: Listing) -> anyhow::Result<()> {
             view.stream
                 .legs
                 .iter()
-                .filter(|leg| leg.worker.balancer_among(&balancers).is_none())
+                .filter(|leg| leg.worker.balancer_among(balancers).is_none())
                 .count()
         })
         .column("VIEWERS", viewers)
@@ -151,15 +239,5 @@ pub async fn run(Listing { access, json }: Listing) -> anyhow::Result<()> {
                 .unwrap_or_default()
         });
 
-    print_text(shown.table)?;
-    let lines: String = unprotected(&balancers)
-        .map(|clients| format!("\n  {clients}"))
-        .collect();
-    if lines.is_empty() {
-        Ok(())
-    } else {
-        print_text(format!(
-            "\nThese clients cannot be moved, so a drain will disconnect them:{lines}"
-        ))
-    }
+    shown.table
 }

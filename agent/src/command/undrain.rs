@@ -9,6 +9,7 @@ use mtxfleet_wire::{Liveness, MemberView, NodeId, NodeState};
 use super::api::{Api, NodeArgs, wait_for};
 use super::balancer_drain::Balancer;
 use super::drain::refused;
+use super::machine::Machine;
 use super::output::print_result;
 
 /// How long to wait for the node to serve again. Peers notice within a second, but its MediaMTX may
@@ -22,30 +23,40 @@ pub struct Undrain {
     /// The name refers to a balancer. Needed only if a node has the same name.
     #[arg(long, requires = "node")]
     balancer: bool,
+    /// Return the nodes and the balancer of a machine to service.
+    #[arg(long, conflicts_with = "balancer")]
+    machine: bool,
 }
 
 impl Undrain {
     pub async fn run(self) -> anyhow::Result<()> {
-        let Self { flags, balancer } = self;
-        match Balancer::find(&Api::new(&flags.access)?, flags.node.as_ref(), balancer).await? {
+        let Self {
+            flags,
+            balancer,
+            machine,
+        } = self;
+        let api = Api::new(&flags.access)?;
+        if machine {
+            return Machine::find(&api, flags.node.as_ref())
+                .await?
+                .undrain(flags.json)
+                .await;
+        }
+
+        match Balancer::find(&api, flags.node.as_ref(), balancer).await? {
             Some(balancer) => balancer.undrain(flags.json).await,
-            None => undrain_node(flags).await,
+            None => undrain_node(&api.for_node(flags.node.as_ref()).await?, flags.json).await,
         }
     }
 }
 
-async fn undrain_node(flags: NodeArgs) -> anyhow::Result<()> {
-    let node = flags.agent().await?;
+pub(super) async fn undrain_node(node: &Api, json: bool) -> anyhow::Result<()> {
     match node.request_undrain().await? {
         Ok(view) => {
-            wait_until_serving(&node, &view.node).await?;
-            print_result(
-                flags.json,
-                &view,
-                format!("{} is back in service\n", view.node),
-            )
+            wait_until_serving(node, &view.node).await?;
+            print_result(json, &view, format!("{} is back in service\n", view.node))
         }
-        Err(refusal) => refused("cannot undrain", &refusal, flags.json),
+        Err(refusal) => refused("cannot undrain", &refusal, json),
     }
 }
 
@@ -177,13 +188,9 @@ mod tests {
             agent: Some(urls[0].clone()),
             token_file: None,
         };
-        undrain_node(NodeArgs {
-            node: None,
-            json: true,
-            access,
-        })
-        .await
-        .expect("the node returns to service");
+        undrain_node(&Api::new(&access).expect("a client"), true)
+            .await
+            .expect("the node returns to service");
         assert_eq!(asked.load(Ordering::Relaxed), LATE + 1);
     }
 }

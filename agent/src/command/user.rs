@@ -6,16 +6,15 @@ use mtxfleet_config::edit::{PERMISSIONS, describe_permissions, has, is_named, ta
 use mtxfleet_config::{password, units};
 use mtxfleet_sys::clock::Clock;
 use mtxfleet_sys::rfc3339;
-use mtxfleet_wire::{FleetView, MemberView, Role, SettingsView, UnixMillis};
+use mtxfleet_wire::{FleetView, SettingsView, StreamView, UnixMillis};
 use tokio::time::Instant;
 use toml_edit::{Array, DocumentMut, Table, value};
-use url::Url;
 
-use super::api::{AgentAccess, Api, live_members};
+use super::api::{AgentAccess, Api};
 use super::output::print_text;
 use super::revoked::Ended;
 use super::settings_change::{change, document};
-use super::{input, table};
+use super::{input, table, urls};
 
 /// The alphabet of generated passwords. It omits look-alike characters, and is safe in URLs and
 /// camera forms.
@@ -141,13 +140,8 @@ async fn add(
     text += &match given {
         Some(_) => " ".to_owned(),
         None => {
-            let details = connection_details(
-                &api.fleet().await?,
-                name,
-                &secret,
-                &permissions[0],
-                &permissions[1],
-            );
+            let details =
+                connection_details(&api, name, &secret, &permissions[0], &permissions[1]).await;
             format!(" The password is shown only once:\n{details}")
         }
     };
@@ -269,9 +263,8 @@ async fn rotate_password(access: &AgentAccess, name: &str, keep: &str) -> anyhow
     let began = Instant::now();
     let ([publishes, watches, _], rollout) =
         change(&api, &format!("password of {name} changed"), renew).await?;
-    let fleet = api.fleet().await?;
     let mut text = format!("{name} has a new password. It is shown only once:\n");
-    text += &connection_details(&fleet, name, &secret, &publishes, &watches);
+    text += &connection_details(&api, name, &secret, &publishes, &watches).await;
 
     if !keep.is_zero() {
         return print_text(format!(
@@ -362,59 +355,58 @@ pub fn new_password() -> anyhow::Result<String> {
 
 /// Returns a URL with credentials for each stream, or only the password if the user can only play
 /// recordings.
-fn connection_details(
-    fleet: &FleetView,
+async fn connection_details(
+    api: &Api,
     name: &str,
     secret: &str,
     publishes: &[String],
     watches: &[String],
 ) -> String {
-    let mut text = String::new();
-    for (role, streams) in [(Role::Ingestion, publishes), (Role::Distribution, watches)] {
-        text.extend(
-            streams
-                .iter()
-                .map(|streams| format!("  {}\n", url(fleet, role, name, secret, streams))),
-        );
+    // The password has already changed, so it must be shown even if these requests fail.
+    let base = urls::of_fleet(api).await.unwrap_or_default();
+    let live: Vec<StreamView> = api.get("/v1/streams").await.unwrap_or_default();
+    let line = |base: &Option<String>, stream: &str| {
+        format!(
+            "  {}\n",
+            urls::rtsp(base.as_deref(), stream, Some((name, secret)))
+        )
+    };
+    let example = |pattern: &str| {
+        if pattern.starts_with('~') {
+            "STREAM".to_owned()
+        } else {
+            pattern.replace('*', "cam1")
+        }
+    };
+
+    let mut text: String = publishes
+        .iter()
+        .map(|pattern| line(&base.publish, &example(pattern)))
+        .collect();
+    for pattern in watches {
+        let matches = |stream: &&str| {
+            pattern
+                .strip_suffix('*')
+                .is_some_and(|prefix| stream.starts_with(prefix))
+        };
+        let existing = live
+            .iter()
+            .map(|view| view.stream.name.as_str())
+            .filter(matches)
+            .min();
+        text += &line(&base.watch, existing.unwrap_or(&example(pattern)));
     }
+    text.extend(
+        base.browser
+            .filter(|_| !watches.is_empty())
+            .map(|page| format!("  {page}\n")),
+    );
 
     if text.is_empty() {
         format!("  {secret}\n")
     } else {
         text
     }
-}
-
-/// Builds an example URL that points at the first live node of `role`.
-fn url(fleet: &FleetView, role: Role, name: &str, secret: &str, streams: &str) -> String {
-    let has_role = |member: &&MemberView| {
-        member
-            .facts
-            .as_ref()
-            .is_some_and(|facts| facts.role == role)
-    };
-    let first = live_members(fleet)
-        .filter(has_role)
-        .min_by_key(|member| &member.node);
-    let at = first
-        .and_then(|member| member.facts.as_ref())
-        .map_or("HOST:8554", |facts| &facts.rtsp);
-    let plain = format!(
-        "rtsp://{at}/{}",
-        if streams.starts_with('~') {
-            "STREAM".to_owned()
-        } else {
-            streams.replace('*', "cam1")
-        }
-    );
-
-    let Ok(mut url) = Url::parse(&plain) else {
-        return plain;
-    };
-
-    // These calls cannot fail, because the URL has a host.
-    _ = (url.set_username(name), url.set_password(Some(secret)));
-    url.into()
 }
 
 #[cfg(test)]
@@ -529,20 +521,16 @@ mod tests {
         );
     }
 
-    #[test]
-    fn password_is_shown_for_a_recordings_only_user() {
-        let seen_by = mtxfleet_wire::NodeId::new("d1").expect("valid");
-        let fleet = FleetView {
-            cluster: "a".to_owned(),
-            seen_by,
-            at: UnixMillis(1),
-            members: Vec::new(),
+    #[tokio::test]
+    async fn password_is_shown_for_a_recordings_only_user() {
+        let api = Api::new(&agent("").await.0).expect("a client");
+        let shown = async |watches: &[String]| {
+            connection_details(&api, "anna", "s3cret", &[], watches).await
         };
-        let shown = |watches: &[String]| connection_details(&fleet, "anna", "s3cret", &[], watches);
         assert_eq!(
-            shown(&["gate/*".to_owned()]),
-            "  rtsp://anna:s3cret@HOST:8554/gate/cam1\n"
+            shown(&["gate/*".to_owned()]).await,
+            "  rtsp://anna:s3cret@127.0.0.1:8554/gate/cam1\n"
         );
-        assert_eq!(shown(&[]), "  s3cret\n");
+        assert_eq!(shown(&[]).await, "  s3cret\n");
     }
 }

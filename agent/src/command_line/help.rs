@@ -8,7 +8,10 @@ use clap::CommandFactory as _;
 /// The headings in `--help` and the commands under each. A command that is missing here is listed
 /// under "Other".
 const GROUPS: [(&str, &[&str]); 5] = [
-    ("Set up", &["init", "invite", "import", "check-config"]),
+    (
+        "Set up",
+        &["up", "init", "invite", "import", "check-config"],
+    ),
     (
         "Operate",
         &[
@@ -45,7 +48,10 @@ const GROUPS: [(&str, &[&str]); 5] = [
 ];
 
 /// The commands that units, images and scripts run. Only the reference lists them.
-const HELPERS: [&str; 12] = [
+const HELPERS: [&str; 15] = [
+    "before-shutdown",
+    "after-boot",
+    "balancer-ready",
     "agent",
     "auth-fallback",
     "run-mediamtx",
@@ -68,7 +74,20 @@ Every agent also serves a status page, by default at http://NODE:8780/.";
 /// The examples in `--help`, each as a purpose and its command-line arguments. An example is shown
 /// under every command that its arguments name.
 const EXAMPLES: &[(&str, &str)] = &[
-    ("Start a new fleet on this machine", "init --role ingestion"),
+    ("Start a complete fleet on this machine", "up"),
+    (
+        "Replace a running MediaMTX",
+        "up /etc/mediamtx/mediamtx.yml",
+    ),
+    (
+        "Join a fleet, with the output of `mtxfleet invite`",
+        "up --join -",
+    ),
+    ("Take a whole machine out of service", "drain --machine m2"),
+    (
+        "Create the first node of a fleet with separate roles",
+        "init --role ingestion",
+    ),
     (
         "Add a distribution node to the same machine",
         "init --role distribution --second-node",

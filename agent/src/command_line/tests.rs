@@ -168,7 +168,14 @@ fn unit_commands_parse_and_reload_checks_the_configuration() {
         .lines()
         .filter_map(|line| line.strip_prefix("Exec")?.split_once('='));
     let wrong: Vec<String> = commands
-        .flat_map(|(_, command)| refused(&command.replace("$OPTIONS", ""), true))
+        .flat_map(|(_, command)| {
+            refused(
+                &command
+                    .replace("$OPTIONS", "")
+                    .replace("${DRAIN_WITHIN}", "2m"),
+                true,
+            )
+        })
         .collect();
 
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));

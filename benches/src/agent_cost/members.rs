@@ -123,6 +123,7 @@ fn stream(member: usize, at: usize) -> Result<StreamReport> {
         ready: true,
         flowing: true,
         since: UnixMillis(1),
+        continues_from: None,
         claim: 0,
         legs: vec![Leg { worker, leg }],
         readers: 1,

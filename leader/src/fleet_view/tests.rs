@@ -20,6 +20,7 @@ fn owning(mut peer: Peer, stream: &str, flowing: bool, claim: u64) -> Peer {
         flowing,
         // A clock that is wrong by years must not affect ownership.
         since: UnixMillis(u64::MAX - claim),
+        continues_from: None,
         claim,
         legs: Vec::new(),
         readers: 0,

@@ -16,6 +16,7 @@ pub(super) const RTSP: &str = "distribution_rtsp";
 pub(super) const HLS: &str = "distribution_hls";
 pub(super) const WHEP: &str = "distribution_whep";
 pub(super) const PLAYERS: &str = "distribution_players";
+pub(super) const PAGES: &str = "distribution_pages";
 pub(super) const INGESTION_RTMP: &str = "ingestion_rtmp";
 pub(super) const RTMP: &str = "distribution_rtmp";
 pub(super) const AGENTS: &str = "agents";
@@ -217,7 +218,7 @@ pub(super) fn distribution(haproxy: &Haproxy, frontends: &DistributionFrontends,
         (&frontends.whep, WHEP_PLAYERS),
     ] {
         if let Some(frontend) = frontend {
-            http(haproxy, frontend, &players, frontends.balance_factor, out);
+            http(haproxy, frontend, &players, frontends, out);
         }
     }
 
@@ -242,6 +243,45 @@ pub(super) fn distribution(haproxy: &Haproxy, frontends: &DistributionFrontends,
         );
         servers(haproxy, PLAYERS, &agents, Kind::Agent, out);
     }
+
+    if let Some(agents) = &frontends.camera_pages {
+        _ = writeln!(out, "\nbackend {PAGES}{PAGES_RULES}");
+        servers(haproxy, PAGES, agents, Kind::Http, out);
+    }
+}
+
+/// The backend for the camera pages. Its health check leaves out agents that do not have them.
+const PAGES_RULES: &str = "
+    mode http
+    balance roundrobin
+    http-request set-path /mtxfleet/cameras/index.html if { path / }
+    http-request set-header X-Forwarded-For %[src]
+    option httpchk
+    http-check send meth HEAD uri /mtxfleet/cameras/cameras.css
+    http-check expect status 200";
+
+/// Returns the frontend rules for the camera pages. A header tells the pages which protocol this
+/// port serves, and where the others are.
+fn route_to_camera_pages(frontends: &DistributionFrontends, kind: &str) -> String {
+    if frontends.camera_pages.is_none() {
+        return String::new();
+    }
+
+    let ports: String = [
+        ("rtsp", Some(&frontends.rtsp)),
+        ("hls", frontends.hls.as_ref()),
+        ("whep", frontends.whep.as_ref()),
+    ]
+    .into_iter()
+    .filter_map(|(name, frontend)| Some(format!("&{name}={}", frontend?.bind.port())))
+    .collect();
+    format!(
+        "
+    acl camera_pages path /
+    acl camera_pages path_beg /mtxfleet/cameras/
+    http-request set-header Mtxfleet-Ports kind={kind}{ports} if camera_pages
+    use_backend {PAGES} if camera_pages METH_GET"
+    )
 }
 
 /// Allows only the API routes that workers need, which excludes all commands.
@@ -299,7 +339,7 @@ fn http(
     haproxy: &Haproxy,
     frontend: &Frontend,
     players: &Players,
-    balance_factor: u32,
+    frontends: &DistributionFrontends,
     out: &mut String,
 ) {
     let Players {
@@ -321,11 +361,12 @@ fn http(
     let tls = tls.unwrap_or_default();
     let shown = PAGE.replace("KIND", kind);
     let cookie = COOKIE.replace("COOKIE", cookie);
-    let by_stream = by_stream("txn.key", balance_factor);
+    let by_stream = by_stream("txn.key", frontends.balance_factor);
+    let pages = route_to_camera_pages(frontends, kind);
     *out += &format!("
 frontend to_{backend}
     mode http
-    bind {bind}{tls}
+    bind {bind}{tls}{pages}
     use_backend {PLAYERS} if {PLAYER_REQUESTS}
     default_backend {backend}
 

@@ -49,6 +49,12 @@ impl Haproxy {
         let backends = self
             .frontends()
             .map(|(_, backend, kind, frontend)| (backend, &frontend.servers, kind));
+        let pages = self
+            .distribution
+            .iter()
+            .flat_map(|frontends| &frontends.camera_pages);
+        let backends = backends.chain(pages.map(|servers| (backend::PAGES, servers, Kind::Http)));
+
         let mut live = Vec::new();
         for (backend, servers, kind) in backends.chain([(backend::PLAYERS, &agents, Kind::Agent)]) {
             for (server, id) in self.with_ids(servers) {

@@ -50,6 +50,7 @@ impl Listing {
         let mut run = tokio::process::Command::new(programs::of_workspace("mtxfleet")?);
         let run = run
             .args([subcommand, "--agent", url])
+            .args(matches!(subcommand, "status" | "streams").then_some("--nodes"))
             .kill_on_drop(true)
             .output();
         let output = tokio::time::timeout(TIMEOUT, run)

@@ -147,6 +147,7 @@ mod tests {
             ready: true,
             flowing: true,
             since: UnixMillis(1),
+            continues_from: None,
             claim: 0,
             legs: (0..legs).map(leg).collect(),
             readers: 0,

@@ -48,6 +48,7 @@ pub(super) fn stream(name: &str, owned: bool, legs: &[(&str, &str)]) -> StreamRe
         ready: true,
         flowing: true,
         since: UnixMillis(1),
+        continues_from: None,
         claim: 0,
         legs: legs.iter().map(leg).collect(),
         readers: 0,

@@ -77,6 +77,21 @@ pub struct BalancerStatus {
     pub disconnected: u32,
     /// The ID of the last drain or undrain request that the balancer has carried out.
     pub last_request: Option<String>,
+    /// Where clients reach the balancer.
+    #[serde(default)]
+    pub urls: BalancerUrls,
+}
+
+/// The base URLs of a balancer's ports. Each ends with a slash, and is absent if it is unknown.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct BalancerUrls {
+    /// The URL for RTSP cameras.
+    pub publish: Option<String>,
+    /// The URL for RTSP viewers.
+    pub watch: Option<String>,
+    /// The URL for browsers.
+    pub browser: Option<String>,
 }
 
 /// An entry of `GET /v1/balancers`.

@@ -45,6 +45,14 @@ impl WorkerId {
         })
     }
 
+    /// Names this reader of `stream` as the subject of a problem.
+    pub fn reading(&self, stream: &crate::StreamName) -> String {
+        self.balancer().map_or_else(
+            || format!("{self}/{stream}"),
+            |name| format!("viewers of {stream} at {name}"),
+        )
+    }
+
     /// Names the reader in a message, as in `worker plates` or `load balancer lb-1`.
     pub fn describe(&self) -> String {
         self.balancer().map_or_else(
@@ -106,5 +114,13 @@ mod tests {
         for worker in ["lb-1-plates.cam1", "lb-10-77.cam1", "lb-1"] {
             assert_eq!(id(worker).balancer_among(&records), None, "{worker}");
         }
+    }
+
+    #[test]
+    fn problem_names_the_viewers_instead_of_the_internal_id() {
+        let stream = crate::StreamName::new("yard").expect("valid");
+        let subject = |id: &str| WorkerId::new(id).expect("valid").reading(&stream);
+        assert_eq!(subject("lb-1-639~balancer.yard"), "viewers of yard at lb-1");
+        assert_eq!(subject("plates"), "plates/yard");
     }
 }

@@ -25,6 +25,7 @@ mod event;
 mod health;
 mod http;
 mod ids;
+mod machine;
 mod notice;
 mod orchestration;
 mod playback;

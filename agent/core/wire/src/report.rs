@@ -216,6 +216,9 @@ pub struct LoadReport {
     pub state: NodeState,
     /// Whether MediaMTX is responding.
     pub server: ServerHealth,
+    /// The version of MediaMTX, such as `v1.20.1`. Empty if unknown.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub mediamtx_version: String,
     /// On an ingestion node, the number of cameras whose streams are ready here, plus the cameras
     /// that it tries to pull but that are not responding.
     pub cameras: Option<u32>,
@@ -340,6 +343,10 @@ pub struct StreamReport {
     /// When the stream became ready, according to its node's clock. It is used only to display the
     /// stream's age.
     pub since: UnixMillis,
+    /// When the stream became ready on an earlier owner, if it has moved here without an
+    /// interruption.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub continues_from: Option<UnixMillis>,
     /// A number that decides ownership if two nodes receive the stream from its camera. The higher
     /// number wins. 0 if this node does not own the stream.
     ///
@@ -360,6 +367,11 @@ pub struct StreamReport {
 }
 
 impl StreamReport {
+    /// Returns the time since which the stream has been live, on any node.
+    pub fn live_since(&self) -> UnixMillis {
+        self.continues_from.unwrap_or(self.since)
+    }
+
     /// Whether the node owns the stream and is receiving data from the camera.
     pub const fn is_delivered(&self) -> bool {
         self.owned && self.ready && self.flowing

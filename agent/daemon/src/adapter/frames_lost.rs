@@ -104,6 +104,8 @@ struct FramesLost(BTreeMap<String, LossCount>);
 
 #[derive(Debug)]
 struct LossCount {
+    subject: String,
+
     /// The worker's latest totals of lost packets and missed frames.
     counted: (u64, u64),
     /// The recently lost packets and frames, and the time of the latest loss.
@@ -116,9 +118,10 @@ impl FramesLost {
     fn check(&mut self, now: Instant, records: &[WorkerRecord]) -> Vec<ProblemReport> {
         let mut before = std::mem::take(&mut self.0);
         for record in records {
-            let name = format!("{}/{}", record.worker, record.stream);
+            let name = worker_field(&record.worker, &record.stream);
             let counted = (record.counters.lost_packets, record.counters.missed_frames);
-            let mut known = before.remove(&name).unwrap_or(LossCount {
+            let mut known = before.remove(&name).unwrap_or_else(|| LossCount {
+                subject: record.worker.reading(&record.stream),
                 counted,
                 recent: None,
             });
@@ -144,16 +147,16 @@ impl FramesLost {
         let free = MAX_TRACKED_WORKERS.saturating_sub(self.0.len());
         self.0.extend(before.into_iter().take(free));
         // Include workers that are missing from this batch of records.
-        let to_problem = |(name, known): (&String, &mut LossCount)| {
+        let to_problem = |known: &mut LossCount| {
             known
                 .recent
                 .take_if(|(_, last)| now.duration_since(*last) >= REPORT_DURATION);
             let ((packets, frames), _) = known.recent?;
             let why = format!("recently lost {}", summary::describe_loss(frames, packets));
-            Some(kinds::FRAMES_LOST.found(name, why))
+            Some(kinds::FRAMES_LOST.found(&known.subject, why))
         };
 
-        self.0.iter_mut().filter_map(to_problem).collect()
+        self.0.values_mut().filter_map(to_problem).collect()
     }
 }
 
@@ -204,12 +207,13 @@ impl UnreportingWorkers {
                     .unwrap_or((last, now));
                 if now.duration_since(since) >= REPORT_TIMEOUT {
                     let why = format!(
-                        "this AI worker reads {stream} on {node}, but the worker's status \
-                         reports reach neither Redis nor any agent"
+                        "it reads {stream} on {node}, but its status reports reach neither \
+                         Redis nor any agent"
                     );
-                    found
-                        .entry(&leg.worker)
-                        .or_insert_with(|| kinds::WORKER_DEAF.found(&leg.worker, why));
+                    found.entry(&leg.worker).or_insert_with(|| {
+                        kinds::WORKER_DEAF
+                            .found(leg.worker.balancer().unwrap_or(leg.worker.as_str()), why)
+                    });
                 }
 
                 self.0.insert(name, (last, since));
@@ -351,6 +355,7 @@ mod tests {
             ready: true,
             flowing: true,
             since: UnixMillis(1),
+            continues_from: None,
             claim: 0,
             legs: legs.iter().map(leg).collect(),
             readers: 0,

@@ -14,6 +14,7 @@ pub mod inventory;
 pub mod relay_process;
 pub mod revocation;
 pub mod server_file;
+pub mod server_upgrade;
 pub mod server_version;
 pub mod stable_names;
 pub mod system;

@@ -13,6 +13,7 @@ use mtxfleet_wire::Role;
 use super::settings::certificate_files;
 use super::wiring::Wiring;
 use crate::adapter::server_file::ServerFileWriter;
+use crate::adapter::server_upgrade::UpgradeWatcher;
 use crate::adapter::system::MachineSampler;
 use crate::adapter::{certificates, inventory, server_version};
 use crate::event_loop::adapters::Server;
@@ -75,8 +76,17 @@ impl Server {
             wiring.apply(move |_| _ = unwritten.send_replace(true));
             let configs = wiring.watch(|config| Arc::new(config.clone()));
             let orders = pulls.as_ref().map(Pulls::subscribe);
+            let watcher = UpgradeWatcher {
+                program: rendered.program.clone(),
+                file: file.clone(),
+                restart_command: config.mediamtx.restart_command.clone(),
+                mediamtx: Arc::clone(&mediamtx),
+                snapshots: wiring.snapshot.subscribe(),
+            };
+
             let mut writer =
                 ServerFileWriter::new(file, configs, Arc::clone(&mediamtx), orders, wiring.clock);
+            writer.upgrade = (!watcher.restart_command.is_empty()).then(|| watcher.start());
             writer.disk = (pulls_here && config.mediamtx.recording_dir.is_some())
                 .then(|| wiring.disk_state.subscribe());
             tokio::spawn(writer.run(wiring.unwritten.clone()));

@@ -169,6 +169,33 @@ impl Slot {
         self.0.admission.lock().authenticate(self.0.id);
     }
 
+    /// Counts an unauthenticated connection as a viewer. On a shared port, it is admitted as a
+    /// camera until its requests show what it is. Returns false if only the cameras' slots are
+    /// left.
+    pub fn become_viewer(&self) -> bool {
+        let mut slots = self.0.admission.lock();
+        let id = self.0.id;
+        if slots.viewers >= slots.max_viewers {
+            let oldest = slots.unauthenticated[ClientKind::Viewer as usize]
+                .first()
+                .copied();
+            let Some(evicted) = oldest.and_then(|oldest| slots.release(oldest)) else {
+                return false;
+            };
+            evicted.signals.evicted.cancel();
+        }
+
+        if slots.unauthenticated[ClientKind::Camera as usize].remove(&id) {
+            slots.unauthenticated[ClientKind::Viewer as usize].insert(id);
+            slots
+                .taken
+                .entry(id)
+                .and_modify(|entry| entry.kind = ClientKind::Viewer);
+            slots.viewers += 1;
+        }
+        true
+    }
+
     /// Marks the connection as one half of an HTTP tunnel. Both halves are authenticated as soon as
     /// either is.
     pub fn link(&self, cookie: &str) {
@@ -297,5 +324,22 @@ mod tests {
         later_post.link("a");
         assert!(survives(&get).await && survives(&post).await && survives(&later_post).await);
         assert!(!survives(&other).await);
+    }
+
+    #[test]
+    fn viewers_on_a_shared_port_leave_the_slots_of_cameras_free() {
+        let admission = Admission::new(10, true);
+        let viewer = || {
+            admission
+                .admit(ClientKind::Camera)
+                .filter(Slot::become_viewer)
+                .inspect(Slot::authenticated)
+        };
+        let mut viewers: Vec<Slot> = (0..20).filter_map(|_| viewer()).collect();
+        assert_eq!(viewers.len(), 9);
+        assert!(admission.admit(ClientKind::Camera).is_some());
+
+        viewers.pop();
+        assert!(viewer().is_some());
     }
 }

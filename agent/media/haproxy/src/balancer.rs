@@ -14,6 +14,7 @@ use mtxfleet_proxy::control_files::{DrainFile, Presence};
 use mtxfleet_proxy::drain::DrainSettings;
 use mtxfleet_proxy::fleet::{Fleet, SAVED_FILE, server_name};
 use mtxfleet_proxy::process::{Ports, Process, RtspSettings};
+use mtxfleet_wire::Role;
 use mtxfleet_wire::{Mono, NodeId};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, MissedTickBehavior, interval};
@@ -33,6 +34,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long to wait for a first response from an agent. After that, HAProxy is started with the
 /// saved fleet.
 const STARTUP_WAIT: Duration = Duration::from_secs(3);
+
+const START_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The minimum time between reloads, in case a reload did not have the intended effect.
 const MIN_RELOAD_INTERVAL: Duration = Duration::from_secs(10);
@@ -77,6 +80,8 @@ pub enum Error {
     Certificate(#[source] io::Error),
     #[error("cannot start HAProxy")]
     AddressInUse(#[source] io::Error),
+    #[error("the balancer did not start: {0}")]
+    NotStarted(String),
 }
 
 /// The state that is saved across restarts of the balancer.
@@ -172,6 +177,8 @@ impl Balancer {
             send_proxy: frontends.send_proxy,
             read_from_distribution: frontends.read_from_distribution,
             rtmp_port: frontends.rtmp_port,
+            distribution_rtmp_port: frontends.rtmp_port_of(Role::Distribution),
+            urls: frontends.urls(),
             max_connections: frontends.max_connections,
             metrics,
             health,
@@ -212,6 +219,28 @@ impl Balancer {
         })
     }
 
+    /// Returns once the RTSP proxy and HAProxy are running.
+    ///
+    /// # Errors
+    /// Fails with the reason if they do not start in time.
+    pub async fn start(&mut self) -> Result<(), Error> {
+        loop {
+            self.poll().await?;
+            if self.rtsp.has_run() && (self.has_run || DrainFile::read(&self.dir).is_some()) {
+                return Ok(());
+            }
+            if self.started.elapsed() > START_TIMEOUT {
+                let reason = Some(self.last_error.as_str()).filter(|error| !error.is_empty());
+                return Err(Error::NotStarted(
+                    reason
+                        .unwrap_or("the log lines above give the reason")
+                        .to_owned(),
+                ));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
     /// Keeps HAProxy in sync with the fleet. It returns only if another process has taken HAProxy's
     /// ports. Dropping the future leaves HAProxy running.
     pub async fn run(mut self) -> Error {
@@ -219,23 +248,30 @@ impl Balancer {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
-            let failed = self.follow().await.err();
-            let message = failed.as_ref().map(ToString::to_string).unwrap_or_default();
-
-            // If HAProxy has just stopped, it releases its ports before the next poll. So fail only
-            // if the same error occurs twice in a row.
-            if let Some(error) =
-                failed.filter(|error| error.kind() == io::ErrorKind::AddrInUse && !self.has_run)
-                && message == self.last_error
-            {
-                return Error::AddressInUse(error);
+            if let Err(error) = self.poll().await {
+                return error;
             }
-
-            if message != self.last_error && !message.is_empty() {
-                tracing::warn!("{message}");
-            }
-            self.last_error = message;
         }
+    }
+
+    async fn poll(&mut self) -> Result<(), Error> {
+        let failed = self.follow().await.err();
+        let message = failed.as_ref().map(ToString::to_string).unwrap_or_default();
+
+        // If HAProxy has just stopped, it releases its ports before the next poll. So fail only if
+        // the same error occurs twice in a row.
+        if let Some(error) =
+            failed.filter(|error| error.kind() == io::ErrorKind::AddrInUse && !self.has_run)
+            && message == self.last_error
+        {
+            return Err(Error::AddressInUse(error));
+        }
+
+        if message != self.last_error && !message.is_empty() {
+            tracing::warn!("{message}");
+        }
+        self.last_error = message;
+        Ok(())
     }
 
     async fn follow(&mut self) -> io::Result<()> {

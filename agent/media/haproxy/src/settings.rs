@@ -6,6 +6,7 @@ use std::path::Path;
 use mediamtx_config::{DistributionFrontends, Frontend, Haproxy, RtmpFrontends, Server, Tls};
 use mtxfleet_proxy::fleet::{Fleet, Member, server_name};
 use mtxfleet_proxy::process::{Bind, ListenerKind};
+use mtxfleet_wire::BalancerUrls;
 use mtxfleet_wire::{NodeId, Role, fnv1a};
 
 /// The file with the fleet's certificates, which HAProxy uses to verify nodes.
@@ -29,8 +30,12 @@ pub struct Frontends {
     /// readers.
     pub ingestion_rtmp: Option<SocketAddr>,
     pub distribution_rtmp: Option<SocketAddr>,
-    /// The RTMP port of every node.
+    /// The RTMP port of the nodes.
     pub rtmp_port: u16,
+    /// The RTMP port of the distribution nodes, if it differs.
+    pub distribution_rtmp_port: Option<u16>,
+    /// The host at which clients reach this balancer, as it is written in a URL.
+    pub host: Option<String>,
     /// The maximum number of concurrent connections.
     pub max_connections: Option<u32>,
     /// The address for workers that can reach the agents only through the balancer.
@@ -50,7 +55,7 @@ impl Frontends {
     /// Returns every address on which HAProxy listens for clients.
     pub fn binds(&self) -> impl Iterator<Item = SocketAddr> {
         let players = [self.hls, self.whep].map(|frontend| frontend.map(|(bind, _)| bind));
-        let others = [self.distribution_rtmp, self.agents];
+        let others = [self.separate_rtmp_for_viewers(), self.agents];
         let rtsp = self
             .proxied()
             .filter(|_| self.rtsp_by_haproxy)
@@ -61,22 +66,24 @@ impl Frontends {
     /// Returns the addresses of the built-in proxy, which serves RTSP and RTMP publishers.
     pub fn proxied(&self) -> impl Iterator<Item = Bind> {
         let tls = self.tls.as_ref();
-        let binds = [
-            (self.ingestion, ListenerKind::Cameras, false),
-            (self.distribution, ListenerKind::Viewers, false),
-            (
-                tls.and_then(|tls| tls.ingestion),
-                ListenerKind::Cameras,
-                true,
-            ),
-            (
-                tls.and_then(|tls| tls.distribution),
-                ListenerKind::Viewers,
-                true,
-            ),
-            (self.ingestion_rtmp, ListenerKind::RtmpCameras, false),
-        ];
+        let rtsp = |cameras, viewers, tls| match cameras == viewers {
+            true => vec![(cameras, ListenerKind::CamerasAndViewers, tls)],
+            false => vec![
+                (cameras, ListenerKind::Cameras, tls),
+                (viewers, ListenerKind::Viewers, tls),
+            ],
+        };
+        let rtmp = match self.ingestion_rtmp == self.distribution_rtmp {
+            true => ListenerKind::RtmpCamerasAndViewers,
+            false => ListenerKind::RtmpCameras,
+        };
 
+        let mut binds = rtsp(self.ingestion, self.distribution, false);
+        binds.extend(
+            tls.into_iter()
+                .flat_map(|tls| rtsp(tls.ingestion, tls.distribution, true)),
+        );
+        binds.push((self.ingestion_rtmp, rtmp, false));
         binds.into_iter().filter_map(|(address, kind, tls)| {
             Some(Bind {
                 address: address?,
@@ -84,6 +91,38 @@ impl Frontends {
                 tls,
             })
         })
+    }
+
+    /// Returns the address for RTMP viewers, unless the built-in proxy serves them on the port for
+    /// publishers.
+    fn separate_rtmp_for_viewers(&self) -> Option<SocketAddr> {
+        self.distribution_rtmp
+            .filter(|bind| self.rtsp_by_haproxy || Some(*bind) != self.ingestion_rtmp)
+    }
+
+    pub fn rtmp_port_of(&self, role: Role) -> u16 {
+        self.distribution_rtmp_port
+            .filter(|_| role == Role::Distribution)
+            .unwrap_or(self.rtmp_port)
+    }
+
+    /// Returns the URLs that commands print for this balancer.
+    pub fn urls(&self) -> BalancerUrls {
+        let url = |scheme: &str, bind: Option<SocketAddr>| {
+            Some(format!(
+                "{scheme}://{}:{}/",
+                self.host.as_ref()?,
+                bind?.port()
+            ))
+        };
+        BalancerUrls {
+            publish: url("rtsp", self.ingestion),
+            watch: url("rtsp", self.distribution),
+            browser: url(
+                if self.tls.is_some() { "https" } else { "http" },
+                self.hls.or(self.whep).map(|(bind, _)| bind),
+            ),
+        }
     }
 
     /// Returns HAProxy's settings for this fleet. `dir` is the directory for HAProxy's files.
@@ -137,10 +176,10 @@ impl Frontends {
         let rtmp = |bind: Option<SocketAddr>, role: Role| {
             bind.map(|bind| Frontend {
                 bind,
-                servers: servers(role, Some(self.rtmp_port)),
+                servers: servers(role, Some(self.rtmp_port_of(role))),
             })
         };
-        let agents = || {
+        let agents = |role: Option<Role>| {
             let agent = |(id, node): (&NodeId, &Member)| {
                 let server = Server::new(server_name(id), node.http()?, node.agent_check);
                 Some(if node.offers.agent.is_some() {
@@ -149,7 +188,12 @@ impl Frontends {
                     server
                 })
             };
-            fleet.nodes.iter().filter_map(agent).collect()
+            fleet
+                .nodes
+                .iter()
+                .filter(|(_, node)| role.is_none_or(|role| node.role == role))
+                .filter_map(agent)
+                .collect()
         };
 
         let readers = self.distribution.map(|bind| Frontend {
@@ -170,15 +214,19 @@ impl Frontends {
             distribution: readers.map(|rtsp| DistributionFrontends {
                 hls: self.hls.map(player),
                 whep: self.whep.map(player),
+                camera_pages: self
+                    .hls
+                    .or(self.whep)
+                    .map(|_| agents(Some(Role::Distribution))),
                 ..DistributionFrontends::rtsp_only(rtsp)
             }),
             rtmp: RtmpFrontends {
                 ingestion: rtmp(self.ingestion_rtmp, Role::Ingestion),
-                distribution: rtmp(self.distribution_rtmp, Role::Distribution),
+                distribution: rtmp(self.separate_rtmp_for_viewers(), Role::Distribution),
             },
             agents: self.agents.map(|bind| Frontend {
                 bind,
-                servers: agents(),
+                servers: agents(None),
             }),
             ..Haproxy::new(&self.name)
         }

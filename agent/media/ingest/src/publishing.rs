@@ -13,6 +13,7 @@ use mtxfleet_connections::{
     Tickets, Unprotected, node,
 };
 use mtxfleet_rtsp::Socket;
+use mtxfleet_wire::Role;
 use mtxfleet_wire::{Mono, NodeId};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -109,20 +110,23 @@ impl Publishing {
         })
     }
 
-    /// Serves an RTSP connection until it closes or is handed to the successor process.
+    /// Serves an RTSP connection until it closes or is handed to the successor process. `read`
+    /// holds the bytes that were already read from it.
     ///
     /// # Errors
     /// Fails on an I/O error or a timeout.
     pub async fn serve(
         self: &Arc<Self>,
         socket: Socket,
+        read: BytesMut,
         client: SocketAddr,
         slot: &Slot,
     ) -> io::Result<()> {
-        setup::serve(self, socket, client, slot).await
+        setup::serve(self, socket, read, client, slot).await
     }
 
-    /// Like [`Self::serve`], for an RTMP connection.
+    /// Like [`Self::serve`], for an RTMP connection. A client that plays a stream is forwarded to a
+    /// node of the role `viewers_at`.
     ///
     /// # Errors
     /// Fails on an I/O error, or if the client does not use RTMP.
@@ -131,8 +135,9 @@ impl Publishing {
         socket: Socket,
         client: SocketAddr,
         slot: &Slot,
+        viewers_at: Role,
     ) -> io::Result<()> {
-        rtmp::setup::serve(self, socket, client, slot).await
+        rtmp::setup::serve(self, socket, client, slot, viewers_at).await
     }
 
     /// Takes over a publishing camera from the previous process in an upgrade, and serves it.

@@ -12,3 +12,4 @@ pub(crate) mod setup;
 
 #[cfg(test)]
 mod tests;
+mod viewer;

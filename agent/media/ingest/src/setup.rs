@@ -46,6 +46,7 @@ struct Accepted {
 pub(crate) async fn serve(
     publishing: &Arc<Publishing>,
     mut client: Socket,
+    mut read: BytesMut,
     address: SocketAddr,
     slot: &Slot,
 ) -> io::Result<()> {
@@ -63,7 +64,6 @@ pub(crate) async fn serve(
                 .await
         };
 
-    let mut read = BytesMut::new();
     // Data that does not parse as RTSP may be RTSP over HTTP, so let a node handle it.
     let mut message = with_timeout(read_raw(&mut client, &mut read)).await;
     let path = match &message {

@@ -70,6 +70,18 @@ pub(crate) fn set_announcing(dir: &Path, is_announcing: bool) {
     };
 }
 
+/// Contains 1 while the balancer is drained. keepalived watches this file, and releases the
+/// floating address without waiting for its health check.
+pub const DRAINED_FILE: &str = "drained";
+
+/// Updates [`DRAINED_FILE`]. Errors are ignored, because the health check fails soon afterwards.
+pub(crate) fn set_drained(dir: &Path, is_drained: bool) {
+    _ = std::fs::write(
+        dir.join(DRAINED_FILE),
+        if is_drained { "1\n" } else { "0\n" },
+    );
+}
+
 /// A kind of balancer process. Each process shows that it is running by holding a shared file lock
 /// for its kind. The kernel releases the lock however the process ends.
 #[derive(Debug, Clone, Copy)]

@@ -10,6 +10,7 @@
 mod disconnect;
 pub(crate) mod haproxy;
 
+use std::net::{IpAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
@@ -20,6 +21,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use crate::control_files::set_drained;
 use crate::control_files::{DrainFile, Presence, is_announcing, set_announcing};
 
 /// How often the drain file and the other processes are checked.
@@ -31,6 +33,9 @@ pub struct DrainSettings {
     pub delay: Duration,
     /// Clients to disconnect per second. Greater than 0.
     pub rate: u32,
+    /// An address that keepalived moves between the balancers' machines.
+    #[serde(default)]
+    pub floating_address: Option<IpAddr>,
 }
 
 impl Default for DrainSettings {
@@ -38,6 +43,7 @@ impl Default for DrainSettings {
         Self {
             delay: Duration::from_secs(10),
             rate: 20,
+            floating_address: None,
         }
     }
 }
@@ -115,6 +121,7 @@ impl Drain {
                     tracing::info!("the balancer is back in service");
                 }
                 set_announcing(&self.dir, false);
+                set_drained(&self.dir, false);
                 closes = None;
                 deadline = None;
                 [&self.disconnected, &self.haproxy_sessions]
@@ -126,13 +133,17 @@ impl Drain {
 
             tracing::info!(reason = file.reason, within = ?file.within, "draining the balancer");
             let now = Instant::now();
-            let delay = file.within.map_or(self.settings.delay, |within| {
+            let within = if self.has_floating_address() {
+                Some(Duration::ZERO)
+            } else {
+                file.within
+            };
+            let delay = within.map_or(self.settings.delay, |within| {
                 self.settings.delay.min(within / 3)
             });
             let closes =
                 *closes.insert(closes.map_or(now + delay, |earlier| earlier.min(now + delay)));
-            deadline = file
-                .within
+            deadline = within
                 .and_then(|within| now.checked_add(within))
                 .into_iter()
                 .chain(deadline)
@@ -143,6 +154,15 @@ impl Drain {
                 () = self.wait_for_change(Some(&file)) => {}
             }
         }
+    }
+
+    /// Whether this machine has the floating address. Its clients are then all disconnected
+    /// immediately. They cannot reconnect until the address has moved, and afterwards this machine
+    /// could no longer close their connections.
+    fn has_floating_address(&self) -> bool {
+        self.settings
+            .floating_address
+            .is_some_and(|address| UdpSocket::bind((address, 0)).is_ok())
     }
 
     async fn wait_for_change(&self, known: Option<&DrainFile>) {
@@ -172,6 +192,7 @@ impl Drain {
                     std::mem::replace(stage, Stage::Drained) != Stage::Drained
                 })
             {
+                set_drained(&self.dir, true);
                 self.haproxy_sessions.store(0, Relaxed);
                 tracing::info!(
                     disconnected = self.disconnected.load(Relaxed),

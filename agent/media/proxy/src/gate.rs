@@ -150,25 +150,29 @@ impl Gate {
     /// Serves a viewer or a worker until it disconnects. The caller enforces the deadline for the
     /// first handshake.
     pub(super) async fn serve(&self, client: Client) -> io::Result<()> {
-        let Client {
-            socket,
-            read,
-            ends,
-            slot,
-        } = client;
-        let (Accepted::Rtsp(socket, read) | Accepted::OtherHttp(socket, read)) =
-            self.tunnels.accept(socket, read, ends.1.ip()).await?
-        else {
-            return Ok(());
-        };
+        match self.join_tunnel(client).await? {
+            Some(client) => self.serve_requests(client).await,
+            None => Ok(()),
+        }
+    }
 
-        self.serve_requests(Client {
-            socket,
-            read,
-            ends,
-            slot,
-        })
-        .await
+    /// Joins the two connections of an HTTP tunnel, and returns any other connection unchanged.
+    /// Returns `None` for the half that the other one has taken over.
+    pub(super) async fn join_tunnel(&self, client: Client) -> io::Result<Option<Client>> {
+        Ok(
+            match self
+                .tunnels
+                .accept(client.socket, client.read, client.ends.1.ip())
+                .await?
+            {
+                Accepted::Rtsp(socket, read) | Accepted::OtherHttp(socket, read) => Some(Client {
+                    socket,
+                    read,
+                    ..client
+                }),
+                Accepted::PostHalf => None,
+            },
+        )
     }
 
     /// Serves a viewer that the previous process hands over.
@@ -209,7 +213,7 @@ impl Gate {
 
     /// Routes and serves the client's requests. The connection is routed again after TEARDOWN, and
     /// when the client asks for another stream.
-    async fn serve_requests(&self, mut client: Client) -> io::Result<()> {
+    pub(super) async fn serve_requests(&self, mut client: Client) -> io::Result<()> {
         loop {
             match timeout(HANDSHAKE_TIMEOUT, self.route(&mut client)).await?? {
                 Some(Route::Shared(shared_viewer)) => {
@@ -486,7 +490,7 @@ impl Gate {
 
 impl Client {
     /// Puts a request back at the front of the buffer.
-    fn unread(&mut self, mut request: BytesMut) {
+    pub(super) fn unread(&mut self, mut request: BytesMut) {
         request.extend_from_slice(&self.read);
         self.read = request;
     }

@@ -86,6 +86,7 @@ impl<'a> Heartbeat<'a> {
                 as u32,
             disconnected: self.drain.disconnected.load(Relaxed) as u32,
             last_request: self.last_request.clone(),
+            urls: self.settings.urls.clone(),
         };
 
         let send = async |node: &Node| {

@@ -10,7 +10,8 @@
 //!
 //! - `process` starts and controls the proxy process, `server` is its main loop, and `handover`
 //!   replaces it during an upgrade.
-//! - `gate` handles each viewer connection. Cameras are handled by `mtxfleet_ingest`.
+//! - `gate` handles each viewer connection. Cameras are handled by `mtxfleet_ingest`. `shared_port`
+//!   tells them apart if they use the same port.
 //! - `agents`, `fleet` and `backend_state` track the nodes, and `nodes` chooses one for each
 //!   connection.
 //! - `upstream` chooses the credentials with which a shared stream is read.
@@ -26,6 +27,8 @@ pub mod server;
 mod handover;
 
 mod gate;
+
+mod shared_port;
 
 mod nodes;
 mod owners;

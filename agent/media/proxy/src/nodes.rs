@@ -59,6 +59,7 @@ pub(super) struct Nodes {
     /// The cameras that this process holds.
     pub(super) publishing: std::sync::OnceLock<Arc<mtxfleet_ingest::Publishing>>,
     rtmp_port: u16,
+    distribution_rtmp_port: u16,
 }
 
 impl Nodes {
@@ -78,6 +79,7 @@ impl Nodes {
             tickets: Arc::default(),
             publishing: std::sync::OnceLock::new(),
             rtmp_port: 0,
+            distribution_rtmp_port: 0,
         }
     }
 
@@ -88,8 +90,12 @@ impl Nodes {
         }
     }
 
-    pub(super) fn with_rtmp_port(self, rtmp_port: u16) -> Self {
-        Self { rtmp_port, ..self }
+    pub(super) fn with_rtmp_ports(self, rtmp_port: u16, distribution_rtmp_port: u16) -> Self {
+        Self {
+            rtmp_port,
+            distribution_rtmp_port,
+            ..self
+        }
     }
 
     /// Creates a node list whose only distribution node is at `rtsp`.
@@ -177,7 +183,10 @@ impl Nodes {
                 is_alive: node.has_agent(),
                 is_responding: is_responding(id),
                 weight: state.weight,
-                rtmp: node.rtmp(self.rtmp_port),
+                rtmp: node.rtmp(match node.role {
+                    Role::Ingestion => self.rtmp_port,
+                    Role::Distribution => self.distribution_rtmp_port,
+                }),
                 agent: node.http().map(|address| {
                     let pinned = |fingerprint| {
                         Encryption::Pinned(Rtsps {

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
+use mtxfleet_wire::BalancerUrls;
 use mtxfleet_wire::fnv1a;
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncWriteExt as _;
@@ -30,7 +31,9 @@ const EXIT_TIME: Duration = Duration::from_secs(3);
 pub enum ListenerKind {
     Cameras,
     Viewers,
+    CamerasAndViewers,
     RtmpCameras,
+    RtmpCamerasAndViewers,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -68,6 +71,8 @@ pub struct RtspSettings {
     pub read_from_distribution: bool,
     /// The RTMP port of every ingestion node.
     pub rtmp_port: u16,
+    pub distribution_rtmp_port: u16,
+    pub urls: BalancerUrls,
     pub max_connections: Option<u32>,
     /// The address on which to serve Prometheus metrics.
     pub metrics: Option<SocketAddr>,

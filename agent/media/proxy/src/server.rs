@@ -19,6 +19,7 @@ use mtxfleet_ingest::{PublishSettings, Publishing};
 use mtxfleet_reader::OwnerDirectory;
 use mtxfleet_reader::{MetricsListener, StreamConfig};
 use mtxfleet_rtsp::Socket;
+use mtxfleet_wire::Role;
 use mtxfleet_wire::{BalancerSession, StreamName};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
@@ -39,6 +40,7 @@ use crate::metrics::Metrics;
 use crate::nodes::Nodes;
 use crate::process::{Bind, ListenerKind, RtspSettings};
 use crate::revocation::RevocationPoller;
+use crate::shared_port;
 use crate::superseded::disconnect_superseded_cameras;
 use crate::tls::Certificate;
 use crate::upstream::Viewers;
@@ -94,7 +96,7 @@ pub async fn run(settings: RtspSettings, dir: &Path) -> io::Result<()> {
     let nodes = Arc::new(
         Nodes::new(&settings.name, settings.send_proxy)
             .with_tickets(Tickets::new(settings.worker_token_file.clone()))
-            .with_rtmp_port(settings.rtmp_port),
+            .with_rtmp_ports(settings.rtmp_port, settings.distribution_rtmp_port),
     );
     let agents = Agents::new(&settings.agents, settings.token.clone()).map_err(io::Error::other)?;
     let following = Arc::clone(&nodes);
@@ -319,7 +321,10 @@ impl Server {
             if kind == ClientKind::Camera {
                 self.publishing.count_refused();
             }
-            if bind.kind != ListenerKind::RtmpCameras {
+            if !matches!(
+                bind.kind,
+                ListenerKind::RtmpCameras | ListenerKind::RtmpCamerasAndViewers
+            ) {
                 tokio::spawn(async move { server.refuse(socket).await });
             }
             return;
@@ -364,19 +369,53 @@ impl Server {
             Some(certificate) => certificate.accept(socket).await?,
             None => Socket::Tcp(socket),
         };
+        let client = Client {
+            socket,
+            read: BytesMut::new(),
+            ends,
+            slot: slot.clone(),
+        };
+
         match bind.kind {
-            ListenerKind::Viewers => {
-                self.gate
-                    .serve(Client {
-                        socket,
-                        read: BytesMut::new(),
-                        ends,
-                        slot: slot.clone(),
-                    })
+            ListenerKind::Viewers => self.gate.serve(client).await,
+            ListenerKind::Cameras => {
+                self.publishing
+                    .serve(client.socket, client.read, peer, slot)
                     .await
             }
-            ListenerKind::Cameras => self.publishing.serve(socket, peer, slot).await,
-            ListenerKind::RtmpCameras => self.publishing.serve_rtmp(socket, peer, slot).await,
+            ListenerKind::CamerasAndViewers => self.serve_shared_port(client).await,
+            ListenerKind::RtmpCameras => {
+                self.publishing
+                    .serve_rtmp(client.socket, peer, slot, Role::Ingestion)
+                    .await
+            }
+            ListenerKind::RtmpCamerasAndViewers => {
+                self.publishing
+                    .serve_rtmp(client.socket, peer, slot, Role::Distribution)
+                    .await
+            }
+        }
+    }
+
+    async fn serve_shared_port(&self, client: Client) -> io::Result<()> {
+        let Some(mut client) = self.gate.join_tunnel(client).await? else {
+            return Ok(());
+        };
+
+        match shared_port::classify(&mut client).await? {
+            Some(ClientKind::Camera) => {
+                self.publishing
+                    .serve(client.socket, client.read, client.ends.1, &client.slot)
+                    .await
+            }
+            Some(ClientKind::Viewer) if client.slot.become_viewer() => {
+                self.gate.serve_requests(client).await
+            }
+            Some(ClientKind::Viewer) => {
+                tracing::warn!(peer = %client.ends.1, "viewer rejected: the connection limit has been reached");
+                client.socket.write_all(&unavailable(&client.read)).await
+            }
+            None => Ok(()),
         }
     }
 

@@ -9,6 +9,8 @@
 //! | recordings | yes, with a warning | yes (in strict mode, only streams it may read) | yes | streams the user may play |
 //! | encrypted settings | no | no | yes | no |
 
+pub(crate) mod visitor;
+
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -331,6 +333,12 @@ impl Auth {
         question: &AuthRequest,
         from: Option<IpAddr>,
     ) -> bool {
+        self.limit_guesses(from, authenticator.allows_local(question))
+            .await
+    }
+
+    /// Runs a check of credentials within the limit for the client's address.
+    async fn limit_guesses(&self, from: Option<IpAddr>, check: impl Future<Output = bool>) -> bool {
         let tries = {
             let mut tries = self.tries.lock().unwrap_or_else(PoisonError::into_inner);
             tries.retain(|_, tries| Arc::strong_count(tries) > 1);
@@ -345,7 +353,7 @@ impl Auth {
             return false;
         };
 
-        let is_user = authenticator.allows_local(question).await;
+        let is_user = check.await;
         if !is_user {
             tokio::spawn(async move {
                 tokio::time::sleep(FAILURE_DELAY).await;
@@ -458,7 +466,7 @@ fn credential<'a>(headers: &'a HeaderMap, name: &str) -> Option<(&'a str, &'a st
 fn playback_request(
     credential: Option<(&str, &str)>,
     from: Option<IpAddr>,
-    stream: &StreamName,
+    stream: impl ToString,
 ) -> AuthRequest {
     let mut question = AuthRequest {
         ip: from

@@ -104,6 +104,7 @@ pub fn full_snapshot() -> Snapshot {
         ready: true,
         flowing: true,
         since: UnixMillis(1),
+        continues_from: None,
         claim: 0,
         legs: Vec::new(),
         readers: 1,

@@ -34,6 +34,7 @@ pub mod backfill;
 mod balancers;
 mod budget;
 mod cache;
+mod camera_pages;
 mod certificate;
 mod client_limit;
 mod commands;

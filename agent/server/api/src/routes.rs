@@ -62,6 +62,7 @@ pub(super) type AppState = State<Arc<App>>;
 pub(super) fn router(app: App) -> Router {
     let api = api()
         .router(&app.auth)
+        .nest("/mtxfleet/cameras", super::camera_pages::router())
         .fallback(unknown)
         .method_not_allowed_fallback(wrong_method);
     api.layer(middleware::from_fn(render_errors))

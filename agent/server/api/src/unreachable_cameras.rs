@@ -61,6 +61,7 @@ fn empty_report(name: StreamName, owned: bool) -> StreamReport {
         ready: false,
         flowing: false,
         since: UnixMillis::default(),
+        continues_from: None,
         claim: 0,
         legs: Vec::new(),
         readers: 0,

@@ -25,6 +25,7 @@ mod server;
 pub mod settings;
 pub mod ticket;
 mod verifier;
+mod watchable;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
@@ -46,6 +47,7 @@ pub use server::AuthListener;
 pub use settings::{Access, JwtSettings};
 use tokio::time::Instant;
 use url::Url;
+pub use watchable::Watchable;
 
 use self::rules::User;
 use self::verifier::Verifier;
@@ -391,12 +393,16 @@ impl Authenticator {
     }
 
     async fn ask_auth_server(&self, request: &AuthRequest, is_local: bool) -> bool {
+        self.rules().http.is_some()
+            && !self.has_fleet_password(request, is_local).await
+            && self.send_to_auth_server(request).await
+    }
+
+    /// The caller must have checked that the request has no password of the fleet.
+    async fn send_to_auth_server(&self, request: &AuthRequest) -> bool {
         let Some((http, last_error)) = self.rules().http.clone() else {
             return false;
         };
-        if self.has_fleet_password(request, is_local).await {
-            return false;
-        }
 
         let Ok(body) = serde_json::to_vec(request) else {
             return false;

@@ -72,6 +72,20 @@ impl User {
     /// Returns true if the request's user name, address and action match. The password is not
     /// checked.
     pub(super) fn may(&self, request: &AuthRequest) -> bool {
+        self.matches_client(request)
+            && self
+                .permissions
+                .iter()
+                .any(|permission| permission.allows(request))
+    }
+
+    pub(super) fn may_watch_something(&self) -> bool {
+        self.permissions
+            .iter()
+            .any(|permission| permission.action == "read")
+    }
+
+    pub(super) fn matches_client(&self, request: &AuthRequest) -> bool {
         let is_in_network = |address: IpAddr| {
             self.networks
                 .iter()
@@ -79,9 +93,5 @@ impl User {
         };
         (self.password.is_none() || self.name == request.user)
             && (self.networks.is_empty() || request.address().is_some_and(is_in_network))
-            && self
-                .permissions
-                .iter()
-                .any(|permission| permission.allows(request))
     }
 }

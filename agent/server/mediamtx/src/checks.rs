@@ -95,15 +95,20 @@ async fn agent_responds(client: &reqwest::Client, http: &str) -> bool {
         .is_ok_and(|answer| answer.status().is_success())
 }
 
-/// Runs `mediamtx.restart_command` with a timeout and logs the result.
+/// Restarts an unhealthy MediaMTX.
 pub async fn restart_server(command: Vec<String>) {
-    let Some((program, arguments)) = command.split_first() else {
-        return;
-    };
     tracing::warn!(
         command = command.join(" "),
         "MediaMTX is unhealthy, restarting it"
     );
+    run_restart_command(&command).await;
+}
+
+/// Runs `mediamtx.restart_command` with a timeout and logs the result.
+pub async fn run_restart_command(command: &[String]) {
+    let Some((program, arguments)) = command.split_first() else {
+        return;
+    };
 
     let mut run = tokio::process::Command::new(program);
     run.args(arguments)

@@ -1,7 +1,7 @@
 //! Decides which recordings of the old server an import links into the local node, and explains it
 //! to the operator.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
@@ -14,12 +14,11 @@ use mtxfleet_sys::clock::Clock;
 use mtxfleet_wire::{Role, counted};
 use toml_edit::DocumentMut;
 
-use super::Import;
 use crate::command::local_time::LocalTime;
 use crate::command::recordings::file_size;
 
 #[derive(Debug, Default)]
-pub(super) struct OldRecordings {
+pub(crate) struct OldRecordings {
     /// The segments that are within their retention and not linked yet.
     segments: Vec<Segment>,
     directories: Vec<String>,
@@ -29,8 +28,9 @@ pub(super) struct OldRecordings {
 impl OldRecordings {
     /// Searches the old server's directories. `settings` are the fleet settings after the import.
     /// Anything that the operator must know is added to `source`.
-    pub(super) fn find(
-        import: &Import,
+    pub(crate) fn find(
+        working_dir: &Path,
+        given: Option<&Path>,
         source: &mut Source,
         node: Option<&Config>,
         settings: &DocumentMut,
@@ -44,26 +44,22 @@ impl OldRecordings {
         };
         for record_path in &source.record_paths {
             let (directory, pattern) = recordings::split(record_path);
-            // A relative path starts at the old server's working directory, which usually holds its
-            // configuration too.
-            let directory = import
-                .recordings
-                .clone()
-                .unwrap_or_else(|| import.file.with_file_name("").join(directory));
+            // A relative path starts at the old server's working directory.
+            let directory = given.map_or_else(|| working_dir.join(directory), Path::to_owned);
             let shown = std::path::absolute(&directory)
                 .unwrap_or_else(|_| directory.clone())
                 .display()
                 .to_string();
             ensure!(
-                import.recordings.is_none() || directory.is_dir(),
+                given.is_none() || directory.is_dir(),
                 "--recordings: {shown} is not a directory"
             );
 
             if !directory.is_dir() {
                 source.skipped.push(format!(
                     "Old recordings are not imported, because {shown} does not exist here. Run \
-                     this command on the machine that has them, with --recordings DIRECTORY if \
-                     they are elsewhere."
+                     `mtxfleet import` on the machine that has them, with --recordings DIRECTORY \
+                     if they are elsewhere."
                 ));
             } else if recording_dir.is_none() {
                 source.notes.push(format!(
@@ -98,7 +94,7 @@ impl OldRecordings {
         Ok(found)
     }
 
-    pub(super) fn change(&self) -> Option<Change> {
+    pub(crate) fn change(&self) -> Option<Change> {
         let size = file_size(self.segments.iter().map(|segment| segment.bytes).sum());
         let details = format!(
             "{} ({size}) into {}",
@@ -114,7 +110,7 @@ impl OldRecordings {
     }
 
     /// Creates the links and returns a description of the result.
-    pub(super) fn link(&self) -> anyhow::Result<String> {
+    pub(crate) fn link(&self) -> anyhow::Result<String> {
         let mut are_hard_links = true;
         for segment in &self.segments {
             let failed = || {

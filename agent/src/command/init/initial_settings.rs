@@ -21,18 +21,19 @@ const STARTER_USERS: [(&str, [&[&str]; 3]); 2] = [
 ];
 
 /// The initial fleet settings, with the generated passwords that `init` prints once.
-pub(super) struct InitialSettings {
+#[derive(Debug, Clone)]
+pub(crate) struct InitialSettings {
     pub text: String,
     /// The user names and passwords of the camera and the viewer. Empty if the fleet is open or an
     /// earlier run printed them.
-    credentials: Vec<(&'static str, String)>,
+    pub credentials: Vec<(&'static str, String)>,
     open: bool,
     is_restored: bool,
 }
 
 impl InitialSettings {
     /// Generates the settings, or reuses the settings file that is already in `dir`.
-    pub(super) fn new(dir: &Path, own: &InitKeys, open: bool) -> anyhow::Result<Self> {
+    pub(crate) fn new(dir: &Path, own: &InitKeys, open: bool) -> anyhow::Result<Self> {
         if let Some(text) = config_dir::secret(dir, INITIAL_FILE)? {
             return Ok(Self {
                 text,
@@ -42,6 +43,10 @@ impl InitialSettings {
             });
         }
 
+        Self::generate(own, open)
+    }
+
+    pub(crate) fn generate(own: &InitKeys, open: bool) -> anyhow::Result<Self> {
         let mut document = DocumentMut::new();
         if own
             .get("cluster.starts_strict")
@@ -84,7 +89,7 @@ impl InitialSettings {
     }
 
     /// Uses the settings from a backup.
-    pub(super) const fn restored(text: String) -> Self {
+    pub(crate) const fn restored(text: String) -> Self {
         Self {
             text,
             credentials: Vec::new(),
@@ -95,7 +100,7 @@ impl InitialSettings {
 
     /// Returns example URLs for a camera and a viewer. The URLs point at this node, because a new
     /// fleet has no other nodes yet.
-    pub(super) fn instructions(&self, config: &Config) -> String {
+    pub(crate) fn instructions(&self, config: &Config) -> String {
         if self.is_restored {
             return "\nThe fleet starts with the cameras, users and tokens from the backup.\n"
                 .to_owned();
@@ -131,7 +136,8 @@ impl InitialSettings {
         let watches = url(&here, self.credentials.last());
 
         format!(
-            "\n{how}\n  a camera publishes to  {publishes}\n  a viewer reads from    {watches}\n"
+            "\n{how}\n  a camera publishes to  {publishes}\n  a viewer reads from    {watches}\n\
+             These URLs lead to a single node, so a drain disconnects their clients. Once a balancer runs, `mtxfleet status` shows the URLs that are protected.\n"
         )
     }
 }

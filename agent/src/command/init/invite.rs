@@ -10,8 +10,10 @@ use mtxfleet_wire::{FleetView, Liveness};
 
 use super::local;
 use super::settings::InitKeys;
+use crate::command::api::live_members;
 use crate::command::api::{AgentAccess, Api};
 use crate::command::output::print_text;
+use crate::command::up::joining;
 
 /// Sections that are identical on every node. `cameras` applies only to ingestion nodes.
 const SHARED: [&str; 11] = [
@@ -37,9 +39,10 @@ const SHARED_KEYS: [&str; 2] = ["balancer.names", "balancer.addresses"];
 
 #[derive(Debug, clap::Args)]
 pub struct Invite {
-    /// Path to the configuration file of this machine's agent.
-    #[arg(long, default_value = "/etc/mtxfleet/agent.toml")]
-    config: PathBuf,
+    /// Path to the configuration file of this machine's agent [default: /etc/mtxfleet/agent.toml,
+    /// or that of `mtxfleet up --foreground`].
+    #[arg(long)]
+    config: Option<PathBuf>,
 }
 
 impl Invite {
@@ -49,8 +52,10 @@ impl Invite {
     ///
     /// Fails if the configuration is unreadable or invalid.
     pub async fn run(self) -> anyhow::Result<()> {
-        mtxfleet_daemon::account::become_owner_of(&self.config)?;
-        let (mut invitation, config) = invitation(&self.config)?;
+        let file = self.config.unwrap_or_else(local::config_path);
+        mtxfleet_daemon::account::become_owner_of(&file)?;
+        let (mut invitation, config) = invitation(&file)?;
+        let mut agents = vec![config.http.advertise.to_string()];
         let agent = Some(format!(
             "http://{}",
             local::local_address(config.http.listen)
@@ -63,10 +68,17 @@ impl Invite {
         // Ignore errors, because the agent on the first machine may not be running yet.
         if let Ok(fleet) = api.fleet().await {
             add_seeds(&mut invitation, &fleet)?;
+            agents.extend(
+                live_members(&fleet)
+                    .filter(|member| member.node != config.node.id)
+                    .filter_map(|member| Some(member.facts.as_ref()?.http.clone()))
+                    .take(MAX_EXTRA_SEEDS),
+            );
         }
         print_text(format!(
-            "# Pass this file to `mtxfleet init --from` to join the fleet. It contains the \
-             fleet's secrets.\n{}",
+            "# Pass this file to `mtxfleet up --join` or `mtxfleet init --from` to join the \
+             fleet. It contains the fleet's secrets.\n{}{}",
+            joining::header(&file.with_file_name(""), agents)?,
             invitation.write()?
         ))
     }

@@ -8,13 +8,29 @@ use mtxfleet_config::{Config, load_http_section};
 use mtxfleet_daemon::account::as_owner_of;
 use mtxfleet_wire::FleetView;
 
+use crate::command::up::layout;
+
 const CONFIG: &str = "/etc/mtxfleet/agent.toml";
+
+/// Returns the configuration of this machine's first node. That is the packaged one, unless this
+/// user can read none and runs `mtxfleet up` in the foreground.
+pub fn config_path() -> PathBuf {
+    let foreground = || layout::running_directory().filter(|_| !Path::new(CONFIG).exists());
+    foreground().map_or_else(
+        || CONFIG.into(),
+        |directory| directory.join(super::AGENT_TOML),
+    )
+}
 
 /// Returns the local agent's URL and token. This works even if the file has errors, because the
 /// agent keeps running after a failed reload. Falls back to the default address if the file is
 /// unreadable.
 pub fn access() -> anyhow::Result<(String, Option<String>)> {
-    as_owner_of(Path::new(CONFIG), || Ok(access_by(Path::new(CONFIG))))
+    access_of(&config_path())
+}
+
+pub fn access_of(config: &Path) -> anyhow::Result<(String, Option<String>)> {
+    as_owner_of(config, || Ok(access_by(config)))
 }
 
 /// Loads the configuration in `given`, or else the default one. Returns `None` if no file was given
@@ -23,7 +39,7 @@ pub fn node_of(
     given: Option<&Path>,
     fleet: &FleetView,
 ) -> anyhow::Result<Option<(PathBuf, Config)>> {
-    let path = given.unwrap_or(Path::new(CONFIG));
+    let path = &given.map_or_else(config_path, Path::to_owned);
     let loaded = as_owner_of(path, || {
         let config = Config::load(path)?;
         // On AWS, the node's name comes from the instance metadata.
@@ -71,7 +87,7 @@ fn access_by(config: &Path) -> (String, Option<String>) {
 
 /// Returns the address at which this machine can reach a listener. A wildcard address becomes
 /// loopback.
-pub(super) fn local_address(listen: SocketAddr) -> SocketAddr {
+pub fn local_address(listen: SocketAddr) -> SocketAddr {
     let ip = match listen.ip() {
         ip if !ip.is_unspecified() => ip,
         ip if ip.is_ipv4() => std::net::Ipv4Addr::LOCALHOST.into(),

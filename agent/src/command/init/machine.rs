@@ -12,16 +12,16 @@ const RESTART_UNIT: &str = "/usr/lib/systemd/system/mediamtx-restart.path";
 
 /// The file in which cloud-init publishes instance data (see "Instance metadata" in its
 /// documentation).
-pub(super) const INSTANCE_DATA: &str = "/run/cloud-init/instance-data.json";
+pub(crate) const INSTANCE_DATA: &str = "/run/cloud-init/instance-data.json";
 
 /// Returns true if the systemd units of the Debian package are installed.
-pub(super) fn has_units() -> bool {
+pub(crate) fn has_units() -> bool {
     Path::new(RESTART_UNIT).exists()
 }
 
 /// Returns the host name, or a name derived from the address if the host name is unset or
 /// `localhost`.
-pub(super) fn node_id(advertise: &str) -> String {
+pub(crate) fn node_id(advertise: &str) -> String {
     let name = sysinfo::System::host_name()
         .ok()
         .filter(|name| !name.is_empty() && name != "localhost");
@@ -29,7 +29,7 @@ pub(super) fn node_id(advertise: &str) -> String {
 }
 
 /// Returns the `node.instance` and `node.zone` keys that cloud-init has values for.
-pub(super) fn cloud_keys(instance_data: &Path) -> Vec<(&'static str, String)> {
+pub(crate) fn cloud_keys(instance_data: &Path) -> Vec<(&'static str, String)> {
     let text = std::fs::read(instance_data).unwrap_or_default();
     let known: serde_json::Value = serde_json::from_slice(&text).unwrap_or_default();
     let value = |name: &str| known["v1"][name].as_str().map(str::to_owned);
@@ -48,17 +48,14 @@ pub(super) fn cloud_keys(instance_data: &Path) -> Vec<(&'static str, String)> {
 ///
 /// # Errors
 /// Fails if the machine has no reachable address, or several.
-pub(super) fn address(seeds: &[&str]) -> anyhow::Result<IpAddr> {
+pub(crate) fn address(seeds: &[&str]) -> anyhow::Result<IpAddr> {
     if let Some(ip) = seeds.iter().find_map(|seed| address_towards(seed)) {
         return Ok(ip);
     }
-    let networks = sysinfo::Networks::new_with_refreshed_list().ok();
-    let all = networks
+    let (v4, v6): (Vec<IpAddr>, Vec<IpAddr>) = interfaces()
         .iter()
-        .flat_map(|networks| networks.values())
-        .flat_map(sysinfo::NetworkData::ip_networks)
-        .map(|network| network.addr);
-    let (v4, v6): (Vec<IpAddr>, Vec<IpAddr>) = all.filter(is_reachable).partition(IpAddr::is_ipv4);
+        .map(|(_, network)| network.addr)
+        .partition(IpAddr::is_ipv4);
     match if v4.is_empty() { v6 } else { v4 }[..] {
         [one] => Ok(one),
         [] => bail!(
@@ -98,7 +95,7 @@ fn is_reachable(ip: &IpAddr) -> bool {
 
 /// Returns the IP address to listen on. This is the advertised address if the machine has it.
 /// Otherwise, as behind NAT, it is the wildcard address of the same family.
-pub(super) fn listen_at(advertise: &str) -> IpAddr {
+pub(crate) fn listen_at(advertise: &str) -> IpAddr {
     let address = advertise.parse::<IpAddr>().ok().or_else(|| {
         (advertise, 0)
             .to_socket_addrs()
@@ -114,10 +111,44 @@ pub(super) fn listen_at(advertise: &str) -> IpAddr {
 }
 
 /// Returns the wildcard address for this machine's address family.
-pub(super) fn wildcard_address() -> IpAddr {
+pub(crate) fn wildcard_address() -> IpAddr {
     match address(&[]) {
         Ok(IpAddr::V6(_)) => Ipv6Addr::UNSPECIFIED.into(),
         _ => Ipv4Addr::UNSPECIFIED.into(),
+    }
+}
+
+/// Like [`address`], but prefers the address of the default route. A machine that runs containers
+/// has several addresses.
+pub(crate) fn default_address() -> anyhow::Result<IpAddr> {
+    // These are addresses for documentation (RFC 5737, RFC 3849), which only a default route
+    // covers.
+    address(&["203.0.113.1:9", "[2001:db8::1]:9"])
+}
+
+/// Returns the name of each interface with its addresses, leaving out loopback and link-local ones.
+pub(crate) fn interfaces() -> Vec<(String, sysinfo::IpNetwork)> {
+    let networks = sysinfo::Networks::new_with_refreshed_list().ok();
+    let all = networks.iter().flat_map(|networks| networks.iter());
+    all.flat_map(|(name, data)| {
+        data.ip_networks()
+            .iter()
+            .map(|network| (name.to_string_lossy().into_owned(), *network))
+    })
+    .filter(|(_, network)| is_reachable(&network.addr))
+    .collect()
+}
+
+pub(crate) fn has_address(ip: IpAddr) -> bool {
+    UdpSocket::bind((ip, 0)).is_ok()
+}
+
+/// Puts an IPv6 address in brackets.
+pub(crate) fn url_host(host: &str) -> String {
+    if host.parse::<Ipv6Addr>().is_ok() {
+        format!("[{host}]")
+    } else {
+        host.to_owned()
     }
 }
 

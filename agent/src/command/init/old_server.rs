@@ -21,15 +21,15 @@ const DEFAULT_FILES: [&str; 5] = [
     "/etc/mediamtx/mediamtx.yml",
 ];
 
-const UNIT_DIR: &str = "/etc/systemd/system";
+pub(crate) const UNIT_DIR: &str = "/etc/systemd/system";
 
 /// The name under which the operator's unit is kept if it has the same name as the packaged one.
-const KEPT_UNIT: &str = "mediamtx-before-mtxfleet";
+pub(crate) const KEPT_UNIT: &str = "mediamtx-before-mtxfleet";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct OldServer {
-    pid: u32,
-    manager: Manager,
+pub(crate) struct OldServer {
+    pub pid: u32,
+    pub manager: Manager,
     /// The path of the standalone MediaMTX's configuration file, as its own process sees it.
     file: PathBuf,
     /// The directory to which the standalone MediaMTX records, if it records and is not in a
@@ -39,7 +39,7 @@ pub(super) struct OldServer {
 
 /// What started the server.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Manager {
+pub(crate) enum Manager {
     Unit(String),
     /// The server runs in a container. The value is the first characters of the container's ID.
     Container(String),
@@ -49,15 +49,33 @@ enum Manager {
 impl OldServer {
     /// Searches `proc` for a MediaMTX with a hand-written file. A server that is bound to an
     /// address other than the node's is ignored, because the node does not replace it.
-    pub(super) fn find(proc: &Path, advertise: Option<&str>) -> Option<Self> {
+    pub(crate) fn find(proc: &Path, advertise: Option<&str>) -> Option<Self> {
+        Self::search(proc, &|_, text| listens_at(text, advertise))
+    }
+
+    /// Searches for the MediaMTX that runs with `file`, also in a container that has the file
+    /// mounted.
+    pub(crate) fn running_with(file: &Path) -> Option<Self> {
+        let identity = |file: &Path| {
+            fs::metadata(file)
+                .ok()
+                .map(|found| (found.dev(), found.ino()))
+        };
+        Self::search(Path::new("/proc"), &|its_file, _| {
+            identity(its_file) == identity(file)
+        })
+    }
+
+    /// `is_wanted` receives the path and the text of each server's file.
+    fn search(proc: &Path, is_wanted: &dyn Fn(&Path, &str) -> bool) -> Option<Self> {
         let pids = fs::read_dir(proc)
             .ok()?
             .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
-        pids.filter_map(|pid: u32| Self::inspect(&proc.join(pid.to_string()), pid, advertise))
+        pids.filter_map(|pid: u32| Self::inspect(&proc.join(pid.to_string()), pid, is_wanted))
             .min_by_key(|server| server.pid)
     }
 
-    fn inspect(process: &Path, pid: u32, advertise: Option<&str>) -> Option<Self> {
+    fn inspect(process: &Path, pid: u32, is_wanted: &dyn Fn(&Path, &str) -> bool) -> Option<Self> {
         let read = |name: &str| fs::read_to_string(process.join(name)).ok();
         read("comm").filter(|name| name.trim() == "mediamtx")?;
         // Note whether a system account or the current user owns the process. Any user can start a
@@ -89,12 +107,7 @@ impl OldServer {
             .ok()
             .filter(|text| !Document::is_rendered(text))?;
 
-        if let Ok(document) = Document::parse(&text)
-            && let Some(Yaml::Text(address)) = document.settings().get("rtspAddress")
-            && let Some((host, _)) = address.rsplit_once(':')
-            && !["", "0.0.0.0", "[::]"].contains(&host)
-            && Some(host.trim_matches(['[', ']'])) != advertise
-        {
+        if !is_wanted(&inside(&file), &text) {
             return None;
         }
 
@@ -117,7 +130,7 @@ impl OldServer {
 
     /// Returns a directory for new recordings on the disk that holds the old ones, unless `default`
     /// is on that disk.
-    pub(super) fn recording_dir(&self, default: &Path) -> Option<PathBuf> {
+    pub(crate) fn recording_dir(&self, default: &Path) -> Option<PathBuf> {
         let device = |path: &Path| {
             path.ancestors()
                 .find_map(|path| Some(fs::metadata(path).ok()?.dev()))
@@ -145,7 +158,7 @@ impl OldServer {
 
     /// Returns the steps of the switch. `start` starts the node, and `flags` select it for
     /// `mtxfleet import`.
-    pub(super) fn instructions(&self, start: &str, flags: &str, has_units: bool) -> String {
+    pub(crate) fn instructions(&self, start: &str, flags: &str, has_units: bool) -> String {
         let has_same_name = has_units && self.manager == Manager::Unit("mediamtx".to_owned());
         let (stop, resume) = match &self.manager {
             // The operator's systemd unit has the same name as the packaged unit and hides it.
@@ -219,6 +232,17 @@ impl OldServer {
     }
 }
 
+fn listens_at(config: &str, advertise: Option<&str>) -> bool {
+    if let Ok(document) = Document::parse(config)
+        && let Some(Yaml::Text(address)) = document.settings().get("rtspAddress")
+        && let Some((host, _)) = address.rsplit_once(':')
+    {
+        return ["", "0.0.0.0", "[::]"].contains(&host)
+            || Some(host.trim_matches(['[', ']'])) == advertise;
+    }
+    true
+}
+
 impl Manager {
     fn of(cgroup: &str) -> Self {
         let groups = || cgroup.lines().filter_map(|line| line.rsplit('/').next());
@@ -250,7 +274,7 @@ impl Manager {
 }
 
 /// Quotes a path for a shell, if necessary.
-pub(super) fn quote(path: &Path) -> String {
+pub(crate) fn quote(path: &Path) -> String {
     let text = path.display().to_string();
     let is_plain = text
         .chars()

@@ -21,7 +21,7 @@ const GOSSIP_PORT: u16 = 7946;
 
 /// A TOML table that is accessed by dotted keys such as `section.key`.
 #[derive(Debug, Clone, Default)]
-pub(super) struct InitKeys(Table);
+pub(crate) struct InitKeys(Table);
 
 impl InitKeys {
     /// Parses a complete or partial `agent.toml`.
@@ -29,7 +29,7 @@ impl InitKeys {
     /// # Errors
     ///
     /// Fails if the text is not valid TOML. The keys are validated later, by the agent's parser.
-    pub(super) fn parse(text: &str) -> anyhow::Result<Self> {
+    pub(crate) fn parse(text: &str) -> anyhow::Result<Self> {
         let mut settings = Self(renamed::to_former(text).parse::<Table>()?);
         for (short, key) in SHORT {
             if let Some(value) = settings.0.remove(short) {
@@ -41,14 +41,14 @@ impl InitKeys {
     }
 
     /// Keeps only the named sections.
-    pub(super) fn only(mut self, sections: &[&str]) -> Self {
+    pub(crate) fn only(mut self, sections: &[&str]) -> Self {
         self.0.retain(|section, _| sections.contains(&section));
         self
     }
 
     /// Sets a key from `KEY=VALUE`. A value that is not valid TOML is treated as a string, so that
     /// users need no nested quotes.
-    pub(super) fn set_text(&mut self, text: &str) -> anyhow::Result<()> {
+    pub(crate) fn set_text(&mut self, text: &str) -> anyhow::Result<()> {
         let form = "use SECTION.KEY=VALUE, for example --set cluster.min_distribution=1";
         let (key, value) = text
             .split_once('=')
@@ -63,7 +63,7 @@ impl InitKeys {
         self.set(key.trim(), parsed.unwrap_or_else(|| value.into()))
     }
 
-    pub(super) fn set(&mut self, key: &str, value: impl Into<Value>) -> anyhow::Result<()> {
+    pub(crate) fn set(&mut self, key: &str, value: impl Into<Value>) -> anyhow::Result<()> {
         let (sections, key) = key.rsplit_once('.').unwrap_or(("", key));
         let mut table = &mut self.0;
         for section in sections.split('.').filter(|section| !section.is_empty()) {
@@ -77,7 +77,7 @@ impl InitKeys {
     }
 
     /// Sets the key unless it already has a value.
-    pub(super) fn set_default(&mut self, key: &str, value: impl Into<Value>) -> anyhow::Result<()> {
+    pub(crate) fn set_default(&mut self, key: &str, value: impl Into<Value>) -> anyhow::Result<()> {
         if self.get(key).is_none() {
             self.set(key, value)
         } else {
@@ -85,7 +85,7 @@ impl InitKeys {
         }
     }
 
-    pub(super) fn get(&self, key: &str) -> Option<&Value> {
+    pub(crate) fn get(&self, key: &str) -> Option<&Value> {
         let (sections, key) = key.rsplit_once('.').unwrap_or(("", key));
         let key = stored_name(sections, key);
         let sections = sections.split('.').filter(|section| !section.is_empty());
@@ -95,12 +95,12 @@ impl InitKeys {
         table.get(key)
     }
 
-    pub(super) fn text(&self, key: &str) -> Option<&str> {
+    pub(crate) fn text(&self, key: &str) -> Option<&str> {
         self.get(key)?.as_str()
     }
 
     /// Returns a string value, or the elements of an array joined by newlines.
-    pub(super) fn lines(&self, key: &str) -> Option<String> {
+    pub(crate) fn lines(&self, key: &str) -> Option<String> {
         let line = |value: &Value| {
             value
                 .as_str()
@@ -112,17 +112,17 @@ impl InitKeys {
         })
     }
 
-    pub(super) fn remove(&mut self, key: &str) -> Option<Value> {
+    pub(crate) fn remove(&mut self, key: &str) -> Option<Value> {
         let (section, key) = key.split_once('.')?;
         self.0.get_mut(section)?.as_table_mut()?.remove(key)
     }
 
-    pub(super) fn remove_section(&mut self, section: &str) {
+    pub(crate) fn remove_section(&mut self, section: &str) {
         self.0.remove(section);
     }
 
     /// Returns the addresses of the nodes to join, including ports.
-    pub(super) fn seeds(&self) -> Vec<&str> {
+    pub(crate) fn seeds(&self) -> Vec<&str> {
         let seeds = self.get("gossip.seeds").and_then(Value::as_array);
         seeds
             .into_iter()
@@ -133,7 +133,7 @@ impl InitKeys {
 
     /// Normalizes `gossip.seeds`. A single string becomes a list, and an address without a port
     /// gets the default port.
-    pub(super) fn complete_seeds(&mut self) {
+    pub(crate) fn complete_seeds(&mut self) {
         let Some(seeds) = self
             .0
             .get_mut("gossip")
@@ -153,7 +153,7 @@ impl InitKeys {
     }
 
     /// Serializes the table. A section that contains only subsections gets no header of its own.
-    pub(super) fn write(&self) -> anyhow::Result<String> {
+    pub(crate) fn write(&self) -> anyhow::Result<String> {
         let others = self
             .0
             .keys()

@@ -6,5 +6,6 @@ pub mod clock;
 pub mod disk;
 pub mod last_error;
 pub mod metrics;
+pub mod program;
 pub mod rfc3339;
 pub mod tls;

@@ -153,6 +153,7 @@ fn stream(name: &str, legs: usize) -> StreamReport {
         ready: true,
         flowing: true,
         since: UnixMillis(1),
+        continues_from: None,
         claim: 0,
         legs: (0..legs).map(leg).collect(),
         readers: 3,

@@ -94,6 +94,7 @@ impl Node {
             own_settings: server.own_file.status.own_settings.clone(),
             access: server.own_file.status.access.clone(),
             notes: server.notes.clone(),
+            mediamtx_version: server.own_file.version.clone(),
             waiting_settings: server.waiting_settings(),
             findings: self.problems.own.clone(),
             balancers: Some(self.publishing.balancers.polling_count(now.mono)),

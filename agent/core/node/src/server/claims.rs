@@ -16,6 +16,7 @@ pub struct Claims(BTreeMap<StreamName, Claim>);
 #[derive(Debug, Clone, Copy)]
 struct Claim {
     number: u64,
+    continues_from: Option<UnixMillis>,
     /// When the stream became available in the local MediaMTX. If this time changes, the camera has
     /// reconnected.
     since: UnixMillis,
@@ -36,12 +37,15 @@ impl Claims {
                 Some(claim) if claim.since == stream.since => {
                     claim.is_held = true;
                     stream.claim = claim.number;
+                    stream.continues_from = claim.continues_from;
                 }
                 _ if !stream.owned => {}
                 _ => {
                     stream.claim = 1 + highest(fleet, &stream.name);
+                    stream.continues_from = live_elsewhere_since(fleet, &stream.name);
                     let claim = Claim {
                         number: stream.claim,
+                        continues_from: stream.continues_from,
                         since: stream.since,
                         is_held: true,
                     };
@@ -52,6 +56,17 @@ impl Claims {
 
         self.0.retain(|_, claim| std::mem::take(&mut claim.is_held));
     }
+}
+
+/// Returns the start of the stream if a peer still delivers it, as in a lossless move.
+fn live_elsewhere_since(fleet: &Fleet, stream: &StreamName) -> Option<UnixMillis> {
+    let reports = fleet
+        .others_alive()
+        .flat_map(|member| member.peer.streams.iter());
+    reports
+        .filter(|report| report.name == *stream && report.is_delivered())
+        .map(StreamReport::live_since)
+        .min()
 }
 
 /// Returns the highest number with which any peer claims to own the stream. Dead peers count too,
@@ -83,6 +98,7 @@ mod tests {
             ready: true,
             flowing: true,
             since: UnixMillis(since),
+            continues_from: None,
             claim,
             legs: Vec::new(),
             readers: 0,

@@ -49,6 +49,7 @@ pub(super) fn reports(
             ready: path.available,
             flowing: traffic.flows(&path.name, sample.at),
             since: path.available_since.unwrap_or_default(),
+            continues_from: None,
             claim: 0,
             legs,
             readers: others.get(path.name.as_str()).copied().unwrap_or(0),

@@ -5,7 +5,7 @@ use std::fmt;
 
 /// The oldest version that works in a fleet. Versions before 1.19.1 do not even start with a
 /// generated `mediamtx.yml`.
-const OLDEST_SUPPORTED: Version = Version(1, 20, 1);
+pub const OLDEST_SUPPORTED: Version = Version(1, 20, 1);
 
 /// The first version that knows every key of a generated `mediamtx.yml`.
 const OLDEST_STARTING: Version = Version(1, 19, 1);

@@ -32,6 +32,8 @@ use mtxfleet_recordings::DiskState;
 use mtxfleet_sys::clock::Clock;
 use tokio::sync::watch;
 
+use super::server_upgrade::Upgrade;
+
 /// How often the operator's settings are checked for changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -41,6 +43,9 @@ const POLLS_UNTIL_DOWN: u32 = 2;
 /// The maximum number of warnings or settings to list in the status, which is gossiped to the whole
 /// fleet.
 const MAX_LISTED: usize = 5;
+
+/// Stands for a pending restart in the list of pending settings.
+const NEW_BINARY: &str = "new binary";
 
 /// The task that writes MediaMTX's configuration file.
 #[derive(Debug)]
@@ -69,6 +74,8 @@ pub struct ServerFileWriter {
     has_users: bool,
     /// The state of the recording disk, if the agent looks after it.
     pub disk: Option<watch::Receiver<DiskState>>,
+    /// Whether a new binary is installed, if the agent can restart MediaMTX.
+    pub upgrade: Option<watch::Receiver<Upgrade>>,
 }
 
 /// The outcome of one sync.
@@ -114,6 +121,7 @@ impl ServerFileWriter {
             needs_rewrite,
             has_users,
             disk: None,
+            upgrade: None,
         }
     }
 
@@ -147,7 +155,7 @@ impl ServerFileWriter {
     }
 
     fn status(&self, outcome: anyhow::Result<SyncOutcome>) -> FileStatus {
-        let (why, waiting) = match outcome {
+        let (why, mut waiting) = match outcome {
             Ok(SyncOutcome::Unchanged | SyncOutcome::AwaitingCameras | SyncOutcome::Written) => {
                 (None, Vec::new())
             }
@@ -171,12 +179,21 @@ impl ServerFileWriter {
         };
 
         let warnings = (!self.warnings.is_empty()).then(|| join_truncated(&self.warnings, "; "));
+        waiting.retain(|setting| setting != NEW_BINARY);
+        let access = (self.has_users && waiting.is_empty()).then(|| access_hash(&self.config()));
+
+        let upgrade = self.upgrade.as_ref().and_then(|upgrade| match &*upgrade.borrow() {
+Upgrade::None => None,
+Upgrade::Pending => { waiting.push(NEW_BINARY.to_owned()); Some("a new MediaMTX binary is installed; run `mtxfleet apply` to start it without losing frames".to_owned()) }
+Upgrade::Unusable(why) => Some(format!("the new MediaMTX binary would not start; install a supported version: {why}")),
+});
         let text = warnings
             .into_iter()
             .chain(why)
+            .chain(upgrade)
             .collect::<Vec<_>>()
             .join("; ");
-        let access = (self.has_users && waiting.is_empty()).then(|| access_hash(&self.config()));
+
         FileStatus {
             text,
             waiting,

@@ -103,6 +103,7 @@ impl Node {
                 ready: true,
                 flowing: true,
                 since: UnixMillis(0),
+                continues_from: None,
                 claim: 0,
                 legs: Vec::new(),
                 readers: 1,

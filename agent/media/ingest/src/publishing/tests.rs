@@ -103,7 +103,12 @@ fn connect_among(
     let served = tokio::spawn(async move {
         drop(
             serving
-                .serve(Socket::Tls(Box::new(socket)), client, &Slot::default())
+                .serve(
+                    Socket::Tls(Box::new(socket)),
+                    BytesMut::new(),
+                    client,
+                    &Slot::default(),
+                )
                 .await,
         )
     });

@@ -32,7 +32,7 @@ pub(super) struct Transcript {
     pub chunks: ChunkReader,
     /// The offset of the first chunk that has not been parsed.
     parsed: usize,
-    forwarded: usize,
+    pub forwarded: usize,
 }
 
 impl Transcript {

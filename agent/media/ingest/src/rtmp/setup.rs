@@ -14,11 +14,13 @@ use bytes::BytesMut;
 use mtxfleet_connections::{Fallback, HANDSHAKE_TIMEOUT, Passthrough, Slot};
 use mtxfleet_rtmp::{Commands, HELLO_BYTES, Request, Status, VERSION_ENCRYPTED, VERSION_PLAIN};
 use mtxfleet_rtsp::Socket;
+use mtxfleet_wire::Role;
 use rtsp_types::StatusCode;
 use tokio::io::AsyncReadExt as _;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::handshake::{MAX_SETUP_BYTES, Transcript, greet, start_publishing};
+use super::viewer;
 use crate::Publishing;
 use crate::handshake::{Connection, Handshake, Requests};
 use crate::held::Held;
@@ -41,6 +43,8 @@ const DEADLINE_MARGIN: Duration = Duration::from_secs(2);
 enum Outcome {
     Closed,
     Answered(Request, Status),
+    /// The client wants to play a stream, and no node has been asked yet.
+    Plays(Request),
     /// The balancer cannot parse the connection's messages, for the given reason.
     Unreadable(&'static str),
 }
@@ -57,6 +61,7 @@ pub(crate) async fn serve(
     mut client: Socket,
     address: SocketAddr,
     slot: &Slot,
+    viewers_at: Role,
 ) -> io::Result<()> {
     let began = Instant::now();
     let mut hello = BytesMut::zeroed(HELLO_BYTES);
@@ -84,11 +89,26 @@ pub(crate) async fn serve(
         from_node,
     };
     let logins = &publishing.settings.logins;
-    let request = match relay
-        .run(|request| logins.allows_login(address, &request.credentials))
-        .await?
+    let is_allowed = |request: &Request| logins.allows_login(address, &request.credentials);
+    let mut outcome = relay.run(None, viewers_at, is_allowed).await?;
+    if let Outcome::Plays(request) = &outcome
+        && slot.become_viewer()
     {
-        Outcome::Closed => return Ok(()),
+        (relay.node, relay.from_node) = viewer::reconnect(
+            publishing,
+            address,
+            &request.path,
+            &relay.from_client,
+            &relay.from_node,
+        )
+        .await?;
+        outcome = relay
+            .run(Some(request.clone()), viewers_at, is_allowed)
+            .await?;
+    }
+
+    let request = match outcome {
+        Outcome::Closed | Outcome::Plays(_) => return Ok(()),
         Outcome::Answered(request, status) => {
             let Request {
                 publishes,
@@ -133,11 +153,11 @@ pub(crate) async fn serve(
 
     slot.authenticated();
     if !request.publishes {
-        let fallback = Fallback::new(
-            &request.path,
-            false,
-            "it reads from the port for RTMP publishers",
-        );
+        let reason = match viewers_at {
+            Role::Ingestion => "it reads from the port for RTMP publishers",
+            Role::Distribution => "it plays over RTMP",
+        };
+        let fallback = Fallback::new(&request.path, false, reason);
         return relay.passthrough(publishing, Some(fallback)).await;
     }
     if relay.from_client.chunks.has_incomplete_message() {
@@ -199,8 +219,13 @@ async fn connect_to_best(
 impl Relay {
     /// Relays both directions until the node responds to `publish` or `play`. Nothing that the
     /// client sent after that command is forwarded. The command itself is forwarded only if
-    /// `is_allowed` returns true.
-    async fn run(&mut self, is_allowed: impl Fn(&Request) -> bool) -> io::Result<Outcome> {
+    /// `is_allowed` returns true. `request` is set if an earlier call has found the command.
+    async fn run(
+        &mut self,
+        mut request: Option<Request>,
+        viewers_at: Role,
+        is_allowed: impl Fn(&Request) -> bool,
+    ) -> io::Result<Outcome> {
         const UNPARSED: Outcome =
             Outcome::Unreadable("the balancer cannot parse its RTMP messages");
         let Self {
@@ -214,7 +239,7 @@ impl Relay {
         }
 
         let mut commands = Commands::default();
-        let mut request = None;
+
         while from_client.bytes.len().max(from_node.bytes.len()) <= MAX_SETUP_BYTES {
             if request.is_none() {
                 let Ok(found) = from_client.find(|message| commands.observe(message)) else {
@@ -225,6 +250,11 @@ impl Relay {
                     return Ok(Outcome::Closed);
                 }
                 request = found;
+                if let Some(request) = request
+                    .take_if(|request| !request.publishes && viewers_at == Role::Distribution)
+                {
+                    return Ok(Outcome::Plays(request));
+                }
             }
 
             from_client.forward(&mut node.socket).await?;

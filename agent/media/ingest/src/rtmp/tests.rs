@@ -134,8 +134,13 @@ async fn connect(publishing: &Arc<Publishing>) -> TcpStream {
     let publishing = Arc::clone(publishing);
     tokio::spawn(async move {
         let slot = Slot::default();
-        slot.supervise(publishing.serve_rtmp(Socket::Tcp(socket), address, &slot))
-            .await
+        slot.supervise(publishing.serve_rtmp(
+            Socket::Tcp(socket),
+            address,
+            &slot,
+            mtxfleet_wire::Role::Ingestion,
+        ))
+        .await
     });
     client
 }

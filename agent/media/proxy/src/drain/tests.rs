@@ -11,6 +11,7 @@ use crate::connections::Connections;
 const SETTINGS: DrainSettings = DrainSettings {
     delay: Duration::from_secs(3),
     rate: 10,
+    floating_address: None,
 };
 
 #[derive(Default)]

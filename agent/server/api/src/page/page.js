@@ -246,11 +246,13 @@ function fullness(used, capacity) {
   return [make("meter", { min: 0, max: 100, high: 90, value: share, "aria-label": `${share} % of ${bits(capacity)}` }), " ", bits(used)];
 }
 
-function nodeTable(parent, role, members, leader) {
+function nodeTable(parent, role, members) {
   const ingests = role === "ingestion";
-  const columns = ["Node", "State", ...(ingests ? ["#Cameras", "Inbound"] : ["#Workers", "#Viewers", "Outbound"]), "#CPU", "#Memory", "#Disk free",
-    "Zone", "Version", "Notes"];
-  const rows = members.map(([node, member]) => {
+  const load = !role ? ["#Cameras", "#Workers", "#Viewers", "Inbound", "Outbound"] : ingests ? ["#Cameras", "Inbound"] : ["#Workers", "#Viewers", "Outbound"];
+  const columns = [...(role ? [] : ["Machine"]), "Node", "State", ...load, "#CPU", "#Memory", "#Disk free", "Zone", "Version", "MediaMTX", "Notes"];
+  const rows = members.map(([node, member], i) => {
+    const leader = lines.get(`role/${member.role}`)?.leader;
+    const continues = !role && members[i - 1]?.[1].machine === member.machine;
     const [state, how] = condition(member);
     // What a silent node carries now, nobody knows.
     const figures = member.liveness === "alive" ? lines.get(`figures/${node}`) : null;
@@ -259,14 +261,17 @@ function nodeTable(parent, role, members, leader) {
       const [cameras, workers, viewers, inbound, outbound, cpu, memory, disk, discarded] = figures ?? [];
       const capacity = member.load?.capacity;
       return [
-        [make("span", "name", node), node === leader && [" ", badge("", "orchestrator")], member.load?.protected && [" ", badge("", "protected")]],
+        ...(role ? [] : [make("span", "name", member.machine)]),
+        [role ? make("span", "name", node) : make("span", { title: node }, member.role), node === leader && [" ", badge("", "orchestrator")], member.load?.protected && [" ", badge("", "protected")]],
         badge(how, STATES[state] ?? state),
-        ...(ingests ? [known(cameras), fullness(inbound, capacity)] : [known(workers), known(viewers), fullness(outbound, capacity)]),
-        percent(cpu), percent(memory), bytes(disk), member.zone || "–", `${member.version || "?"}${up}`, notes(member, discarded)];
+        ...(!role ? [known(cameras), known(workers), known(viewers), bits(inbound), fullness(outbound, capacity)]
+          : ingests ? [known(cameras), fullness(inbound, capacity)] : [known(workers), known(viewers), fullness(outbound, capacity)]),
+        percent(cpu), percent(memory), bytes(disk), member.zone || "–", `${member.version || "?"}${up}`, member.load?.mediamtx || "–", notes(member, discarded)];
     };
-    return { key: node, madeOf: [member, figures, node === leader, up], how: how === "faint" || state === "dead" ? "gone" : "", cells };
+    return { key: node, madeOf: [member, figures, node === leader, up, continues],
+      how: [(how === "faint" || state === "dead") && "gone", continues && "continues"].filter(Boolean).join(" "), cells };
   });
-  table(parent, `${role} nodes`, columns, rows);
+  table(parent, role ? `${role} nodes` : "Machines", columns, rows);
 }
 
 function orchestrator(role, view, serving) {
@@ -391,9 +396,10 @@ function drains(members) {
   const moved = (lines.get("moves") ?? []).map(({ from, to, at, streams, more }) => [at,
     make("li", { key: `${from}/${to}/${at}` }, make("small", null, `${span(now - at)} ago: `), `${some(streams, more)} moved from `, strong(from),
       " to ", strong(to), ".")]);
-  const ended = (lines.get("drains") ?? []).map(({ node, at, completed, details }) => [at,
+  const ended = (lines.get("drains") ?? []).map(({ node, at, completed, crashed, details }) => [at,
     make("li", { key: `${node}/${at}` }, make("small", null, `${span(now - at)} ago: `),
-      completed ? [strong(node), " was drained"] : ["The drain of ", strong(node), " was cancelled"],
+      crashed ? [badge("bad", "crash"), " ", strong(node), " stopped responding without a drain"]
+        : completed ? [strong(node), " was drained"] : ["The drain of ", strong(node), " was cancelled"],
       details ? ` ${completed ? "in" : "after"} ${span(details.duration_ms)}. ${details.clients}` : ".",
       details?.reason && details.reason !== "requested by an operator" && make("small", null, ` Reason: ${details.reason}`))]);
   const past = [...ended, ...moved].sort(([one], [other]) => other - one).map(([, item]) => item);
@@ -415,13 +421,19 @@ function nodes() {
   }
   const ranked = members.map((member) => [ORDER.indexOf(condition(member[1])[0]), member]);
   const ordered = ranked.sort(([one], [other]) => one - other).map(([, member]) => member);
+  const machines = [...new Set(ordered.map(([, member]) => member.machine))];
+  const areShared = machines.length < members.length;
+  at("machines").hidden = !areShared;
+  nodeTable(at("machines").querySelector(".nodes"), null,
+    areShared ? machines.flatMap((machine) => members.filter(([, member]) => member.machine === machine)) : []);
   for (const role of ["distribution", "ingestion"]) {
     const part = (name) => at(role).querySelector(name);
     const own = ordered.filter(([, member]) => member.role === role);
     const view = lines.get(`role/${role}`);
     put(part(".orchestrator"), orchestrator(role, view, own.filter(([, member]) => condition(member)[0] === "serving").length));
     put(part(".history"), lastDay(role));
-    if (own.length > 0) nodeTable(part(".nodes"), role, own, view?.leader);
+    if (areShared) put(part(".nodes"));
+    else if (own.length > 0) nodeTable(part(".nodes"), role, own);
     else put(part(".nodes"), make("p", "empty", `The fleet has no ${role} nodes.`));
     part("details").hidden = !view || Boolean(view.off);
     if (part("details").open) decisionTable(part(".decisions"), role, of(`decision/${role}`));
@@ -524,7 +536,7 @@ function draw() {
       viaBalancers > 0 ? `${viaBalancers} via balancers` : totals.viewers > 0 ? "connected now" : "none connected"),
     part("workers", "AI workers", reading, ...(reporting?.ailing > 0 ? ["warn", attention(reporting.ailing)]
       : reporting?.count > 0 ? ["good", "all healthy"] : ["faint", reading > 0 ? "connected now" : "none connected"])),
-    part("ingestion", "Nodes", total, how, said));
+    part(at("machines").hidden ? "ingestion" : "machines", "Nodes", total, how, said));
 }
 
 /** Takes an answer in. False where this page is of another version than its agent. */

@@ -566,9 +566,10 @@ fn routes_are_added_only_through_the_builder() {
         } else {
             String::new()
         };
+        // The camera pages are not part of the API.
         assert_eq!(
             text.contains(".route("),
-            path.ends_with("api.rs"),
+            path.ends_with("api.rs") || path.ends_with("camera_pages.rs"),
             "{}",
             path.display()
         );

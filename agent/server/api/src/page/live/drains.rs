@@ -1,6 +1,6 @@
-//! Remembers recently finished drains for the status page. Every agent sees in gossip that a drain
-//! has ended, and then asks the drained node for the drain's record. If that request fails, the
-//! page lists the drain without details.
+//! Remembers recently finished drains and crashes for the status page. Every agent sees in gossip
+//! that a drain has ended, and then asks the drained node for the drain's record. If that request
+//! fails, the page lists the drain without details.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -30,6 +30,9 @@ pub struct FinishedDrain {
     at: UnixMillis,
     /// False if the drain was cancelled.
     completed: bool,
+    /// True if the node was not drained, but stopped responding while it was in service.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    crashed: bool,
     details: Option<Details>,
 }
 
@@ -72,6 +75,10 @@ impl FinishedDrains {
             while requests.try_join_next().is_some() {}
             for (member, drain) in detect(&mut states, &now) {
                 self.add([drain.clone()]);
+                if drain.crashed {
+                    continue;
+                }
+
                 let own = now.drain.clone().filter(|_| member.node == now.node.node);
                 let request = member
                     .facts
@@ -134,14 +141,27 @@ fn detect<'a>(
 ) -> Vec<(&'a MemberView, FinishedDrain)> {
     states.retain(|node, _| now.fleet.members.iter().any(|member| member.node == *node));
     let mut ended = Vec::new();
-    // A dead node is also marked offline, but it was not drained.
-    for member in now
-        .fleet
-        .members
-        .iter()
-        .filter(|member| member.liveness != Liveness::Dead)
-    {
+    for member in &now.fleet.members {
         let Some(load) = &member.load else { continue };
+        if member.liveness == Liveness::Dead {
+            if states
+                .remove(&member.node)
+                .is_some_and(|state| state != NodeState::Offline)
+            {
+                ended.push((
+                    member,
+                    FinishedDrain {
+                        node: member.node.clone(),
+                        at: now.fleet.at,
+                        completed: false,
+                        crashed: true,
+                        details: None,
+                    },
+                ));
+            }
+            continue;
+        }
+
         let completed = match (states.insert(member.node.clone(), load.state), load.state) {
             // A short drain can begin and end between two gossip rounds.
             (Some(NodeState::Active | NodeState::Draining), NodeState::Offline) => true,
@@ -154,6 +174,7 @@ fn detect<'a>(
                 node: member.node.clone(),
                 at: now.fleet.at,
                 completed,
+                crashed: false,
                 details: None,
             },
         ));
@@ -175,6 +196,7 @@ mod tests {
         });
         let record: DrainRecord = serde_json::from_value(record).expect("valid");
         let mut drain = FinishedDrain {
+            crashed: false,
             node: record.node.clone(),
             at: record.ended,
             completed: false,
@@ -186,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn completed_and_cancelled_drains_are_detected_but_a_crash_is_not() {
+    fn completed_and_cancelled_drains_and_crashes_are_detected() {
         let mut states = BTreeMap::new();
         let mut now = crate::example::full_snapshot();
         now.fleet.members.truncate(1);
@@ -202,6 +224,7 @@ mod tests {
             (Liveness::Alive, NodeState::Active, None),
             (Liveness::Alive, NodeState::Draining, None),
             (Liveness::Alive, NodeState::Active, Some(false)),
+            (Liveness::Dead, NodeState::Offline, Some(false)),
             (Liveness::Dead, NodeState::Offline, None),
             (Liveness::Alive, NodeState::Draining, None),
             (Liveness::Alive, NodeState::Offline, Some(true)),

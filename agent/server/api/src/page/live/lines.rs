@@ -48,17 +48,7 @@ pub fn build(
     moves: &mut Moves,
 ) -> BTreeMap<String, Line> {
     let mut lines = Lines::default();
-    let HealthView {
-        healthy: well,
-        summary,
-        problems,
-        ..
-    } = &now.health;
-    lines.add(
-        "health",
-        &json!({ "well": well, "summary": summary, "problems": problems }),
-    );
-
+    let problems = &now.health.problems;
     let fleet = &now.fleet;
     let loads = fleet
         .members
@@ -100,7 +90,10 @@ pub fn build(
     lines.add("drains", &*days.drains.lock());
 
     for member in &fleet.members {
-        lines.add(&format!("node/{}", member.node), &node(member, fleet.at));
+        lines.add(
+            &format!("node/{}", member.node),
+            &node(member, fleet.machine_of(member), fleet.at),
+        );
         lines.add(
             &format!("figures/{}", member.node),
             &member.load.as_ref().map(metrics),
@@ -119,7 +112,8 @@ pub fn build(
         );
     }
 
-    lines.add_streams(now.streams_with_silent(true), balancers, moves);
+    let stalled = lines.add_streams(now.streams_with_silent(true), balancers, moves);
+    lines.add("health", &health(&now.health, stalled));
     lines.add_workers(found, balancers, fleet.at, problems);
     lines.0
 }
@@ -138,12 +132,13 @@ impl Lines {
         }
     }
 
+    /// Returns the number of streams that are not flowing.
     fn add_streams(
         &mut self,
         views: Vec<StreamView>,
         balancers: &[BalancerRecord],
         moves: &mut Moves,
-    ) {
+    ) -> usize {
         let mut by_name: BTreeMap<&StreamName, Vec<&StreamView>> = BTreeMap::new();
         views
             .iter()
@@ -157,7 +152,8 @@ impl Lines {
         // A node that is still trying to connect to a camera does not count as its owner.
         let ready_streams = streams.iter().filter(|(_, stream)| stream.ready);
         moves.observe(
-            ready_streams.filter_map(|(name, stream)| Some((*name, stream.owner?, stream.since))),
+            ready_streams
+                .filter_map(|(name, stream)| Some((*name, stream.owner?, stream.owned_since))),
         );
         self.add("moves", moves.last());
 
@@ -186,6 +182,7 @@ impl Lines {
                 streams.len() > MAX_ALWAYS_SENT && stream.flowing,
             );
         }
+        stalled
     }
 
     /// Adds the workers, or nothing if their records have not been read yet.
@@ -215,7 +212,7 @@ impl Lines {
         // truncated, any worker that has ever lost frames may be among the omitted ones.
         let has_more = lost().any(|problem| problem.more > 0);
         let to_entry = |record: &WorkerRecord| {
-            let name = format!("{}/{}", record.worker, record.stream);
+            let name = record.worker.reading(&record.stream);
             let mut worker = Worker::of(record, at);
             worker.loses = named.contains(&*name) || has_more && worker.lost + worker.missed > 0;
             (name, worker)
@@ -260,6 +257,17 @@ struct Counts<'a> {
     why: &'a str,
 }
 
+/// A camera becomes a problem only after a grace period, but its row shows it as offline
+/// immediately. The summary must not contradict that row.
+fn health(health: &HealthView, stalled: usize) -> Value {
+    let summary = match stalled {
+        1 if health.healthy => "1 camera is not streaming.".to_owned(),
+        2.. if health.healthy => format!("{stalled} cameras are not streaming."),
+        _ => health.summary.clone(),
+    };
+    json!({ "well": health.healthy && stalled == 0, "summary": summary, "problems": health.problems })
+}
+
 fn decision(view: &DecisionView, at: UnixMillis) -> Value {
     let load = |load: &MetricView| json!([load.metric, rounded(load.known as u64), load.missing]);
     json!({
@@ -278,9 +286,10 @@ fn decision(view: &DecisionView, at: UnixMillis) -> Value {
     })
 }
 
-fn node(member: &MemberView, at: UnixMillis) -> Value {
+fn node(member: &MemberView, machine: &NodeId, at: UnixMillis) -> Value {
     let facts = member.facts.as_ref();
     json!({
+        "machine": machine,
         "liveness": member.liveness,
         "role": facts.map(|facts| facts.role),
         "zone": facts.map_or("", |facts| &facts.zone),
@@ -298,6 +307,7 @@ fn load(load: &LoadReport, at: UnixMillis) -> Value {
     json!({
         "state": load.state,
         "server": load.server,
+        "mediamtx": load.mediamtx_version,
         "capacity": load.capacity.0,
         "redis": load.redis,
         "protected": load.protected,
@@ -355,6 +365,8 @@ fn drain(report: &DrainReport) -> Value {
 struct Stream<'a> {
     /// The ingestion node that receives the stream from its camera.
     owner: Option<&'a NodeId>,
+    #[serde(skip)]
+    owned_since: UnixMillis,
     since: UnixMillis,
     ready: bool,
     flowing: bool,
@@ -411,7 +423,8 @@ impl<'a> Stream<'a> {
             .collect();
         Self {
             owner: owner.map(|view| &view.node),
-            since: best.map_or(UnixMillis(0), |stream| stream.since),
+            owned_since: best.map_or(UnixMillis(0), |stream| stream.since),
+            since: best.map_or(UnixMillis(0), |stream| stream.live_since()),
             ready: best.is_some_and(|stream| stream.ready),
             flowing: owner.is_some() && best.is_some_and(|stream| stream.ready && stream.flowing),
             pushed: best.is_some_and(|stream| stream.pushed),
@@ -479,4 +492,20 @@ fn rounded(value: u64) -> u64 {
         unit *= 10;
     }
     value / unit * unit
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn summary_is_not_healthy_above_an_offline_camera() {
+        let mut view =
+            Snapshot::starting("fleet", &NodeId::new("m1").expect("valid"), UnixMillis(1)).health;
+        view.healthy = true;
+        view.summary = "Healthy".to_owned();
+        assert_eq!(health(&view, 0)["summary"], "Healthy");
+        assert_eq!(health(&view, 1)["summary"], "1 camera is not streaming.");
+        assert_eq!(health(&view, 1)["well"], false);
+    }
 }

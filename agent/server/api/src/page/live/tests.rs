@@ -51,6 +51,7 @@ pub(super) fn fleet(nodes: usize, streams: usize, second: u64) -> Snapshot {
         ready: true,
         flowing: n != 7,
         since: UnixMillis(1),
+        continues_from: None,
         claim: 0,
         legs: Vec::new(),
         readers: 1,

@@ -1,0 +1,287 @@
+//! Drains a whole machine and returns it to service, for `--machine` and for shutdowns.
+//!
+//! The nodes drain first, because their clients move without noticing. The balancer follows,
+//! because its clients must reconnect.
+
+pub mod shutdown;
+
+use std::time::Duration;
+
+use anyhow::{Context as _, bail};
+use mtxfleet_wire::{
+    BalancerDrainCommand, BalancerState, BalancerView, DrainCommand, DrainRefusal, DrainView,
+    FleetView, Liveness, NodeId, NodeState, Role,
+};
+use tokio::time::Instant;
+
+use super::api::Api;
+use super::balancer_drain::Balancer;
+use super::drain::{describe_preview, join, refused, watch};
+use super::undrain::undrain_node;
+use crate::terminal::output::{print_result, print_text};
+
+/// The part of a time limit that the nodes leave for the balancer, unless that is more than a
+/// quarter.
+const BALANCER_TIME: Duration = Duration::from_secs(20);
+
+/// The parts of a machine that are responding.
+pub(super) struct Machine {
+    name: String,
+    nodes: Vec<Node>,
+    balancer: Option<(Balancer, BalancerState)>,
+    /// The parts that are not responding.
+    down: Vec<String>,
+}
+
+struct Node {
+    id: NodeId,
+    role: Role,
+    state: NodeState,
+    agent: Api,
+}
+
+/// Returns the machine of a balancer, which is named `MACHINE` or `MACHINE.ZONE` if it shares one
+/// with nodes.
+pub(super) fn of_balancer<'a>(fleet: &FleetView, balancer: &'a str) -> &'a str {
+    let is_node = |name: &&str| {
+        fleet
+            .members
+            .iter()
+            .any(|member| member.node.as_str() == *name)
+    };
+    balancer
+        .rsplit_once('.')
+        .map(|(machine, _)| machine)
+        .filter(is_node)
+        .unwrap_or(balancer)
+}
+
+impl Machine {
+    /// Finds the machine that has the node or balancer `name`, or else the machine of the agent.
+    pub(super) async fn find(api: &Api, name: Option<&NodeId>) -> anyhow::Result<Self> {
+        let fleet = api.fleet().await?;
+        let name = name.unwrap_or(&fleet.seen_by);
+        let name = fleet
+            .members
+            .iter()
+            .find(|member| member.node == *name)
+            .map_or(name, |member| fleet.machine_of(member));
+        let mut machine = Self {
+            name: name.to_string(),
+            nodes: Vec::new(),
+            balancer: None,
+            down: Vec::new(),
+        };
+
+        for member in fleet.machines().remove(name).unwrap_or_default() {
+            let node = async {
+                let role = member
+                    .facts
+                    .as_ref()
+                    .filter(|_| member.liveness != Liveness::Dead)?
+                    .role;
+                let agent = api.for_member(&fleet, &member.node).ok()?;
+                Some(Node {
+                    id: member.node.clone(),
+                    role,
+                    state: agent.load().await.ok()?.state,
+                    agent,
+                })
+            };
+            match node.await {
+                Some(node) => machine.nodes.push(node),
+                None => machine.down.push(format!("node {}", member.node)),
+            }
+        }
+
+        let is_here =
+            |view: &BalancerView| of_balancer(&fleet, &view.status.balancer) == name.as_str();
+        match api.balancer_states().await?.into_iter().find(is_here) {
+            Some(view) if view.responding => {
+                let balancer =
+                    Balancer::find(api, Some(&NodeId::new(view.status.balancer)?), true).await?;
+                machine.balancer = balancer.map(|balancer| (balancer, view.status.state));
+            }
+            Some(view) => machine
+                .down
+                .push(format!("balancer {}", view.status.balancer)),
+            None if machine.nodes.is_empty() && machine.down.is_empty() => {
+                let known: Vec<&str> = fleet.machines().into_keys().map(NodeId::as_str).collect();
+                bail!(
+                    "there is no machine {name} in this fleet; its machines are {}",
+                    known.join(", ")
+                );
+            }
+            None => {}
+        }
+        Ok(machine)
+    }
+
+    /// Drains every part and waits. Nothing starts if any part would refuse.
+    pub(super) async fn drain(
+        mut self,
+        mut command: DrainCommand,
+        json: bool,
+    ) -> anyhow::Result<()> {
+        let started = Instant::now();
+        if !command.force {
+            self.check_responding()
+                .context("cannot drain the whole machine; pass --force to drain the rest")?;
+        }
+        // A drained cloud instance would terminate itself while its other parts still drain.
+        command.keep |= self.nodes.len() > 1 || self.balancer.is_some();
+        self.balancer
+            .take_if(|(_, state)| *state == BalancerState::Drained);
+
+        self.preview(&command, json).await?;
+        if command.dry_run {
+            return Ok(());
+        }
+
+        let mut drains = Vec::new();
+        for node in &self.nodes {
+            drains.extend(
+                node.start_drain(&self.for_nodes(&command), json)
+                    .await?
+                    .map(|view| (node, view)),
+            );
+        }
+        for (node, view) in drains {
+            if !json {
+                print_text(format!("Draining {} ({}).\n", node.id, node.role))?;
+            }
+            watch(&node.agent, view, json).await?;
+        }
+        if let Some((balancer, _)) = &self.balancer {
+            balancer
+                .drain(for_balancer(&command, started), true, json)
+                .await?;
+        }
+
+        if json {
+            return Ok(());
+        }
+        print_text(format!(
+            "Machine {0} is out of service until you run `mtxfleet undrain --machine {0}`.\n",
+            self.name
+        ))
+    }
+
+    /// Fails if a part would refuse the drain. In a dry run, it also prints what would happen.
+    async fn preview(&self, command: &DrainCommand, json: bool) -> anyhow::Result<()> {
+        let dry_run = DrainCommand {
+            dry_run: true,
+            ..command.clone()
+        };
+        for node in self
+            .nodes
+            .iter()
+            .filter(|node| node.state == NodeState::Active)
+        {
+            if let Some(view) = node.start_drain(&dry_run, json).await?
+                && let Some(preview) = view.outlook.as_ref().filter(|_| command.dry_run)
+            {
+                print_result(
+                    json,
+                    &view,
+                    describe_preview(&view, preview, &node.agent.balancers().await),
+                )?;
+            }
+        }
+
+        let for_balancer = for_balancer(&dry_run, Instant::now());
+        match &self.balancer {
+            Some((balancer, _)) if command.dry_run => {
+                balancer.drain(for_balancer, false, json).await
+            }
+            Some((balancer, _)) => balancer.check_drain(for_balancer).await.map(drop),
+            None => Ok(()),
+        }
+    }
+
+    async fn undrain_parts(&self, json: bool) -> anyhow::Result<()> {
+        for node in self
+            .nodes
+            .iter()
+            .filter(|node| node.state != NodeState::Active)
+        {
+            undrain_node(&node.agent, json).await?;
+        }
+        if let Some((balancer, state)) = &self.balancer
+            && !state.is_in_service()
+        {
+            balancer.undrain(json).await?;
+        }
+
+        Ok(())
+    }
+
+    pub(super) async fn undrain(&self, json: bool) -> anyhow::Result<()> {
+        self.undrain_parts(json).await?;
+        self.check_responding()?;
+        if json {
+            Ok(())
+        } else {
+            print_text(format!("Machine {} is in service.\n", self.name))
+        }
+    }
+
+    fn check_responding(&self) -> anyhow::Result<()> {
+        anyhow::ensure!(
+            self.down.is_empty(),
+            "no response from {}; run `mtxfleet status` for the remedy",
+            self.down.join(" and ")
+        );
+        Ok(())
+    }
+
+    fn for_nodes(&self, command: &DrainCommand) -> DrainCommand {
+        let reserved = if self.balancer.is_some() {
+            BALANCER_TIME
+        } else {
+            Duration::ZERO
+        };
+        DrainCommand {
+            within_seconds: command
+                .within()
+                .map(|limit| seconds(limit - reserved.min(limit / 4))),
+            ..command.clone()
+        }
+    }
+}
+
+impl Node {
+    /// Starts a drain, or joins the one in progress. Returns `None` if the node is already drained.
+    async fn start_drain(
+        &self,
+        command: &DrainCommand,
+        json: bool,
+    ) -> anyhow::Result<Option<DrainView>> {
+        match self.agent.request_drain(command).await? {
+            Ok(view) => Ok(Some(view)),
+            Err(DrainRefusal::AlreadyDraining { drain }) => {
+                join(&self.agent, &drain).await.map(Some)
+            }
+            Err(DrainRefusal::AlreadyOffline) => Ok(None),
+            Err(refusal) => {
+                refused(&format!("cannot drain {}", self.id), &refusal, json).map(|()| None)
+            }
+        }
+    }
+}
+
+fn for_balancer(command: &DrainCommand, started: Instant) -> BalancerDrainCommand {
+    BalancerDrainCommand {
+        force: command.force,
+        dry_run: command.dry_run,
+        reason: command.reason.clone(),
+        within_seconds: command
+            .within()
+            .map(|limit| seconds(limit.saturating_sub(started.elapsed()))),
+        ..BalancerDrainCommand::default()
+    }
+}
+
+fn seconds(time: Duration) -> u32 {
+    time.as_secs().try_into().unwrap_or(u32::MAX)
+}

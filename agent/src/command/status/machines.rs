@@ -1,0 +1,190 @@
+//! The default table of `mtxfleet status`, with one row for each machine.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mtxfleet_wire::{
+    BalancerClients, BalancerView, Bitrate, FleetView, Liveness, LoadReport, MemberView,
+    ServerHealth, counted,
+};
+
+use super::{balancer_state, drain, recorded, server, state, version};
+use crate::command::{machine, urls};
+use crate::terminal::table::{Table, or_dash};
+
+#[derive(Default)]
+struct Machine<'a> {
+    nodes: Vec<&'a MemberView>,
+    balancer: Option<&'static str>,
+    /// The cameras and RTSP viewers that are connected to the balancer.
+    clients: Option<u32>,
+}
+
+pub(super) fn render(
+    fleet: &FleetView,
+    clients: &BalancerClients<'_>,
+    balancers: &[BalancerView],
+) -> String {
+    let mut machines: BTreeMap<&str, Machine<'_>> = fleet
+        .machines()
+        .into_iter()
+        .map(|(name, nodes)| {
+            (
+                name.as_str(),
+                Machine {
+                    nodes,
+                    ..Machine::default()
+                },
+            )
+        })
+        .collect();
+    for (name, viewers) in &clients.viewers {
+        let machine = machines
+            .entry(machine::of_balancer(fleet, name))
+            .or_default();
+        machine.clients =
+            Some(viewers.saturating_add(clients.cameras.get(name).copied().unwrap_or(0)));
+        machine.balancer = Some("serving");
+    }
+    for view in balancers {
+        machines
+            .entry(machine::of_balancer(fleet, &view.status.balancer))
+            .or_default()
+            .balancer = Some(balancer_state(view));
+    }
+
+    let rows = Vec::from_iter(machines);
+    let mut shown = Table::of(&rows)
+        .column("MACHINE", |(name, _)| name)
+        .column("ROLES", |(_, machine)| machine.roles())
+        .column("STATE", |(_, machine)| machine.state())
+        .column("MEDIAMTX", |(_, machine)| or_dash(machine.mediamtx()))
+        .column("CAMERAS", |(_, machine)| {
+            or_dash(machine.sum(|load| load.cameras.map(u64::from)))
+        })
+        .column("WORKERS", |(_, machine)| {
+            or_dash(machine.sum(|load| load.workers.map(u64::from)))
+        })
+        .column("VIEWERS", |(_, machine)| {
+            or_dash(machine.sum(|load| load.viewers.map(u64::from)))
+        })
+        .column("BALANCER CLIENTS", |(_, machine)| or_dash(machine.clients))
+        .column("OUT", |(_, machine)| {
+            or_dash(machine.sum(|load| Some(load.outbound?.0)).map(Bitrate))
+        })
+        .column("CPU", |(_, machine)| {
+            or_dash(
+                machine
+                    .loads()
+                    .find_map(|load| Some(format!("{:.0} %", load.cpu? * 100.0))),
+            )
+        });
+    if rows
+        .iter()
+        .any(|(_, machine)| machine.loads().find_map(recorded).is_some())
+    {
+        shown = shown.column("RECORDED", |(_, machine)| {
+            or_dash(machine.loads().find_map(recorded))
+        });
+    }
+
+    let urls = urls::of_balancers(fleet, balancers);
+    let urls: Vec<String> = [
+        ("Publish", urls.publish),
+        ("Watch", urls.watch),
+        ("Browser", urls.browser),
+    ]
+    .into_iter()
+    .filter_map(|(what, url)| Some(format!("{what}: {}", url?)))
+    .collect();
+    let footer = if urls.is_empty() {
+        String::new()
+    } else {
+        format!("\n{}\n", urls.join("  "))
+    };
+    format!(
+        "The fleet \"{}\" has {}, as seen by {}.\n\n{}{footer}",
+        fleet.cluster,
+        counted(rows.len(), "machine"),
+        fleet.seen_by,
+        shown.table
+    )
+}
+
+impl Machine<'_> {
+    /// Returns the role and the state of each node and of the balancer.
+    fn parts(&self) -> Vec<(String, String)> {
+        let nodes = self.nodes.iter().map(|member| {
+            let phase = drain(member)
+                .map(|phase| format!(" ({phase})"))
+                .unwrap_or_default();
+            (
+                or_dash(member.facts.as_ref().map(|facts| facts.role)),
+                state(member) + &phase,
+            )
+        });
+        let balancer = self.balancer.map(|state| match state {
+            "serving" => "active",
+            "drained" => "offline",
+            "down"
+                if self
+                    .nodes
+                    .iter()
+                    .any(|member| member.liveness == Liveness::Dead) =>
+            {
+                "dead"
+            }
+            other => other,
+        });
+        nodes
+            .chain(balancer.map(|state| ("balancer".to_owned(), state.to_owned())))
+            .collect()
+    }
+
+    fn roles(&self) -> String {
+        let roles: Vec<String> = self.parts().into_iter().map(|(role, _)| role).collect();
+        if roles == ["ingestion", "distribution", "balancer"] {
+            "all".to_owned()
+        } else {
+            roles.join(", ")
+        }
+    }
+
+    /// Returns the state that all parts share, or else the parts that are not active.
+    fn state(&self) -> String {
+        let parts = self.parts();
+        match parts.first() {
+            Some((_, first)) if parts.iter().all(|(_, state)| state == first) => first.clone(),
+            _ => parts
+                .iter()
+                .filter(|(_, state)| state != "active")
+                .map(|(role, state)| format!("{role} {state}"))
+                .collect::<Vec<_>>()
+                .join(", "),
+        }
+    }
+
+    fn mediamtx(&self) -> Option<String> {
+        let shown = |load: &LoadReport| {
+            version(load)
+                .filter(|_| load.server == ServerHealth::Up)
+                .unwrap_or_else(|| server(&load.server).to_owned())
+        };
+        self.loads()
+            .map(shown)
+            .collect::<BTreeSet<_>>()
+            .into_iter()
+            .reduce(|all, next| format!("{all}, {next}"))
+    }
+
+    /// A dead node's last report is stale, so it is left out.
+    fn loads(&self) -> impl Iterator<Item = &LoadReport> {
+        self.nodes
+            .iter()
+            .filter(|member| member.liveness != Liveness::Dead)
+            .filter_map(|member| member.load.as_ref())
+    }
+
+    fn sum(&self, metric: fn(&LoadReport) -> Option<u64>) -> Option<u64> {
+        self.loads().filter_map(metric).reduce(u64::saturating_add)
+    }
+}

@@ -1,0 +1,306 @@
+//! `mtxfleet up` turns a machine into a complete member of a fleet: an ingestion node, a
+//! distribution node and a balancer.
+//!
+//! ```text
+//! check --> write files --> start the agents --> stop the old server --> start MediaMTX and the balancer
+//! ```
+//!
+//! The agents need none of the old server's ports, so they find the fleet before any video is
+//! interrupted. Each step skips what is already done, and a failure undoes the setup.
+
+mod download;
+mod floating;
+mod foreground;
+pub(super) mod joining;
+pub(super) mod layout;
+mod machine;
+mod migration;
+mod nodes;
+mod plan;
+mod previous;
+mod services;
+mod summary;
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context as _, anyhow, ensure};
+use mtxfleet_config_reader::units;
+use mtxfleet_wire::{NodeId, NodeState, Role};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::Instant;
+
+use self::foreground::Foreground;
+use self::layout::{Layout, NewFiles};
+use self::plan::Plan;
+use self::services::Services;
+use super::api::{Api, POLL_INTERVAL};
+use super::apply::Apply;
+use super::balancer;
+use super::machine::shutdown;
+use crate::terminal::output::print_text;
+
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+const DEFAULT_DRAIN_TIME: Duration = Duration::from_secs(120);
+const ROLES: [Role; 2] = [Role::Ingestion, Role::Distribution];
+
+#[derive(Debug, clap::Args)]
+pub struct Up {
+    /// The mediamtx.yml of a server to replace. The fleet takes over its ports, cameras, users and
+    /// recordings.
+    file: Option<PathBuf>,
+    /// Join a fleet with the output of `mtxfleet invite`. Use `-` for standard input.
+    #[arg(long, value_name = "FILE", conflicts_with = "file")]
+    join: Option<PathBuf>,
+    /// Address at which other machines reach this one. With a loopback address, nothing listens on
+    /// the network [default: detected].
+    #[arg(long, value_name = "HOST")]
+    advertise: Option<String>,
+    /// Name of this machine [default: the host name].
+    #[arg(long)]
+    name: Option<NodeId>,
+    /// A free IP address in this network, which keepalived keeps on a working machine. Machines
+    /// that join inherit it.
+    #[arg(long, value_name = "IP")]
+    address: Option<IpAddr>,
+    /// Run until Ctrl-C instead of enabling services. This is the default without the package,
+    /// systemd or root.
+    #[arg(long)]
+    foreground: bool,
+    /// Directory for all files. It implies --foreground [default: ~/.local/state/mtxfleet].
+    #[arg(long)]
+    directory: Option<PathBuf>,
+    /// Time limit for the drain before a reboot, a shutdown or Ctrl-C [default: 2m].
+    #[arg(long, value_name = "TIME", value_parser = units::duration)]
+    drain_within: Option<Duration>,
+    /// Directory that holds the old server's recordings [default: from recordPath].
+    #[arg(long, value_name = "DIRECTORY", requires = "file")]
+    recordings: Option<PathBuf>,
+    /// Where to download MediaMTX if it is missing. A mirror must have the same layout.
+    #[arg(long, value_name = "URL", env = "MTXFLEET_MEDIAMTX_RELEASES", default_value = download::RELEASES)]
+    mediamtx_releases: String,
+    /// Do not ask before downloading MediaMTX or replacing a server.
+    #[arg(long)]
+    yes: bool,
+}
+
+/// A group of processes, in the order in which they start.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Part {
+    Agents,
+    Servers,
+    Balancer,
+    Keepalived,
+}
+
+/// Runs the machine's processes.
+trait Supervisor {
+    /// Starts the processes that are not running.
+    async fn start(&mut self, part: Part, plan: &Plan) -> anyhow::Result<()>;
+    /// Fails if a process has exited.
+    fn check(&mut self) -> anyhow::Result<()>;
+    async fn stop(&mut self);
+    /// Says where the logs are.
+    fn logs(&self) -> String;
+}
+
+impl Up {
+    pub async fn run(self) -> anyhow::Result<()> {
+        let has_services =
+            !self.foreground && self.directory.is_none() && services::are_available();
+        let layout = if has_services {
+            Layout::packaged()
+        } else {
+            Layout::in_directory(self.directory.as_deref())?
+        };
+        let Some(_lock) = layout.lock()? else {
+            ensure!(
+                !has_services,
+                "another `mtxfleet up` is running; wait until it ends"
+            );
+            return print_text(format!(
+                "The fleet in {} is already running.\n",
+                layout.config.display()
+            ));
+        };
+
+        let mut plan = Plan::make(&self, layout).await?;
+        if has_services {
+            bring_up(&mut plan, &mut Services::new(self.drain_within)).await?;
+            return summary::print(
+                &plan,
+                "The services start at boot, and a reboot drains this machine first.",
+            )
+            .await;
+        }
+
+        let mut processes = Foreground::new(&plan.layout)?;
+        bring_up(&mut plan, &mut processes).await?;
+        let serving = async {
+            let config = plan.layout.agent_toml(Role::Ingestion);
+            let running = async {
+                shutdown::resume(&config, &plan.layout.state).await?;
+                summary::print(
+                    &plan,
+                    &format!(
+                        "The files and logs are in {}. Press Ctrl-C to stop.",
+                        plan.layout.config.display()
+                    ),
+                )
+                .await?;
+                std::future::pending().await
+            };
+            tokio::select! { failed = running => return failed, result = interrupted() => result? }
+
+            _ = print_text("Draining this machine. Press Ctrl-C again to stop immediately.\n");
+            tokio::select! {
+            result = shutdown::drain(&config, &plan.layout.state, self.drain_within.unwrap_or(DEFAULT_DRAIN_TIME)) => result,
+            result = interrupted() => result,
+            }
+        };
+        let result =
+            tokio::select! { result = serving => result, result = processes.supervise() => result };
+        processes.stop().await;
+        result
+    }
+}
+
+/// Starts the machine. After a failure, it leaves the machine as it was.
+async fn bring_up(plan: &mut Plan, supervisor: &mut impl Supervisor) -> anyhow::Result<()> {
+    let new_files = NewFiles::watch(&plan.layout);
+    let result = tokio::select! {
+    biased;
+    result = interrupted() => result.and(Err(anyhow!("interrupted"))),
+    result = start(plan, supervisor) => result,
+    };
+    let Err(error) = result else {
+        return migration::link_recordings(plan);
+    };
+
+    let previous = plan
+        .previous
+        .as_ref()
+        .filter(|previous| previous.is_stopped);
+    if plan.is_new || previous.is_some() || !plan.layout.has_services {
+        supervisor.stop().await;
+    }
+    let resumed = match previous {
+        Some(previous) => previous.resume().await.map_or_else(
+            |error| format!("\nThe old server did not start again: {error:#}"),
+            |()| "\nThe old server is running again.".to_owned(),
+        ),
+        None => String::new(),
+    };
+    if plan.is_new {
+        new_files.remove();
+    }
+    Err(anyhow!("{error:#}\n{}{resumed}", supervisor.logs()))
+}
+
+async fn start(plan: &mut Plan, supervisor: &mut impl Supervisor) -> anyhow::Result<()> {
+    nodes::write(plan)?;
+    supervisor.start(Part::Agents, plan).await?;
+    wait_until(supervisor, async || {
+        have_joined(&plan.layout, plan.is_new).await
+    })
+    .await?;
+
+    let api = Api::of_config(&plan.layout.agent_toml(Role::Ingestion))?;
+    let needs_apply = joining::trust_balancer(plan, &api).await?;
+    nodes::write_balancer(plan)?;
+    floating::write_config(plan)?;
+
+    if let Some(previous) = &mut plan.previous {
+        previous.stop(plan.layout.has_services).await?;
+    }
+    supervisor.start(Part::Servers, plan).await?;
+    if needs_apply {
+        wait_until(supervisor, async || are_serving(&plan.layout).await).await?;
+        Apply::all(api.clone()).await?;
+    }
+    supervisor.start(Part::Balancer, plan).await?;
+    wait_until(supervisor, async || are_serving(&plan.layout).await).await?;
+    wait_until(supervisor, async || is_balancing(plan, &api).await).await?;
+
+    if plan.machine.address.is_some() {
+        supervisor.start(Part::Keepalived, plan).await?;
+        wait_until(supervisor, async || {
+            floating::is_answering(&plan.machine).await
+        })
+        .await?;
+    }
+    Ok(())
+}
+
+async fn wait_until(
+    supervisor: &mut impl Supervisor,
+    check: impl AsyncFn() -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let deadline = Instant::now() + START_TIMEOUT;
+    loop {
+        supervisor.check()?;
+        match check().await {
+            Err(_) if Instant::now() < deadline => tokio::time::sleep(POLL_INTERVAL).await,
+            result => return result,
+        }
+    }
+}
+
+async fn have_joined(layout: &Layout, is_new: bool) -> anyhow::Result<()> {
+    for role in ROLES {
+        let api = Api::of_config(&layout.agent_toml(role))?;
+        ensure!(
+            api.fleet().await?.members.len() > 1 && layout.node(role).join("worker.token").exists(),
+            "the {role} node has not received the fleet settings; allow UDP ports 7946 and 8946 \
+             and TCP ports 8780 and 9780 between the machines"
+        );
+        ensure!(
+            !is_new || nodes::has_users(layout, role)?,
+            "the {role} node has not written the users to its mediamtx.yml"
+        );
+    }
+    Ok(())
+}
+
+async fn are_serving(layout: &Layout) -> anyhow::Result<()> {
+    for role in ROLES {
+        let api = Api::of_config(&layout.agent_toml(role))?;
+        if api.load().await?.state == NodeState::Active {
+            api.get::<serde_json::Value>("/readyz")
+                .await
+                .with_context(|| format!("the {role} node is not ready"))?;
+        }
+    }
+    Ok(())
+}
+
+async fn is_balancing(plan: &Plan, api: &Api) -> anyhow::Result<()> {
+    let balancers = api.balancer_states().await?;
+    let own = balancers
+        .iter()
+        .find(|view| view.responding && view.status.balancer == plan.machine.name.as_str());
+    match own
+        .context("the balancer does not report to the agent")?
+        .status
+        .state
+        .is_in_service()
+    {
+        true => balancer::check_ready(plan.machine.health_address()).await,
+        false => Ok(()),
+    }
+}
+
+/// Waits for Ctrl-C, SIGTERM or the loss of the terminal.
+async fn interrupted() -> anyhow::Result<()> {
+    let stopped = mtxfleet_daemon::process::stop_signal()?;
+    // `nohup` redirects the output, and expects SIGHUP to stay ignored.
+    if !std::io::IsTerminal::is_terminal(&std::io::stderr()) {
+        stopped.await;
+        return Ok(());
+    }
+
+    let mut hangup = signal(SignalKind::hangup())?;
+    tokio::select! { () = stopped => {}, _ = hangup.recv() => {} }
+    Ok(())
+}

@@ -1,0 +1,226 @@
+//! Runs a machine's processes as children of `mtxfleet up`, and restarts any that exit.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+
+use anyhow::{Context as _, bail};
+use futures::future::join_all;
+use mtxfleet_sys::program;
+use tokio::process::{Child, Command};
+
+use super::layout::Layout;
+use super::plan::Plan;
+use super::{Part, ROLES, Supervisor, floating, nodes};
+use crate::command::run_mediamtx::terminate;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// A log that grows beyond this size is moved to `NAME.old`.
+const MAX_LOG_BYTES: u64 = 16 << 20;
+const QUOTED_LOG_LINES: usize = 5;
+
+pub(super) struct Foreground {
+    layout: Layout,
+    logs: PathBuf,
+    /// Leads the children's process group, which keeps Ctrl-C from reaching them before the drain.
+    /// It terminates the group when its input closes, even if `mtxfleet up` is killed.
+    guard: Child,
+    processes: Vec<Process>,
+}
+
+struct Process {
+    name: String,
+    command: Command,
+    child: Child,
+    log: PathBuf,
+    restart_request: Option<PathBuf>,
+}
+
+impl Foreground {
+    pub(super) fn new(layout: &Layout) -> anyhow::Result<Self> {
+        let logs = layout.config.join("logs");
+        fs::create_dir_all(&logs)?;
+        let guard = Command::new("/bin/sh")
+            .args(["-c", "read -r _; kill 0"])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .process_group(0)
+            .spawn()?;
+        layout.announce();
+        Ok(Self {
+            layout: layout.clone(),
+            logs,
+            guard,
+            processes: Vec::new(),
+        })
+    }
+
+    fn spawn(
+        &mut self,
+        name: String,
+        mut command: Command,
+        restart_request: Option<PathBuf>,
+    ) -> anyhow::Result<()> {
+        let log = self.logs.join(format!("{name}.log"));
+        let output = File::options().create(true).append(true).open(&log)?;
+        command
+            .stdin(Stdio::null())
+            .stdout(output.try_clone()?)
+            .stderr(output)
+            .current_dir(&self.layout.config);
+        command.process_group(self.guard.id().unwrap_or_default().cast_signed());
+
+        // MediaMTX names recordings by its local time, and its variables would override the
+        // generated file.
+        command.env("TZ", "UTC").env_remove("NOTIFY_SOCKET");
+        for (variable, _) in
+            std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"MTX_"))
+        {
+            command.env_remove(variable);
+        }
+
+        let child = command
+            .spawn()
+            .with_context(|| format!("cannot start {name}"))?;
+        self.processes.push(Process {
+            name,
+            command,
+            child,
+            log,
+            restart_request,
+        });
+        Ok(())
+    }
+
+    /// Keeps the processes running. It returns only if a process cannot be controlled.
+    pub(super) async fn supervise(&mut self) -> anyhow::Result<()> {
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            self.layout.announce();
+            for process in &mut self.processes {
+                process.keep_running().await?;
+                rotate(&process.log);
+            }
+        }
+    }
+}
+
+impl Process {
+    async fn keep_running(&mut self) -> anyhow::Result<()> {
+        if self
+            .restart_request
+            .as_ref()
+            .is_some_and(|file| fs::remove_file(file).is_ok())
+        {
+            terminate(&mut self.child).await?;
+        } else if let Some(status) = self.child.try_wait()? {
+            eprintln!(
+                "{} exited ({status}) and is restarted; see {}",
+                self.name,
+                self.log.display()
+            );
+        } else {
+            return Ok(());
+        }
+
+        match self.command.spawn() {
+            Ok(child) => self.child = child,
+            Err(error) => eprintln!("cannot start {}: {error}", self.name),
+        }
+        Ok(())
+    }
+}
+
+impl Supervisor for Foreground {
+    async fn start(&mut self, part: Part, plan: &Plan) -> anyhow::Result<()> {
+        let layout = &plan.layout;
+        let mtxfleet = std::env::current_exe()?;
+
+        match part {
+            Part::Agents => ROLES.into_iter().try_for_each(|role| {
+                let mut command = Command::new(&mtxfleet);
+                command
+                    .args(["agent", "--config"])
+                    .arg(layout.agent_toml(role));
+                self.spawn(format!("agent-{role}"), command, None)
+            }),
+            Part::Servers => ROLES.into_iter().try_for_each(|role| {
+                let mut command = Command::new(&plan.mediamtx);
+                command.arg(layout.node(role).join("mediamtx.yml"));
+                self.spawn(
+                    format!("mediamtx-{role}"),
+                    command,
+                    Some(layout.restart_request(role)),
+                )
+            }),
+            Part::Balancer => {
+                let mut command = Command::new(&mtxfleet);
+                command
+                    .arg("balancer")
+                    .args(nodes::balancer_options(layout)?)
+                    .args(["--drain-on-stop", "3s"]);
+                command
+                    .arg("--dir")
+                    .arg(&layout.balancer_state)
+                    .arg("--haproxy")
+                    .arg(&plan.haproxy);
+                command
+                    .arg("--worker-token-file")
+                    .arg(layout.config.join("worker.token"));
+                self.spawn("balancer".to_owned(), command, None)
+            }
+            Part::Keepalived => {
+                let mut command = Command::new(
+                    program::find("keepalived").context("keepalived is not installed")?,
+                );
+                command.args(["--dont-fork", "--log-console", "--no-syslog", "--vrrp"]);
+                for (option, file) in [
+                    ("--use-file", floating::CONFIG_FILE),
+                    ("--pid", "keepalived.pid"),
+                    ("--vrrp_pid", "vrrp.pid"),
+                ] {
+                    command.arg(option).arg(layout.balancer_config.join(file));
+                }
+                self.spawn("keepalived".to_owned(), command, None)
+            }
+        }
+    }
+
+    fn check(&mut self) -> anyhow::Result<()> {
+        for process in &mut self.processes {
+            if let Some(status) = process.child.try_wait()? {
+                let log = String::from_utf8_lossy(&fs::read(&process.log)?).into_owned();
+                let lines: Vec<&str> = log.lines().collect();
+                bail!(
+                    "{} exited ({status}):\n  {}",
+                    process.name,
+                    lines[lines.len().saturating_sub(QUOTED_LOG_LINES)..].join("\n  ")
+                );
+            }
+        }
+        Ok(())
+    }
+
+    async fn stop(&mut self) {
+        join_all(
+            self.processes
+                .iter_mut()
+                .map(|process| terminate(&mut process.child)),
+        )
+        .await;
+    }
+
+    fn logs(&self) -> String {
+        format!("The logs are in {}.", self.logs.display())
+    }
+}
+
+/// The process appends to the file, so it continues at the start after the file is truncated.
+fn rotate(log: &Path) {
+    if fs::metadata(log).is_ok_and(|file| file.len() > MAX_LOG_BYTES) {
+        _ = fs::copy(log, log.with_extension("old"));
+        _ = File::create(log);
+    }
+}

@@ -1,0 +1,167 @@
+//! Where a machine's files are: in the package's directories, or all in one directory.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File, TryLockError};
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, ensure};
+use mtxfleet_daemon::account::CONFIG_DIR;
+use mtxfleet_wire::Role;
+
+/// `mtxfleet up` holds a lock on this file while it runs.
+const LOCK_FILE: &str = "up.lock";
+/// The link in the default directory through which commands find a fleet that runs elsewhere.
+const RUNNING_LINK: &str = "running";
+/// The path of a Unix socket has at most 107 bytes, and the directory contains several.
+const MAX_DIRECTORY_BYTES: usize = 72;
+
+#[derive(Debug, Clone)]
+pub(super) struct Layout {
+    pub has_services: bool,
+    pub config: PathBuf,
+    pub state: PathBuf,
+    pub balancer_config: PathBuf,
+    pub balancer_state: PathBuf,
+    pub recordings: PathBuf,
+    /// Where a downloaded MediaMTX goes.
+    pub programs: PathBuf,
+}
+
+impl Layout {
+    pub(super) fn packaged() -> Self {
+        Self {
+            has_services: true,
+            config: CONFIG_DIR.into(),
+            state: "/var/lib/mtxfleet".into(),
+            balancer_config: "/etc/mtxfleet-lb".into(),
+            balancer_state: "/var/lib/mtxfleet-lb".into(),
+            recordings: crate::command::init::RECORDING_DIR.into(),
+            programs: "/usr/local/bin".into(),
+        }
+    }
+
+    pub(super) fn in_directory(given: Option<&Path>) -> anyhow::Result<Self> {
+        let root = given
+            .map(Path::to_owned)
+            .or_else(default_directory)
+            .context("HOME is not set; pass --directory")?;
+        let root = std::path::absolute(root)?;
+        let shown = root.display().to_string();
+        ensure!(
+            shown.len() <= MAX_DIRECTORY_BYTES
+                && !shown.contains([' ', '#', '"', '\'', '\\', '$', '%']),
+            "cannot use {shown}; pass a --directory of up to {MAX_DIRECTORY_BYTES} characters, \
+             without spaces, quotes or any of #$%"
+        );
+        fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&root)
+            .with_context(|| format!("cannot create {shown}; choose another --directory"))?;
+
+        Ok(Self {
+            has_services: false,
+            state: root.join("state"),
+            balancer_config: root.clone(),
+            balancer_state: root.join("balancer"),
+            recordings: root.join("recordings"),
+            programs: root.join("bin"),
+            config: root,
+        })
+    }
+
+    pub(super) fn node(&self, role: Role) -> PathBuf {
+        match role {
+            Role::Ingestion => self.config.clone(),
+            Role::Distribution => self.config.join(role.as_str()),
+        }
+    }
+
+    pub(super) fn agent_toml(&self, role: Role) -> PathBuf {
+        self.node(role).join("agent.toml")
+    }
+
+    /// The agent creates this file to have its MediaMTX restarted in the foreground.
+    pub(super) fn restart_request(&self, role: Role) -> PathBuf {
+        self.node(role).join("mediamtx.restart")
+    }
+
+    /// Returns `None` if another `mtxfleet up` uses these files.
+    pub(super) fn lock(&self) -> anyhow::Result<Option<File>> {
+        let path = if self.has_services {
+            "/run/mtxfleet-up.lock".into()
+        } else {
+            self.config.join(LOCK_FILE)
+        };
+        let file =
+            File::create(&path).with_context(|| format!("cannot create {}", path.display()))?;
+        match file.try_lock() {
+            Ok(()) => Ok(Some(file)),
+            Err(TryLockError::WouldBlock) => Ok(None),
+            Err(TryLockError::Error(error)) => Err(error.into()),
+        }
+    }
+
+    /// Makes this user's commands find the fleet, unless they already find another one. Without a
+    /// home directory, they need `--agent`.
+    pub(super) fn announce(&self) {
+        if let (None, Some(default)) = (running_directory(), default_directory()) {
+            _ = fs::DirBuilder::new()
+                .recursive(true)
+                .mode(0o700)
+                .create(&default);
+            _ = fs::remove_file(default.join(RUNNING_LINK));
+            _ = std::os::unix::fs::symlink(&self.config, default.join(RUNNING_LINK));
+        }
+    }
+}
+
+fn default_directory() -> Option<PathBuf> {
+    Some(std::env::home_dir()?.join(".local/state/mtxfleet"))
+}
+
+/// Returns the directory of a fleet that this user runs in the foreground.
+pub(crate) fn running_directory() -> Option<PathBuf> {
+    let directory = fs::read_link(default_directory()?.join(RUNNING_LINK)).ok()?;
+    let lock = File::open(directory.join(LOCK_FILE)).ok()?;
+    matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock)).then_some(directory)
+}
+
+/// Removes what a failed setup has created, so that the next attempt starts from scratch.
+/// Recordings are kept.
+pub(super) struct NewFiles {
+    directories: [PathBuf; 4],
+    kept: BTreeSet<PathBuf>,
+}
+
+impl NewFiles {
+    pub(super) fn watch(layout: &Layout) -> Self {
+        let directories = [
+            &layout.config,
+            &layout.state,
+            &layout.balancer_config,
+            &layout.balancer_state,
+        ]
+        .map(PathBuf::clone);
+        let kept = entries(&directories)
+            .chain([layout.recordings.clone()])
+            .collect();
+        Self { directories, kept }
+    }
+
+    pub(super) fn remove(self) {
+        for path in entries(&self.directories).filter(|path| !self.kept.contains(path)) {
+            _ = fs::remove_file(&path).or_else(|_| fs::remove_dir_all(&path));
+        }
+    }
+}
+
+fn entries(directories: &[PathBuf]) -> impl Iterator<Item = PathBuf> {
+    directories
+        .iter()
+        .flat_map(fs::read_dir)
+        .flatten()
+        .flatten()
+        .map(|entry| entry.path())
+}

@@ -1,0 +1,129 @@
+//! The description of a machine that `mtxfleet up` stores, and the addresses that follow from it.
+
+use std::io::ErrorKind;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+use mtxfleet_daemon::account::as_owner_of;
+use mtxfleet_import::mediamtx::listeners::{Listener, Listeners};
+use mtxfleet_wire::{NodeId, Role};
+use serde::{Deserialize, Serialize};
+
+use crate::command::init::{local, machine as host};
+
+const FILE: &str = "machine.json";
+pub(super) const HEALTH_PORT: u16 = 8781;
+pub(super) const NODE_HLS_PORT: u16 = 18888;
+pub(super) const NODE_WEBRTC_PORT: u16 = 18889;
+
+/// The ports of one node. Those of its MediaMTX are 10000 above the usual ones, which belong to the
+/// balancer.
+pub(super) struct NodePorts {
+    pub rtsp: u16,
+    pub rtsps: u16,
+    pub rtmp: u16,
+    pub playback: u16,
+    pub api: u16,
+    pub metrics: u16,
+    pub resolver: u16,
+    pub agent: u16,
+    pub agent_check: u16,
+    pub gossip: u16,
+}
+
+impl NodePorts {
+    pub(super) const fn of(role: Role) -> Self {
+        let offset = match role {
+            Role::Ingestion => 0,
+            Role::Distribution => 1000,
+        };
+        Self {
+            rtsp: 18554 + offset,
+            rtsps: 18322 + offset,
+            rtmp: 11935 + offset,
+            playback: 19996 + offset,
+            api: 19997 + offset,
+            metrics: 19998 + offset,
+            resolver: 8700 + offset,
+            agent: 8780 + offset,
+            agent_check: 8790 + offset,
+            gossip: 7946 + offset,
+        }
+    }
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Machine {
+    pub name: NodeId,
+    pub advertise: String,
+    /// The floating address.
+    pub address: Option<IpAddr>,
+    /// The ports for clients.
+    pub listeners: Listeners,
+    /// The file of the server that this machine replaced.
+    pub imported: Option<PathBuf>,
+}
+
+impl Machine {
+    /// Returns `None` if `mtxfleet up` has not set up this directory.
+    pub(super) fn load(directory: &Path) -> anyhow::Result<Option<Self>> {
+        let file = directory.join(FILE);
+        let read = || match std::fs::read(&file) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            bytes => Ok(Some(serde_json::from_slice(&bytes?)?)),
+        };
+        as_owner_of(&file, read).with_context(|| format!("cannot read {}", file.display()))
+    }
+
+    pub(super) fn save(&self, directory: &Path) -> anyhow::Result<()> {
+        super::nodes::write_file(
+            &directory.join(FILE),
+            &(serde_json::to_string_pretty(self)? + "\n"),
+        )
+    }
+
+    /// A machine with a loopback address uses only that address, so several can run on one
+    /// computer.
+    fn loopback(&self) -> Option<IpAddr> {
+        self.advertise.parse().ok().filter(IpAddr::is_loopback)
+    }
+
+    /// Returns the address of a port for clients.
+    pub(super) fn public(&self, listener: Listener) -> SocketAddr {
+        let has_ipv6 = host::interfaces()
+            .iter()
+            .any(|(_, network)| network.addr.is_ipv6());
+        let all = if has_ipv6 {
+            Ipv6Addr::UNSPECIFIED.into()
+        } else {
+            Ipv4Addr::UNSPECIFIED.into()
+        };
+        SocketAddr::new(
+            listener.ip.or(self.loopback()).unwrap_or(all),
+            listener.port,
+        )
+    }
+
+    /// Returns the address of a port for other machines.
+    pub(super) fn internal(&self, port: u16) -> SocketAddr {
+        SocketAddr::new(host::listen_at(&self.advertise), port)
+    }
+
+    /// Returns the address of a port for this machine only.
+    pub(super) fn private(&self, port: u16) -> SocketAddr {
+        SocketAddr::new(self.loopback().unwrap_or(Ipv4Addr::LOCALHOST.into()), port)
+    }
+
+    pub(super) fn health_address(&self) -> SocketAddr {
+        local::local_address(self.internal(HEALTH_PORT))
+    }
+
+    /// Returns the address from which nodes see this machine's balancer connect.
+    pub(super) fn source_address(&self) -> anyhow::Result<IpAddr> {
+        host::address(&[&format!(
+            "{}:{HEALTH_PORT}",
+            host::url_host(&self.advertise)
+        )])
+    }
+}

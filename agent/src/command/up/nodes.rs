@@ -1,0 +1,297 @@
+//! Writes the configuration of a machine's two nodes and of its balancer. Files that exist keep the
+//! operator's changes.
+
+use std::path::Path;
+
+use anyhow::Context as _;
+use mediamtx_config::Document;
+use mtxfleet_config::Config;
+use mtxfleet_daemon::account::as_owner_of;
+use mtxfleet_daemon::adapter::server_file::compose;
+use mtxfleet_wire::Role;
+
+use super::ROLES;
+use super::layout::Layout;
+use super::machine::{HEALTH_PORT, NODE_HLS_PORT, NODE_WEBRTC_PORT, NodePorts};
+use super::plan::Plan;
+use crate::command::init::local::local_address;
+use crate::command::init::{Init, machine as host};
+
+pub(super) const BALANCER_FILE: &str = "balancer.conf";
+const OPTIONS_PREFIX: &str = "OPTIONS=";
+
+pub(super) fn load(layout: &Layout) -> anyhow::Result<Config> {
+    as_owner_of(&layout.config, || {
+        Ok(Config::load(&layout.agent_toml(Role::Ingestion))?)
+    })
+}
+
+/// Whether a node's MediaMTX would admit the fleet's users. A client that is refused once may never
+/// try again.
+pub(super) fn has_users(layout: &Layout, role: Role) -> anyhow::Result<bool> {
+    let written = Document::parse(&read_file(&layout.node(role).join("mediamtx.yml"))?)
+        .map_err(anyhow::Error::msg)?;
+    let wanted = as_owner_of(&layout.config, || {
+        compose(&Config::load(&layout.agent_toml(role))?)
+    })?
+    .document;
+    Ok(written.settings().get("authInternalUsers") == wanted.settings().get("authInternalUsers"))
+}
+
+pub(super) fn write(plan: &Plan) -> anyhow::Result<()> {
+    let layout = &plan.layout;
+    if let Some(former) = &plan.former_address {
+        change_address(plan, former)?;
+    }
+    plan.machine.save(&layout.config)?;
+
+    if plan.is_new {
+        let invitation = plan
+            .invitation
+            .as_ref()
+            .map(|invitation| invitation.keys.clone());
+        Init::create(
+            &layout.config,
+            Role::Ingestion,
+            invitation,
+            keys(plan, Role::Ingestion),
+            plan.initial.clone(),
+            layout.has_services,
+        )?;
+    }
+    if !layout.agent_toml(Role::Distribution).exists() {
+        Init::create(
+            &layout.config,
+            Role::Distribution,
+            None,
+            keys(plan, Role::Distribution),
+            None,
+            layout.has_services,
+        )?;
+    }
+    Ok(())
+}
+
+/// Returns a node's keys in the form of `mtxfleet init --set`.
+fn keys(plan: &Plan, role: Role) -> Vec<String> {
+    let Plan {
+        layout, machine, ..
+    } = plan;
+    let ports = NodePorts::of(role);
+    let public = &machine.listeners;
+    let mut keys = Vec::new();
+    let mut set = |key: &str, text: &dyn ToString| {
+        keys.push(format!("{key}={}", toml::Value::from(text.to_string())))
+    };
+
+    set("node.id", &machine.name);
+    set("node.advertise", &machine.advertise);
+    set("mediamtx.rtsp_listen", &machine.internal(ports.rtsp));
+    set(
+        "mediamtx.rtsp",
+        &local_address(machine.internal(ports.rtsp)),
+    );
+    set("resolver.listen", &machine.private(ports.resolver));
+    for (key, port) in [
+        ("mediamtx.api", ports.api),
+        ("mediamtx.metrics", ports.metrics),
+        ("mediamtx.playback", ports.playback),
+    ] {
+        set(key, &format!("http://{}", machine.private(port)));
+    }
+    if public.rtmp.is_some() {
+        set("mediamtx.rtmp", &machine.internal(ports.rtmp));
+    }
+
+    if role == Role::Ingestion {
+        let beside_old = plan
+            .previous
+            .as_ref()
+            .filter(|_| layout.has_services)
+            .and_then(|previous| previous.server.recording_dir(&layout.recordings));
+        set(
+            "mediamtx.recording_dir",
+            &beside_old.as_ref().unwrap_or(&layout.recordings).display(),
+        );
+        set("node.state_dir", &layout.state.display());
+    } else {
+        set(
+            "node.state_dir",
+            &layout.state.join(role.as_str()).display(),
+        );
+        for (key, address) in [
+            (
+                "mediamtx.hls",
+                public.hls.map(|_| machine.internal(NODE_HLS_PORT)),
+            ),
+            (
+                "mediamtx.webrtc",
+                public.webrtc.map(|_| machine.internal(NODE_WEBRTC_PORT)),
+            ),
+            (
+                "mediamtx.webrtc_media",
+                public.webrtc_udp.map(|listener| machine.public(listener)),
+            ),
+            (
+                "mediamtx.webrtc_media_tcp",
+                public.webrtc_tcp.map(|listener| machine.public(listener)),
+            ),
+        ] {
+            address.inspect(|address| set(key, address));
+        }
+    }
+
+    if !layout.has_services {
+        set("mediamtx.program", &plan.mediamtx.display());
+        let request = layout.restart_request(role).display().to_string();
+        keys.push(format!(
+            "mediamtx.restart_command={}",
+            toml::Value::from(vec!["touch", &request])
+        ));
+    }
+    if role == Role::Distribution && public.webrtc.is_some() {
+        let hosts = [
+            &public.webrtc_hosts[..],
+            std::slice::from_ref(&machine.advertise),
+        ]
+        .concat();
+        keys.push(format!(
+            "mediamtx.webrtc_public={}",
+            toml::Value::from(hosts)
+        ));
+    }
+    keys
+}
+
+/// Replaces the machine's former address wherever it is a whole value or the host of one.
+fn change_address(plan: &Plan, former: &str) -> anyhow::Result<()> {
+    let current = &plan.machine.advertise;
+    let of_nodes = ROLES.into_iter().flat_map(|role| {
+        [
+            plan.layout.agent_toml(role),
+            plan.layout.node(role).join("mediamtx.yml"),
+        ]
+    });
+    for file in of_nodes
+        .chain([plan.layout.balancer_config.join(BALANCER_FILE)])
+        .filter(|file| file.exists())
+    {
+        let mut text = read_file(&file)?;
+        for around in ['"', ' '] {
+            text = text.replace(
+                &format!("{around}{former}{around}"),
+                &format!("{around}{current}{around}"),
+            );
+        }
+        for before in ["\"", " ", "http://"] {
+            text = text.replace(
+                &format!("{before}{}:", host::url_host(former)),
+                &format!("{before}{}:", host::url_host(current)),
+            );
+        }
+        as_owner_of(&file, || Ok(std::fs::write(&file, text)?))?;
+    }
+    Ok(())
+}
+
+/// Writes the balancer's options and token. The agents must have received the fleet settings.
+pub(super) fn write_balancer(plan: &Plan) -> anyhow::Result<()> {
+    let layout = &plan.layout;
+    if layout.has_services {
+        write_file(
+            &layout.balancer_config.join("worker.token"),
+            &read_file(&layout.config.join("worker.token"))?,
+        )?;
+    }
+
+    let file = layout.balancer_config.join(BALANCER_FILE);
+    let mut text = if file.exists() {
+        read_file(&file)?
+    } else {
+        format!("{OPTIONS_PREFIX}{}\n", first_options(plan))
+    };
+    let sends_addresses = load(layout)?
+        .access
+        .is_some_and(|access| !access.balancers.is_empty());
+    let wanted = [
+        plan.machine
+            .address
+            .map(|address| format!("--floating-address {address}")),
+        sends_addresses.then(|| "--send-proxy".to_owned()),
+    ];
+    for option in wanted.into_iter().flatten() {
+        if !text.contains(&option) {
+            text = text.replacen("--agents", &format!("{option} --agents"), 1);
+        }
+    }
+    write_file(&file, &text)
+}
+
+fn first_options(plan: &Plan) -> String {
+    let machine = &plan.machine;
+    let public = &machine.listeners;
+    let [ingestion, distribution] = ROLES.map(NodePorts::of);
+    let agents = [ingestion.agent, distribution.agent]
+        .map(|port| format!("http://{}", local_address(machine.internal(port))));
+    let rtsp = machine.public(public.rtsp);
+
+    let mut options = format!(
+        "--name {} --agents {} --advertise {} --health-bind {} --ingestion-bind {rtsp} \
+         --distribution-bind {rtsp}",
+        machine.name,
+        agents.join(","),
+        machine.advertise,
+        machine.internal(HEALTH_PORT)
+    );
+    if let Some(rtmp) = public.rtmp.map(|listener| machine.public(listener)) {
+        options += &format!(
+            " --ingestion-rtmp-bind {rtmp} --rtmp-bind {rtmp} --rtmp-port {} \
+             --distribution-rtmp-port {}",
+            ingestion.rtmp, distribution.rtmp
+        );
+    }
+    for (name, listener, port) in [
+        ("hls", public.hls, NODE_HLS_PORT),
+        ("whep", public.webrtc, NODE_WEBRTC_PORT),
+    ] {
+        options.extend(listener.map(|listener| {
+            format!(
+                " --{name}-bind {} --{name}-port {port}",
+                machine.public(listener)
+            )
+        }));
+    }
+    options
+}
+
+/// Reads the balancer's options, as its systemd unit does.
+pub(super) fn balancer_options(layout: &Layout) -> anyhow::Result<Vec<String>> {
+    let file = layout.balancer_config.join(BALANCER_FILE);
+    let text = read_file(&file)?.replace("\\\n", "");
+    let options = text
+        .lines()
+        .find_map(|line| line.strip_prefix(OPTIONS_PREFIX))
+        .with_context(|| {
+            format!(
+                "{} has no line that starts with {OPTIONS_PREFIX}",
+                file.display()
+            )
+        })?;
+    Ok(options
+        .trim_matches(['"', '\''])
+        .split_whitespace()
+        .map(str::to_owned)
+        .collect())
+}
+
+fn read_file(file: &Path) -> anyhow::Result<String> {
+    as_owner_of(file, || Ok(std::fs::read_to_string(file)?))
+        .with_context(|| format!("cannot read {}", file.display()))
+}
+
+pub(super) fn write_file(file: &Path, text: &str) -> anyhow::Result<()> {
+    as_owner_of(file, || {
+        Ok(mtxfleet_mediamtx::file::replace(file, text, 0o640).map(drop)?)
+    })
+    .with_context(|| format!("cannot write {}", file.display()))
+}

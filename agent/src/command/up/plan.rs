@@ -1,0 +1,246 @@
+//! Decides what `mtxfleet up` will do, and checks everything that can be checked while the old
+//! server still runs.
+
+use std::io::ErrorKind;
+use std::net::{SocketAddr, TcpListener, UdpSocket};
+use std::path::PathBuf;
+
+use anyhow::{Context as _, bail, ensure};
+use mtxfleet_sys::program;
+use mtxfleet_wire::{NodeId, Role};
+
+use super::joining::Invitation;
+use super::layout::Layout;
+use super::machine::{HEALTH_PORT, Machine, NODE_HLS_PORT, NODE_WEBRTC_PORT, NodePorts};
+use super::migration::{self, Migration};
+use super::previous::Previous;
+use super::{ROLES, Up, download, floating, services};
+use crate::command::init::initial_settings::InitialSettings;
+use crate::command::init::machine as host;
+use crate::command::input;
+
+pub(super) struct Plan {
+    pub layout: Layout,
+    pub machine: Machine,
+    /// False if an earlier run has set up the machine.
+    pub is_new: bool,
+    /// The machine's address before this run, if it has changed.
+    pub former_address: Option<String>,
+    pub invitation: Option<Invitation>,
+    /// The settings of a new fleet.
+    pub initial: Option<InitialSettings>,
+    pub migration: Option<Migration>,
+    pub previous: Option<Previous>,
+    pub mediamtx: PathBuf,
+    pub haproxy: PathBuf,
+}
+
+impl Plan {
+    pub(super) async fn make(flags: &Up, layout: Layout) -> anyhow::Result<Self> {
+        let config = layout.agent_toml(Role::Ingestion);
+        let is_new = !config.exists();
+        let invitation = flags.join.as_deref().map(Invitation::read).transpose()?;
+        let previous = flags
+            .file
+            .as_deref()
+            .map(Previous::find)
+            .transpose()?
+            .flatten();
+        let migration = flags
+            .file
+            .as_deref()
+            .map(|file| Migration::read(file, flags.recordings.clone(), previous.as_ref()))
+            .transpose()?;
+
+        let mut machine = match is_new {
+            true => describe_new(flags, invitation.as_ref(), migration.as_ref()).await?,
+            false => describe_existing(flags, &layout, invitation.as_ref(), migration.as_ref())?,
+        };
+        let address = current_address(flags, &machine, &layout)?;
+        let former_address = (address != machine.advertise)
+            .then(|| std::mem::replace(&mut machine.advertise, address));
+        floating::check(
+            &machine,
+            flags.address.filter(|new| Some(*new) != machine.address),
+        )?;
+        machine.address = flags.address.or(machine.address);
+
+        let haproxy = program::find("haproxy")
+            .context("HAProxy is not installed; run `apt install haproxy`")?;
+        if layout.has_services && is_new {
+            services::check_unused(&layout, previous.as_ref()).await?;
+        }
+        if is_new || !layout.has_services {
+            check_ports(&machine, previous.is_some())?;
+        }
+
+        let initial = (is_new && invitation.is_none())
+            .then(|| migration::initial_settings(&machine, migration.as_ref()))
+            .transpose()?;
+        match &previous {
+            Some(previous) => input::confirm(
+                &format!("Replace the running MediaMTX (process {})?", previous.pid()),
+                flags.yes,
+            )?,
+            None if is_new && migration.is_some() => {
+                input::confirm("Start a fleet with these settings?", flags.yes)?
+            }
+            None => {}
+        }
+        let mediamtx = download::find_or_install(&layout, previous.as_ref(), flags).await?;
+
+        Ok(Self {
+            layout,
+            machine,
+            is_new,
+            former_address,
+            invitation,
+            initial,
+            migration,
+            previous,
+            mediamtx,
+            haproxy,
+        })
+    }
+}
+
+async fn describe_new(
+    flags: &Up,
+    invitation: Option<&Invitation>,
+    migration: Option<&Migration>,
+) -> anyhow::Result<Machine> {
+    let advertise = match (&flags.advertise, invitation) {
+        (Some(given), _) => given.clone(),
+        (None, Some(invitation)) => host::address(&invitation.keys.seeds())?.to_string(),
+        (None, None) => detect_address()?,
+    };
+    let name = flags
+        .name
+        .clone()
+        .map_or_else(|| NodeId::new(host::node_id(&advertise)), Ok)
+        .context("cannot use the host name; pass --name")?;
+    let listeners = migration
+        .map(|migration| migration.listeners.clone())
+        .unwrap_or_default();
+    let machine = Machine {
+        name,
+        advertise,
+        address: None,
+        listeners,
+        imported: migration.map(|migration| migration.file.clone()),
+    };
+
+    match invitation {
+        Some(invitation) => invitation.adapt(machine, flags.name.is_none()).await,
+        None => Ok(machine),
+    }
+}
+
+fn describe_existing(
+    flags: &Up,
+    layout: &Layout,
+    invitation: Option<&Invitation>,
+    migration: Option<&Migration>,
+) -> anyhow::Result<Machine> {
+    let shown = layout.config.display();
+    let machine = Machine::load(&layout.config)?.with_context(|| format!("{shown} has a node that `mtxfleet init` created; keep using it, or remove the node first"))?;
+
+    invitation
+        .iter()
+        .try_for_each(|invitation| invitation.check_same_fleet(layout))?;
+    ensure!(
+        flags.name.iter().all(|name| *name == machine.name),
+        "this machine is already named {}, and cannot be renamed",
+        machine.name
+    );
+    if let Some(migration) =
+        migration.filter(|migration| machine.imported.as_ref() != Some(&migration.file))
+    {
+        bail!(
+            "{shown} already has a fleet; add the file's cameras and users with `mtxfleet \
+             import {}`",
+            migration.file.display()
+        );
+    }
+    Ok(machine)
+}
+
+/// A laptop or a container may have another address than at the last start.
+fn current_address(flags: &Up, machine: &Machine, layout: &Layout) -> anyhow::Result<String> {
+    let is_gone = || {
+        super::nodes::load(layout).is_ok_and(|config| !host::has_address(config.http.listen.ip()))
+    };
+    match &flags.advertise {
+        Some(given) => Ok(given.clone()),
+        None if is_gone() => detect_address(),
+        None => Ok(machine.advertise.clone()),
+    }
+}
+
+fn detect_address() -> anyhow::Result<String> {
+    if host::interfaces().is_empty() {
+        return Ok("127.0.0.1".to_owned());
+    }
+    Ok(host::default_address()?.to_string())
+}
+
+/// The ports for clients may be in use if `replaces_server` is set, because they come from that
+/// server's file.
+fn check_ports(machine: &Machine, replaces_server: bool) -> anyhow::Result<()> {
+    let check = |address: SocketAddr, is_udp: bool, may_be_in_use: bool| {
+        let (protocol, result) = match is_udp {
+            true => ("UDP", UdpSocket::bind(address).map(drop)),
+            false => ("TCP", TcpListener::bind(address).map(drop)),
+        };
+        match result {
+            Err(error) if error.kind() != ErrorKind::AddrInUse => {
+                bail!("cannot listen on {address}: {error}")
+            }
+            Err(_) if !may_be_in_use => bail!(
+                "{protocol} port {} is in use on {}, so nothing was changed; `ss -tulpn` shows \
+                 by which program. To replace a MediaMTX, run `mtxfleet up FILE` as its user or \
+                 as root, with the file that it uses",
+                address.port(),
+                address.ip()
+            ),
+            _ => Ok(()),
+        }
+    };
+
+    let public = &machine.listeners;
+    for listener in [
+        Some(public.rtsp),
+        public.rtmp,
+        public.hls,
+        public.webrtc,
+        public.webrtc_tcp,
+    ]
+    .into_iter()
+    .flatten()
+    {
+        check(machine.public(listener), false, replaces_server)?;
+    }
+    for listener in [public.webrtc_udp].into_iter().flatten() {
+        check(machine.public(listener), true, replaces_server)?;
+    }
+
+    for ports in ROLES.map(NodePorts::of) {
+        check(machine.internal(ports.gossip), true, false)?;
+        for port in [
+            ports.rtsp,
+            ports.rtsps,
+            ports.rtmp,
+            ports.agent,
+            ports.agent_check,
+            HEALTH_PORT,
+            NODE_HLS_PORT,
+            NODE_WEBRTC_PORT,
+        ] {
+            check(machine.internal(port), false, false)?;
+        }
+        for port in [ports.playback, ports.api, ports.metrics, ports.resolver] {
+            check(machine.private(port), false, false)?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,200 @@
+//! Runs a machine's processes as the package's systemd units.
+
+use std::fs;
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+
+use super::layout::Layout;
+use super::plan::Plan;
+use super::previous::Previous;
+use super::{DEFAULT_DRAIN_TIME, Part, Supervisor, nodes};
+use crate::command::init::machine::has_units;
+use crate::command::init::old_server::{KEPT_UNIT, Manager, UNIT_DIR};
+
+const SHUTDOWN_UNIT: &str = "mtxfleet-drain-at-shutdown";
+
+pub(super) fn are_available() -> bool {
+    has_units() && Path::new("/run/systemd/system").exists() && rustix::process::geteuid().is_root()
+}
+
+/// Fails if the units or their state belong to something that `mtxfleet up` does not replace.
+pub(super) async fn check_unused(
+    layout: &Layout,
+    previous: Option<&Previous>,
+) -> anyhow::Result<()> {
+    let is_replaced = previous
+        .is_some_and(|previous| previous.server.manager == Manager::Unit("mediamtx".to_owned()));
+    ensure!(
+        is_replaced || systemctl(&["is-active", "mediamtx"]).await.is_err(),
+        "the service mediamtx is running; to replace it, run `mtxfleet up FILE` with the file \
+         that it uses"
+    );
+
+    for file in [
+        layout.balancer_config.join(nodes::BALANCER_FILE),
+        layout.state.join("settings.json"),
+    ] {
+        ensure!(
+            !file.exists(),
+            "{} belongs to an earlier setup; remove it first, or run `apt purge mtxfleet` and \
+             install the package again",
+            file.display()
+        );
+    }
+    Ok(())
+}
+
+pub(super) struct Services {
+    drain_within: Option<Duration>,
+    started: Vec<&'static str>,
+    has_renamed_unit: bool,
+}
+
+impl Services {
+    pub(super) const fn new(drain_within: Option<Duration>) -> Self {
+        Self {
+            drain_within,
+            started: Vec::new(),
+            has_renamed_unit: false,
+        }
+    }
+
+    async fn prepare(&self, plan: &Plan) -> anyhow::Result<()> {
+        let directory = Path::new(UNIT_DIR).join(format!("{SHUTDOWN_UNIT}.service.d"));
+        let file = directory.join("mtxfleet-up.conf");
+        if self.drain_within.is_some() || !file.exists() {
+            fs::create_dir_all(&directory)?;
+            fs::write(
+                file,
+                format!(
+                    "[Service]\nEnvironment=DRAIN_WITHIN={}s\n",
+                    self.drain_within.unwrap_or(DEFAULT_DRAIN_TIME).as_secs()
+                ),
+            )?;
+        }
+
+        // The unit of MediaMTX can create directories only below /var/lib/mediamtx.
+        if let Some(directory) = plan
+            .previous
+            .as_ref()
+            .and_then(|previous| previous.server.recording_dir(&plan.layout.recordings))
+            .filter(|directory| !directory.exists())
+        {
+            run(
+                "install",
+                &[
+                    "-d",
+                    "-o",
+                    "mediamtx",
+                    "-g",
+                    "mediamtx",
+                    "-m",
+                    "750",
+                    &directory.to_string_lossy(),
+                ],
+            )
+            .await?;
+        }
+        systemctl(&["daemon-reload"]).await
+    }
+}
+
+impl Supervisor for Services {
+    async fn start(&mut self, part: Part, plan: &Plan) -> anyhow::Result<()> {
+        let units: &[&str] = match part {
+            Part::Agents => {
+                self.prepare(plan).await?;
+                &["mtxfleet", "mtxfleet@distribution"]
+            }
+            Part::Servers => {
+                // The operator's unit has the same name as the packaged one, and hides it.
+                if (plan.is_new || plan.previous.is_some())
+                    && Path::new(&format!("{UNIT_DIR}/mediamtx.service")).exists()
+                {
+                    systemctl(&["disable", "--no-reload", "mediamtx"]).await?;
+                    self.has_renamed_unit = true;
+                    rename_unit("mediamtx", KEPT_UNIT).await?;
+                }
+                &["mediamtx", "mediamtx@distribution"]
+            }
+            Part::Balancer => &["mtxfleet-lb", SHUTDOWN_UNIT],
+            Part::Keepalived => &["mtxfleet-address"],
+        };
+        self.started.extend(units);
+        systemctl(&[&["enable", "--no-reload"], units].concat()).await?;
+
+        // The balancer may have new options. Restarting it disconnects no client.
+        if part == Part::Balancer {
+            systemctl(&["restart", units[0]]).await?;
+        }
+        let verb = if plan.former_address.is_some() && part != Part::Balancer {
+            "restart"
+        } else {
+            "start"
+        };
+        systemctl(&[&[verb], units].concat()).await
+    }
+
+    /// systemd restarts a process that exits, so a failure shows as a timeout.
+    fn check(&mut self) -> anyhow::Result<()> {
+        Ok(())
+    }
+
+    async fn stop(&mut self) {
+        for unit in self
+            .started
+            .iter()
+            .rev()
+            .chain(&["mtxfleet-doorman", "mtxfleet-doorman@distribution"])
+        {
+            _ = systemctl(&["disable", "--no-reload", unit]).await;
+            _ = systemctl(&["stop", unit]).await;
+            // The balancer's and the agents' child processes outlive a normal stop.
+            _ = systemctl(&["kill", "--signal=KILL", unit]).await;
+        }
+        if self.has_renamed_unit
+            && let Err(error) = rename_unit(KEPT_UNIT, "mediamtx").await
+        {
+            eprintln!("mtxfleet: cannot restore the old unit: {error:#}");
+        }
+    }
+
+    fn logs(&self) -> String {
+        "For the logs, run: journalctl --since -5min --unit 'mtxfleet*' --unit 'mediamtx*'"
+            .to_owned()
+    }
+}
+
+async fn rename_unit(from: &str, to: &str) -> anyhow::Result<()> {
+    for suffix in ["service", "service.d"] {
+        let [from, to] = [from, to].map(|unit| format!("{UNIT_DIR}/{unit}.{suffix}"));
+        if Path::new(&from).exists() {
+            fs::rename(&from, &to).with_context(|| format!("cannot rename {from} to {to}"))?;
+        }
+    }
+    systemctl(&["daemon-reload"]).await
+}
+
+pub(super) async fn systemctl(arguments: &[&str]) -> anyhow::Result<()> {
+    run("systemctl", arguments).await
+}
+
+/// Runs a program, and fails with its error output.
+pub(super) async fn run(program: &str, arguments: &[&str]) -> anyhow::Result<()> {
+    let output = tokio::process::Command::new(program)
+        .args(arguments)
+        .stdin(Stdio::null())
+        .output()
+        .await
+        .with_context(|| format!("cannot run {program}"))?;
+    ensure!(
+        output.status.success(),
+        "`{program} {}` failed: {}",
+        arguments.join(" "),
+        String::from_utf8_lossy(&output.stderr).trim()
+    );
+    Ok(())
+}

@@ -1,0 +1,66 @@
+"""Two machines serve every stream, and are drained, upgraded and restarted without losing a frame."""
+
+import re
+import shutil
+import time
+
+from machine import MEDIAMTX, Case, Machine, main, plays, wait_for
+
+
+class Operating(Case):
+    def test_two_machines(self):
+        first = Machine(self, 1).up()
+        self.assertIn("already running", first.run("up", "--directory", first.files))
+        self.assertIn("cannot drain m1", first.run("drain", "--machine", status=3))
+        self.assertIn(f"rtsp://{first.host}:8554/yard", first.run("camera", "add", "yard", self.camera()))
+        wait_for("the camera", lambda: first.owner("yard"))
+        live_since = time.monotonic()
+        self.assertTrue(plays(re.search(r"rtsp://\S+:8554/yard", first.run("user", "add", "anna", "--watch", "*"))[0]))
+
+        second = Machine(self, 2).join(first)
+        self.publish(second.url("camera", "door"))
+        self.publish(self.rtmp(second, "camera", "encoder"))
+        viewers = [self.watch(second.url("viewer", stream)) for stream in ("yard", "door", "encoder")]
+        for machine in first, second:
+            for url in self.rtmp(machine, "viewer", "door"), machine.url("viewer", "yard/index.m3u8", "http", 8888):
+                self.assertTrue(plays(url), url)
+        self.assertFalse(plays(self.rtmp(first, "camera", "door")))
+        self.assertTrue(plays(first.url("viewer", "door"), "http"))
+        self.assertEqual(len(first.run("streams").partition("\n\n")[0].splitlines()), 4)
+
+        output = second.run("drain", "--machine", "m1", "--within", "40s")
+        self.assertEqual(re.findall(r"(?m)^(.*) is out of service after", output), ["m1", "m1-distribution", "balancer m1"])
+        wait_for("the status", lambda: re.search(r"m1 +all +offline", second.run("status")))
+        first.run("undrain", "--machine")
+        uptime = re.search(r"(?m)^yard .* (\d+)([sm])$", second.run("streams"))
+        self.assertGreaterEqual(int(uptime[1]) * {"s": 1, "m": 60}[uptime[2]], min(60, time.monotonic() - live_since - 3))
+
+        self.upgrade_mediamtx(second)
+        first.interrupt()
+        first.up()
+        wait_for("both machines", lambda: len(re.findall(r"m\d +all +active +v1\.", second.run("status"))) == 2)
+        for viewer in viewers:
+            self.assert_every_frame(viewer)
+
+        first.process.kill()
+        wait_for("the processes to end", lambda: not plays(first.url("viewer", "door")))
+        second.interrupt()
+        self.assertIn("no other ingestion node can take its clients", second.process.output())
+
+    def upgrade_mediamtx(self, machine):
+        program = machine.home / "bin/mediamtx"
+        program.unlink()
+        program.symlink_to("/bin/false")
+        self.assertIn("No settings are pending", machine.run("apply"))
+
+        shutil.copy(MEDIAMTX, machine.home / "new")
+        (machine.home / "new").rename(program)
+        self.assertEqual(machine.run("apply").count("is back in service"), 2)
+        for role in "ingestion", "distribution":
+            self.assertEqual((machine.files / f"logs/mediamtx-{role}.log").read_text().count("INF MediaMTX v"), 2)
+
+    def rtmp(self, machine, user, stream):
+        return f"rtmp://{machine.host}/{stream}?user={machine.logins[user].replace(':', '&pass=')}"
+
+
+main()
