@@ -44,6 +44,9 @@ pub(crate) enum Command {
     Agent(agent::Agent),
     /// Run MediaMTX in a container of its own, and restart it when the agent requests that.
     RunMediamtx(crate::command::run_mediamtx::RunMediamtx),
+    /// Generate the credentials of a Helm release and set its replica counts.
+    #[command(hide = true)]
+    HelmHook(crate::command::helm_hook::HelmHook),
     /// Run the relay of a distribution node in a container of its own.
     NodeRelay(node_relay::NodeRelay),
     /// Move the clients of a node or balancer elsewhere and take it out of service.
@@ -164,6 +167,7 @@ async fn run(command: Command) -> anyhow::Result<()> {
         Command::Restore(restore) => restore.run().await,
         Command::Agent(agent) => agent.run().await,
         Command::RunMediamtx(mediamtx) => mediamtx.run().await,
+        Command::HelmHook(hook) => hook.run().await,
         Command::NodeRelay(relay) => relay.run().await,
         Command::Drain(drain) => drain.run().await,
         Command::Undrain(undrain) => undrain.run().await,

@@ -3,8 +3,9 @@
 
 use std::path::PathBuf;
 
+use mtxfleet_cloud::kubernetes::KubernetesSettings;
 use mtxfleet_config_reader::addresses::path;
-use mtxfleet_node::problems::Supervisor;
+use mtxfleet_node::problems::{Release, Supervisor};
 
 use super::section::Section;
 use crate::saved::disk::INITIAL_FILE;
@@ -14,17 +15,15 @@ use crate::saved::disk::INITIAL_FILE;
 pub struct Container {
     pub supervisor: Supervisor,
     pub mediamtx_usage_file: PathBuf,
+    pub recording_volume: Option<String>,
 }
 
-/// Reads the keys of `[node]` that describe how the node is run. `namespace` is the value of
-/// `kubernetes.namespace`.
-pub(super) fn container(node: &Section<'_>, namespace: Option<&str>) -> Container {
+/// Reads the keys of `[node]` that describe how the node is run.
+pub(super) fn container(node: &Section<'_>, kubernetes: Option<&KubernetesSettings>) -> Container {
     let parse = |text: &str| match text {
         "systemd" => Ok(Supervisor::Systemd),
         "compose" => Ok(Supervisor::Compose),
-        "kubernetes" => Ok(Supervisor::Kubernetes {
-            namespace: namespace.unwrap_or("default").to_owned(),
-        }),
+        "kubernetes" => Ok(Supervisor::Kubernetes(release(kubernetes))),
         _ => Err(format!(
             "{text:?} is not a supported supervisor; use systemd, compose or kubernetes"
         )),
@@ -49,9 +48,46 @@ pub(super) fn container(node: &Section<'_>, namespace: Option<&str>) -> Containe
              `systemd`.",
         )
         .text("/var/lib/mediamtx/usage.json", path);
+    let recording_volume = node
+        .key(
+            "recording_volume",
+            "A name for the volume that holds `mediamtx.recording_dir`, if that volume outlives \
+             the node. Its recordings are then not reported as lost with the node, and do not \
+             prevent a scale-in. Nodes with the same name must mount the same directory.",
+        )
+        .otherwise("the environment variable `MTXFLEET_RECORDING_VOLUME`")
+        .optional("recordings", volume_name)
+        .or_else(|| {
+            from_env(
+                node,
+                "recording_volume",
+                "MTXFLEET_RECORDING_VOLUME",
+                volume_name,
+            )
+        });
     Container {
         supervisor: supervisor.unwrap_or_default(),
         mediamtx_usage_file,
+        recording_volume,
+    }
+}
+
+/// The length is limited because the name is gossiped.
+fn volume_name(text: &str) -> Result<String, String> {
+    match text.len() {
+        1..=300 => Ok(text.to_owned()),
+        _ => Err("the name must have 1 to 300 bytes".to_owned()),
+    }
+}
+
+/// Returns the names for suggested `kubectl` commands. The defaults are those of the Helm chart.
+fn release(settings: Option<&KubernetesSettings>) -> Release {
+    let ingestion = settings.and_then(|it| it.ingestion_deployment.as_deref());
+    let distribution = settings.and_then(|it| it.distribution_deployment.as_deref());
+    Release {
+        namespace: settings.map_or("default", |it| &it.namespace).to_owned(),
+        ingestion: ingestion.unwrap_or("mtxfleet-ingestion").to_owned(),
+        distribution: distribution.unwrap_or("mtxfleet-distribution").to_owned(),
     }
 }
 

@@ -442,10 +442,7 @@ fn sections(
     let drain = drain::drain(&root.table("drain"));
     let kubernetes = kubernetes::kubernetes(&root.table("kubernetes"));
     let cloud = cloud::cloud(&root.table("cloud"), machine, kubernetes.as_ref());
-    let container = container::container(
-        &node_table,
-        kubernetes.as_ref().map(|it| it.namespace.as_str()),
-    );
+    let container = container::container(&node_table, kubernetes.as_ref());
     let declared_file = container::declared_file(&root.table("settings"));
     let role = node.as_ref().map(|node| node.role);
     let has_recordings = role != Some(Role::Ingestion) || mediamtx_table.has("recording_dir");

@@ -3,6 +3,7 @@
 
 mod api;
 mod configuration;
+mod deployments;
 mod fleet;
 mod recordings;
 mod server;
@@ -95,6 +96,7 @@ async fn serve(
 
     let configuration = Configuration::open(&wiring)?;
     let fleet = Fleet::start(&mut wiring, configuration.report()).await?;
+    deployments::start(&mut wiring)?;
     let server = Server::start(&mut wiring)?;
     let (api, http, auth) = Api::start(
         &mut wiring,

@@ -415,6 +415,12 @@ impl Api {
             .send(reqwest::RequestBuilder::from_parts(client, request))
             .await?;
         if response.status() == StatusCode::UNAUTHORIZED {
+            if let Some(restart) = self.token.as_deref().and_then(local::pod_restart_command) {
+                bail!(
+                    "the agent rejected the token in this pod's Secret; if the Secret has \
+                     changed, restart the agents with: {restart}"
+                );
+            }
             let what = if self.token.is_some() {
                 "the agent rejected the token"
             } else {

@@ -45,7 +45,8 @@ pub struct Balancer {
     #[arg(long)]
     agents_bind: Option<SocketAddr>,
     /// PEM file with a certificate and its key. HLS, WHEP and the agent API are then served over
-    /// TLS only. A changed file is reloaded without disconnecting clients.
+    /// TLS only. A changed file is reloaded without disconnecting clients. The key may also be in
+    /// FILE.key.
     #[arg(long, value_name = "FILE")]
     certificate: Option<PathBuf>,
     /// Address to listen on for viewers that use RTSP over TLS, in addition to --distribution-bind.

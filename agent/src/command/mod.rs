@@ -19,6 +19,7 @@ pub mod drain;
 pub mod exit;
 pub mod forget;
 mod health;
+pub mod helm_hook;
 pub mod import;
 pub mod init;
 pub mod input;

@@ -710,7 +710,7 @@ fn node_with_the_only_copy_of_recordings_is_replaced_only_when_dead() {
         kept: Some(Default::default()),
         ..Default::default()
     };
-    holder.peer.load.as_mut().expect("set").recording = Some(recording);
+    holder.peer.load.as_mut().expect("set").recording = Some(recording.into());
 
     let dead_holder = with_liveness(Liveness::Dead, holder.clone());
     for (node, expected) in [(needing_replacement("c"), 1), (holder, 0), (dead_holder, 1)] {

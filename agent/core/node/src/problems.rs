@@ -10,6 +10,7 @@
 
 pub mod detect;
 pub mod kinds;
+mod kubectl;
 pub mod names;
 pub mod own;
 mod recordings;
@@ -20,6 +21,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use kinds::Kind;
+pub use kubectl::Release;
 use mtxfleet_leader::Member;
 use mtxfleet_wire::{
     EventKind, HealthView, Mono, NodeFacts, NodeId, NodeState, Problem, ProblemReport, Role,

@@ -41,6 +41,8 @@ pub struct NodeSettings {
     pub recording_dir: Option<PathBuf>,
     /// Whether recordings must be uploaded to the archive before the instance is terminated.
     pub archives: bool,
+    /// The name of the volume with the recordings, if it outlives this node.
+    pub recording_volume: Option<String>,
     /// Whether `[recording]` sets a retention for any camera.
     pub has_retention: bool,
     /// Whether the agent exits when a drain completes.

@@ -40,6 +40,7 @@ pub fn settings(role: Role) -> NodeSettings {
         records: true,
         recording_dir: Some("/recordings".into()),
         archives: false,
+        recording_volume: None,
         has_retention: false,
         exit_when_drained: false,
         dead_after: Duration::from_secs(5),

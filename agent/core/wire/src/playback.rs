@@ -134,6 +134,10 @@ pub struct RecordingReport {
     /// cannot read the files.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub oldest: Option<UnixMillis>,
+    /// The name of the volume with the recordings, if it outlives the node. Nodes that report the
+    /// same name have the same recordings.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub volume: Option<String>,
 }
 
 /// A summary of the recordings that would be lost with a node.

@@ -285,7 +285,7 @@ pub struct LoadReport {
     /// How long the node keeps recordings, and which of them exist only on this node. Distribution
     /// nodes and older agents omit it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub recording: Option<crate::RecordingReport>,
+    pub recording: Option<Box<crate::RecordingReport>>,
     /// A keyed hash of the settings in `mediamtx.own_settings` that all nodes of a role should
     /// share. Empty if there are none, and absent if the agent does not write `mediamtx.yml`.
     #[serde(default, skip_serializing_if = "Option::is_none")]

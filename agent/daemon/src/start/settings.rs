@@ -157,6 +157,7 @@ pub(super) fn node_settings(
             writes_file: config.mediamtx.rendered.file.is_some(),
             two_keys: config.cluster.next_key.is_some(),
         },
+        recording_volume: config.container.recording_volume.clone(),
         supervisor: config.container.supervisor.clone(),
         client_networks: config.access.iter().flat_map(Access::networks).collect(),
     }

@@ -61,7 +61,12 @@ fn acceptor(file: &str) -> io::Result<TlsAcceptor> {
     let file = Path::new(file);
     let chain =
         CertificateDer::pem_file_iter(file).and_then(Iterator::collect::<Result<Vec<_>, _>>);
-    let key = PrivateKeyDer::from_pem_file(file).map_err(|error| named(&error))?;
+    // Like HAProxy, look in FILE.key if the file has no key.
+    let key = PrivateKeyDer::from_pem_file(file)
+        .or_else(|error| {
+            PrivateKeyDer::from_pem_file(file.with_added_extension("key")).map_err(|_| error)
+        })
+        .map_err(|error| named(&error))?;
     let config = ServerConfig::builder().with_no_client_auth();
     let config = config
         .with_single_cert(chain.map_err(|error| named(&error))?, key)

@@ -632,7 +632,7 @@ async fn renewal_that_would_lose_recordings_asks_for_force() {
         kept: Some(Default::default()),
         ..Default::default()
     };
-    machine.load.as_mut().expect("set").recording = Some(recording);
+    machine.load.as_mut().expect("set").recording = Some(recording.into());
     snapshot.fleet.members = vec![machine];
     api.snapshot.send_replace(Arc::new(snapshot));
 

@@ -32,7 +32,7 @@ struct State {
 /// The contents of [`Holders::FILE`].
 pub type Saved = BTreeMap<NodeId, Holder>;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Holder {
     /// The start of the node's oldest recording, or 0 if that is unknown.
     from: UnixMillis,
@@ -40,6 +40,9 @@ pub struct Holder {
     until: Option<UnixMillis>,
     /// When the last recording expires. `None` means never.
     expires: Option<UnixMillis>,
+    /// The node's `node.recording_volume`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    volume: Option<String>,
 }
 
 impl Holder {
@@ -47,6 +50,7 @@ impl Holder {
         from: UnixMillis(0),
         until: None,
         expires: Some(UnixMillis(0)),
+        volume: None,
     };
 
     fn of(load: &LoadReport, known: Option<&Self>, has_archive: bool, now: UnixMillis) -> Self {
@@ -81,11 +85,16 @@ impl Holder {
             from: report.oldest.unwrap_or_default(),
             until,
             expires,
+            volume: report.volume,
         }
     }
 
     fn is_current(&self, now: UnixMillis) -> bool {
         self.expires.is_none_or(|expires| now < expires)
+    }
+
+    fn is_on(&self, volumes: &[&String]) -> bool {
+        self.volume.as_ref().is_some_and(|it| volumes.contains(&it))
     }
 
     fn rounded(&self) -> (u64, Option<UnixMillis>, Option<u64>) {
@@ -116,8 +125,14 @@ impl Holders {
         now: UnixMillis,
     ) -> Option<Saved> {
         let State { nodes, saved } = &mut *lock(&self.0);
+        // A live node inherits the recordings of the departed nodes that used its volume.
+        let live = members.iter().filter(|it| it.liveness == Liveness::Alive);
+        let mounted: Vec<&String> = live
+            .filter_map(|it| it.load.as_ref()?.recording.as_ref()?.volume.as_ref())
+            .collect();
         nodes.retain(|node, holder| {
-            holder.is_current(now) || members.iter().any(|member| member.node == *node)
+            (holder.is_current(now) && !holder.is_on(&mounted))
+                || members.iter().any(|member| member.node == *node)
         });
         for (member, _) in ingestion_nodes(members) {
             let known = nodes.get(&member.node);
@@ -160,9 +175,14 @@ impl Holders {
         let period = query.period();
         // A worker needs only the last moments, so nodes that left long ago do not concern it.
         let is_for_worker = query.ago.is_some();
+        let asked = nodes
+            .iter()
+            .filter(|(node, _)| fleet.source(node.as_str()).is_ok());
+        let mounted: Vec<&String> = asked.filter_map(|(_, it)| it.volume.as_ref()).collect();
 
         let remembered = nodes.iter().filter(|(node, holder)| {
             !is_for_worker
+                && !holder.is_on(&mounted)
                 && fleet.source(node.as_str()).is_err()
                 && holder.is_current(Clock::wall())
                 && holder.from < period.end
@@ -186,6 +206,18 @@ impl Holders {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn departed_node_is_not_named_if_another_has_its_volume() {
+        let saved = r#"{"me": {"from": 0, "volume": "a"}, "same": {"from": 0, "volume": "a"},
+            "other": {"from": 0, "volume": "b"}, "local": {"from": 0}}"#;
+        let absent = Holders::new(serde_json::from_str(saved).unwrap()).absent(
+            &Fleet::new(&NodeId::new("me").unwrap(), &[]),
+            &ListQuery::between(&(UnixMillis(0)..UnixMillis(1_000))),
+        );
+        let names: Vec<&str> = absent.iter().map(|it| it.node.as_str()).collect();
+        assert_eq!(names, ["local", "other"]);
+    }
 
     #[test]
     fn saved_node_is_named_for_its_period_until_it_expires_or_is_forgotten() {

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use mtxfleet_config::{Config, load_http_section};
 use mtxfleet_daemon::account::as_owner_of;
+use mtxfleet_node::problems::Supervisor;
 use mtxfleet_wire::FleetView;
 
 const CONFIG: &str = "/etc/mtxfleet/agent.toml";
@@ -15,6 +16,17 @@ const CONFIG: &str = "/etc/mtxfleet/agent.toml";
 /// unreadable.
 pub fn access() -> anyhow::Result<(String, Option<String>)> {
     as_owner_of(Path::new(CONFIG), || Ok(access_by(Path::new(CONFIG))))
+}
+
+/// Returns the command that restarts the agents, if this is a Kubernetes pod and `token` is its
+/// own. The kubelet updates a mounted Secret, but a running agent keeps its old token.
+pub fn pod_restart_command(token: &str) -> Option<String> {
+    let path = Path::new(CONFIG);
+    let config = as_owner_of(path, || Ok(Config::load(path)?)).ok()?;
+    let Supervisor::Kubernetes(release) = &config.container.supervisor else {
+        return None;
+    };
+    (config.http.tokens.first()?.expose() == token).then(|| release.restart_command())
 }
 
 /// Loads the configuration in `given`, or else the default one. Returns `None` if no file was given

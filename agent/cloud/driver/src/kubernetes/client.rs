@@ -18,6 +18,9 @@ use super::trust::Authorities;
 pub(super) const CORE: &str = "api/v1";
 pub(super) const APPS: &str = "apis/apps/v1";
 
+/// The name under which the API server records the fields that mtxfleet has set.
+const FIELD_MANAGER: &str = "mtxfleet";
+
 #[derive(Debug, Clone)]
 pub(super) struct Client {
     http: reqwest::Client,
@@ -133,18 +136,54 @@ impl Client {
         path: &str,
         patch: &serde_json::Value,
     ) -> Result<(), ApiError> {
+        let request = self.request(Method::PATCH, group, path);
+        self.write(request, "application/merge-patch+json", patch)
+            .await
+    }
+
+    /// Sets the fields of `object` by server-side apply, even if another manager owns them. Fields
+    /// that only the previous call had are removed.
+    pub(super) async fn apply(
+        &self,
+        group: &str,
+        path: &str,
+        object: &serde_json::Value,
+    ) -> Result<(), ApiError> {
         let request = self
             .request(Method::PATCH, group, path)
-            .header(CONTENT_TYPE, "application/merge-patch+json");
-        self.send::<IgnoredAny>(request.body(patch.to_string()))
+            .query(&[("force", "true")]);
+        self.write(request, "application/apply-patch+yaml", object)
             .await
-            .map(drop)
+    }
+
+    /// Creates an object. If it exists, the request fails with a conflict.
+    pub(super) async fn create(
+        &self,
+        group: &str,
+        path: &str,
+        object: &serde_json::Value,
+    ) -> Result<(), ApiError> {
+        let request = self.request(Method::POST, group, path);
+        self.write(request, "application/json", object).await
     }
 
     pub(super) async fn delete(&self, group: &str, path: &str) -> Result<(), ApiError> {
         self.send::<IgnoredAny>(self.request(Method::DELETE, group, path))
             .await
             .map(drop)
+    }
+
+    async fn write(
+        &self,
+        request: RequestBuilder,
+        content_type: &str,
+        body: &serde_json::Value,
+    ) -> Result<(), ApiError> {
+        let request = request
+            .query(&[("fieldManager", FIELD_MANAGER)])
+            .header(CONTENT_TYPE, content_type)
+            .body(body.to_string());
+        self.send::<IgnoredAny>(request).await.map(drop)
     }
 
     fn request(&self, method: Method, group: &str, path: &str) -> RequestBuilder {

@@ -6,20 +6,18 @@
 //! lowers the replica count, and waits for the ReplicaSet. If the ReplicaSet chose a pending pod
 //! instead, the driver deletes the drained pod, and the ReplicaSet creates the pending one again.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use mtxfleet_leader::cloud::{
-    CloudCall, CloudError, CloudResponse, Group, Instance, InstanceState,
-};
+use mtxfleet_leader::cloud::{CloudCall, CloudError, CloudResponse, Group, InstanceState};
 use mtxfleet_sys::clock::Clock;
-use mtxfleet_wire::{InstanceId, Role, UnixMillis};
-use serde::Deserialize;
+use mtxfleet_wire::{InstanceId, Role};
 use serde_json::json;
 
 use super::KubernetesSettings;
 use super::client::{APPS, ApiError, CORE, Client};
+use super::objects::{Deployment, Metadata, Pod};
 use crate::driver::Driver;
 
 pub(super) const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
@@ -30,7 +28,6 @@ const SCALE_TO: &str = "mtxfleet.io/scale-to";
 /// The maximum group size that the driver reports. A Deployment has no maximum of its own, so this
 /// is the highest `max` that a scaling policy allows.
 const MAX_REPLICAS: u32 = 1_000;
-const PAGE_SIZE: &str = "250";
 /// The maximum number of attempts to update a Deployment. The controller updates a Deployment's
 /// status often, so a conflict is common and is retried immediately.
 const MAX_ATTEMPTS: usize = 4;
@@ -44,112 +41,6 @@ pub(crate) struct Deployments {
     client: Client,
     ingestion: String,
     distribution: String,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct Metadata {
-    name: String,
-    resource_version: String,
-    creation_timestamp: Option<String>,
-    deletion_timestamp: Option<String>,
-    labels: BTreeMap<String, String>,
-    annotations: BTreeMap<String, String>,
-    #[serde(rename = "continue")]
-    next_page: String,
-}
-
-#[derive(Debug, Deserialize)]
-struct Deployment {
-    metadata: Metadata,
-    spec: DeploymentSpec,
-}
-
-#[derive(Debug, Deserialize)]
-struct DeploymentSpec {
-    replicas: u32,
-    selector: Selector,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct Selector {
-    match_labels: BTreeMap<String, String>,
-    match_expressions: Vec<serde_json::Value>,
-}
-
-#[derive(Debug, Deserialize)]
-struct PodList {
-    metadata: Metadata,
-    items: Vec<Pod>,
-}
-
-#[derive(Debug, Deserialize)]
-struct Pod {
-    metadata: Metadata,
-    #[serde(default)]
-    status: PodStatus,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct PodStatus {
-    phase: String,
-    conditions: Vec<Condition>,
-}
-
-#[derive(Debug, Deserialize)]
-struct Condition {
-    r#type: String,
-    status: String,
-}
-
-impl Pod {
-    fn state(&self) -> InstanceState {
-        match self.status.phase.as_str() {
-            _ if self.metadata.deletion_timestamp.is_some() => InstanceState::Terminating,
-            // An evicted pod stays listed, but its ReplicaSet has already replaced it.
-            "Failed" | "Succeeded" => InstanceState::Terminating,
-            "Running" => InstanceState::InService,
-            _ => InstanceState::Launching,
-        }
-    }
-
-    fn counts(&self) -> bool {
-        self.state() != InstanceState::Terminating
-    }
-
-    fn is_ready(&self) -> bool {
-        self.status
-            .conditions
-            .iter()
-            .any(|condition| condition.r#type == "Ready" && condition.status == "True")
-    }
-
-    fn instance(&self, now: UnixMillis) -> Result<Instance, CloudError> {
-        let Metadata {
-            name,
-            creation_timestamp,
-            labels,
-            ..
-        } = &self.metadata;
-        let id = InstanceId::new(name.as_str())
-            .map_err(|error| CloudError::Incomplete(format!("pod {name}: {error}")))?;
-        let created = creation_timestamp
-            .as_deref()
-            .and_then(mtxfleet_sys::rfc3339::parse);
-        Ok(Instance {
-            id,
-            state: self.state(),
-            age: created.map(|created| now.since(created)),
-            node: None,
-            zone: labels
-                .get("topology.kubernetes.io/zone")
-                .cloned()
-                .unwrap_or_default(),
-            protected: false,
-        })
-    }
 }
 
 /// Returns the reason why no pod can be removed now, if there is one. During a rollout, lowering
@@ -177,47 +68,6 @@ impl Deployments {
         })
     }
 
-    async fn deployment(&self, name: &str) -> Result<Deployment, ApiError> {
-        self.client
-            .get(APPS, &format!("deployments/{name}"), &[])
-            .await
-    }
-
-    async fn pods(&self, deployment: &Deployment) -> Result<Vec<Pod>, CloudError> {
-        let Selector {
-            match_labels,
-            match_expressions,
-        } = &deployment.spec.selector;
-        if match_labels.is_empty() || !match_expressions.is_empty() {
-            let name = &deployment.metadata.name;
-            return Err(CloudError::Refused(format!(
-                "the selector of Deployment {name} must use only matchLabels"
-            )));
-        }
-
-        let selector = match_labels
-            .iter()
-            .map(|(key, value)| format!("{key}={value}"))
-            .collect::<Vec<_>>()
-            .join(",");
-        let mut pods = Vec::new();
-        let mut next_page = String::new();
-        loop {
-            let query = [
-                ("labelSelector", selector.as_str()),
-                ("limit", PAGE_SIZE),
-                ("continue", &next_page),
-            ];
-            let page: PodList = self.client.get(CORE, "pods", &query).await?;
-            pods.extend(page.items);
-            next_page = page.metadata.next_page;
-
-            if next_page.is_empty() {
-                return Ok(pods);
-            }
-        }
-    }
-
     /// Sets the replica count. Returns false, having changed nothing, if the Deployment has changed
     /// since it was read.
     async fn scale(&self, deployment: &Deployment, replicas: u32) -> Result<bool, ApiError> {
@@ -238,8 +88,8 @@ impl Deployments {
     }
 
     async fn describe(&self, role: Role, name: &str) -> Result<Group, CloudError> {
-        let deployment = self.deployment(name).await?;
-        let pods = self.pods(&deployment).await?;
+        let deployment = self.client.deployment(name).await?;
+        let pods = self.client.pods(&deployment).await?;
         let now = Clock::wall();
         Ok(Group {
             role,
@@ -267,7 +117,7 @@ impl Deployments {
         }
 
         for _ in 0..MAX_ATTEMPTS {
-            let deployment = self.deployment(name).await?;
+            let deployment = self.client.deployment(name).await?;
             if deployment.spec.replicas >= desired || self.scale(&deployment, desired).await? {
                 return Ok(());
             }
@@ -278,8 +128,8 @@ impl Deployments {
     async fn remove(&self, name: &str, id: &InstanceId, decrement: bool) -> Result<(), CloudError> {
         let path = format!("pods/{id}");
         for _ in 0..MAX_ATTEMPTS {
-            let deployment = self.deployment(name).await?;
-            let pods = self.pods(&deployment).await?;
+            let deployment = self.client.deployment(name).await?;
+            let pods = self.client.pods(&deployment).await?;
             let Some(pod) = pods
                 .iter()
                 .find(|pod| pod.metadata.name == id.as_str() && pod.counts())
@@ -312,9 +162,10 @@ impl Deployments {
     /// Waits briefly until the Deployment has no surplus pod. A lower replica count takes a moment
     /// to reach the ReplicaSet, which would replace a pod that is deleted before then.
     async fn wait_until_shrunk(&self, name: &str) -> Result<(), CloudError> {
-        let deployment = self.deployment(name).await?;
+        let deployment = self.client.deployment(name).await?;
         for _ in 0..SHRINK_POLLS {
             let present = self
+                .client
                 .pods(&deployment)
                 .await?
                 .iter()

@@ -78,6 +78,7 @@ impl MockApiServer {
                 .ok(),
             credentials_dir: credentials.path().to_owned(),
             settings_secret: None,
+            watched_deployments: Vec::new(),
             ingestion_deployment: Some("missing".to_owned()),
             distribution_deployment: Some("dist".to_owned()),
         };
@@ -155,6 +156,9 @@ async fn handle(
         Err(StatusCode::UNAUTHORIZED)
     } else if method == Method::PATCH && headers["content-type"] != "application/merge-patch+json" {
         Err(StatusCode::UNSUPPORTED_MEDIA_TYPE)
+    } else if method == Method::PATCH && !query.contains_key("fieldManager") {
+        // A real server would record the change under the manager "unknown".
+        Err(StatusCode::BAD_REQUEST)
     } else {
         let body = serde_json::from_str(&body).unwrap_or_default();
         match cluster

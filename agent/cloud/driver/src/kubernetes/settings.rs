@@ -7,6 +7,8 @@ use mtxfleet_config_reader::addresses::{http_url, path};
 use mtxfleet_config_reader::section::Section;
 use url::Url;
 
+const CREDENTIALS_DIR: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
+
 /// The `[kubernetes]` section.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KubernetesSettings {
@@ -19,6 +21,22 @@ pub struct KubernetesSettings {
     pub settings_secret: Option<String>,
     pub ingestion_deployment: Option<String>,
     pub distribution_deployment: Option<String>,
+    pub watched_deployments: Vec<String>,
+}
+
+impl KubernetesSettings {
+    /// Returns the settings of a pod that has no configuration file.
+    pub(super) fn in_cluster(namespace: &str) -> anyhow::Result<Self> {
+        Ok(Self {
+            namespace: object_name(namespace).map_err(anyhow::Error::msg)?,
+            api_url: in_cluster_url(),
+            credentials_dir: CREDENTIALS_DIR.into(),
+            settings_secret: None,
+            ingestion_deployment: None,
+            distribution_deployment: None,
+            watched_deployments: Vec::new(),
+        })
+    }
 }
 
 /// Reads `[kubernetes]`. Returns `None` if the section is absent or invalid.
@@ -45,7 +63,7 @@ pub fn kubernetes(section: &Section<'_>) -> Option<KubernetesSettings> {
             "Directory with the service account's `token` and the API server's `ca.crt`. The \
              token is read for every request, so it can be rotated.",
         )
-        .text("/var/run/secrets/kubernetes.io/serviceaccount", path);
+        .text(CREDENTIALS_DIR, path);
 
     let settings_secret = section
         .key(
@@ -66,6 +84,13 @@ pub fn kubernetes(section: &Section<'_>) -> Option<KubernetesSettings> {
             "Deployment of the distribution pods. Required for the `kubernetes` cloud driver.",
         )
         .optional("mtxfleet-distribution", object_name);
+    let watched_deployments = section
+        .key(
+            "watched_deployments",
+            "Deployments for which `mtxfleet status` reports pods that cannot be created, \
+             scheduled or started.",
+        )
+        .list(&["mtxfleet-ingestion"], object_name);
 
     if section.is_present() && !section.has("namespace") {
         section.absent_key(
@@ -81,6 +106,7 @@ pub fn kubernetes(section: &Section<'_>) -> Option<KubernetesSettings> {
         settings_secret,
         ingestion_deployment,
         distribution_deployment,
+        watched_deployments,
     })
 }
 

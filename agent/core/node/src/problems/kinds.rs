@@ -292,6 +292,17 @@ kinds! {
     RECORDINGS_LOST = "recordings_lost", Warning, 0,
         "Recordings were lost with an instance.",
         "mtxfleet forget NAME, to acknowledge the loss";
+    /// You have set a retention, but the ingestion pods have neither a persistent volume nor an
+    /// archive.
+    /// Impact: An upgrade, an eviction or any other replacement of a pod deletes its recordings.
+    /// Diagnosis: The status output shows the pods and their retention.
+    /// $ mtxfleet status
+    /// Fix: Configure [a persistent volume or an archive](../deploy/kubernetes.md#recordings). That
+    /// change replaces the pods too, so first save the recordings that you need with
+    /// `mtxfleet clip`. If the pods already have a persistent volume, set `node.recording_volume`.
+    RECORDINGS_TEMPORARY = "recordings_temporary", Warning, 0,
+        "Recordings are on temporary storage, and will be deleted with their pod.",
+        "on NAME: mtxfleet reload, after you have configured a persistent volume or an archive";
     /// One node keeps recordings for less time than the others, or runs an older release that
     /// ignores the `[recording]` settings.
     /// Impact: When a camera moves to that node, the camera's new recordings are deleted too early.
@@ -445,6 +456,17 @@ kinds! {
     CLOUD_FAILS = "cloud_fails", Warning, 30,
         "Cloud requests are failing.",
         "mtxfleet decisions";
+    /// A quota or an admission policy refuses a pod, no Kubernetes node can run it, its image
+    /// cannot be pulled, or one of its containers keeps failing.
+    /// Impact: The Deployment cannot grow or finish a rollout. Running pods continue to serve video.
+    /// Diagnosis: `mtxfleet status` quotes the condition of the Deployment or pod. The namespace's
+    /// events have more details.
+    /// $ kubectl get events --field-selector type=Warning
+    /// Fix: Raise the quota, add a Kubernetes node, or correct the Helm values. Kubernetes retries
+    /// automatically.
+    PODS_BLOCKED = "pods_blocked", Warning, 5,
+        "Kubernetes cannot start new pods.",
+        "kubectl get events --field-selector type=Warning";
     /// Impact: The agents cannot save the fleet settings in the Kubernetes Secret, so recent
     /// changes would be lost if all pods were deleted. Video and drains continue.
     /// Diagnosis: `mtxfleet status` shows the error. Check that the Kubernetes API server responds.
@@ -556,7 +578,8 @@ kinds! {
     /// $ sha256sum /etc/mtxfleet/cluster.key
     /// Fix: If the host is not yours, block its access to UDP port 7946. Otherwise, copy the
     /// fleet's `cluster.key` to `/etc/mtxfleet` on the reinstalled machine, and restart its agents.
-    /// A second node on that machine needs a copy in `/etc/mtxfleet/distribution`.
+    /// A second node on that machine needs a copy in `/etc/mtxfleet/distribution`. On Kubernetes,
+    /// restart the ingestion and distribution Deployments, so that all pods use the Secret's key.
     OTHER_KEY = "other_key", Warning, 0,
         "A host is using a different cluster key.",
         "on the reinstalled machine (this one or NAME): scp \

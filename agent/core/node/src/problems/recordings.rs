@@ -11,7 +11,7 @@ use mtxfleet_wire::{
     KeptRecordings, Liveness, Mono, NodeId, NodeState, ProblemReport, RecordingReport, Role,
 };
 
-use super::{is_candidate, kinds};
+use super::{Supervisor, is_candidate, kinds};
 use crate::View;
 
 /// How long lost recordings are reported, unless an operator runs `mtxfleet forget`.
@@ -94,8 +94,22 @@ impl RecordingHolders {
     }
 }
 
+/// Reports this node if it is a pod whose storage does not last as long as its retention.
+pub(super) fn temporary(view: View<'_>) -> Option<ProblemReport> {
+    let settings = view.settings;
+    let is_temporary = matches!(settings.supervisor, Supervisor::Kubernetes(_))
+        && view.role() == Role::Ingestion
+        && settings.records
+        && !settings.archives
+        && settings.recording_volume.is_none();
+    let retention = view.server.own_file.retentions.longest()?;
+    (is_temporary && retention.is_long_term()).then(|| {
+        kinds::RECORDINGS_TEMPORARY.found(&settings.id, format!("the retention is {retention}"))
+    })
+}
+
 fn report(member: &Member) -> Option<&RecordingReport> {
-    member.peer.load.as_ref()?.recording.as_ref()
+    member.peer.load.as_ref()?.recording.as_deref()
 }
 
 /// Reports the nodes that keep recordings for less time than another node, or that ignore the

@@ -1,20 +1,20 @@
 //! Rewrites remedies for nodes that run in containers. The problem catalogue gives its commands for
 //! systemd.
 
+use super::Release;
+
 /// The system that runs the agent and MediaMTX.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Supervisor {
     #[default]
     Systemd,
     Compose,
-    Kubernetes {
-        namespace: String,
-    },
+    Kubernetes(Release),
 }
 
 /// The purpose of a suggested fix that is written as a systemd command, so that it can be
 /// translated for Docker Compose or Kubernetes.
-enum Intent<'a> {
+pub(super) enum Intent<'a> {
     RestartAgent,
     RestartMediaMtx,
     RestartBoth,
@@ -30,7 +30,7 @@ enum Intent<'a> {
 impl<'a> Intent<'a> {
     /// Determines the purpose of a suggested fix. Returns `None` if the fix is the same under
     /// systemd, Docker Compose and Kubernetes.
-    fn of(remedy: &'a str) -> Option<Self> {
+    pub(super) fn of(remedy: &'a str) -> Option<Self> {
         let restarts = |unit| remedy.contains(&format!("systemctl restart {unit}"));
         Some(match (restarts("mtxfleet"), restarts("mediamtx")) {
             (true, true) => Self::RestartBoth,
@@ -61,17 +61,7 @@ impl Supervisor {
         match self {
             Self::Systemd => None,
             Self::Compose => Some(compose(remedy, Intent::of(remedy)?)),
-            Self::Kubernetes { namespace } => {
-                if let Some(change) = helm_change(remedy) {
-                    return Some(format!(
-                        "helm upgrade --namespace {namespace}, with {change}"
-                    ));
-                }
-                Some(format!(
-                    "kubectl --namespace {namespace} {}",
-                    kubectl(Intent::of(remedy)?)
-                ))
-            }
+            Self::Kubernetes(release) => release.translate(remedy),
         }
     }
 }
@@ -93,44 +83,6 @@ fn compose(remedy: &str, intent: Intent<'_>) -> String {
     }
 }
 
-/// Returns the change to the Helm values for a remedy that edits a node's software or
-/// configuration, which are read-only in a pod.
-fn helm_change(remedy: &str) -> Option<&'static str> {
-    let changes = [
-        (
-            "installed a supported version",
-            "an image that has a supported MediaMTX version",
-        ),
-        (
-            "corrected gossip.seeds",
-            "the correct value of clusterDomain, from which the addresses in gossip.seeds are \
-             derived",
-        ),
-        ("added an [archive] section", "the value archive.url"),
-    ];
-
-    changes
-        .into_iter()
-        .find_map(|(correction, change)| remedy.contains(correction).then_some(change))
-}
-
-/// Returns the `kubectl` arguments for a remedy. A node has the same name as its pod. To restart a
-/// node, its pod is deleted, and the replacement pod also gets the current configuration and
-/// Secrets.
-fn kubectl(intent: Intent<'_>) -> String {
-    match intent {
-        Intent::RestartAgent | Intent::RestartMediaMtx | Intent::RestartBoth => {
-            "delete pod NAME".to_owned()
-        }
-        Intent::Inspect => "describe pod NAME".to_owned(),
-        Intent::InspectBalancer => {
-            "get pods --selector app.kubernetes.io/component=balancer".to_owned()
-        }
-        Intent::ReadLog { container } => format!("logs NAME --container {container} --since 10m"),
-        Intent::Run(command) => format!("exec NAME -- {command}"),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -138,9 +90,11 @@ mod tests {
 
     #[test]
     fn no_remedy_for_a_container_mentions_systemd() {
-        let kubernetes = Supervisor::Kubernetes {
+        let kubernetes = Supervisor::Kubernetes(Release {
             namespace: "video".to_owned(),
-        };
+            ingestion: "in".to_owned(),
+            distribution: "out".to_owned(),
+        });
         for kind in kinds::ALL {
             let is_about_balancer = kind.remedy.contains("mtxfleet-lb");
             for supervisor in [&kubernetes]

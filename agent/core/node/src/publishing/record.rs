@@ -90,7 +90,7 @@ impl Node {
             joined_after: self.sizing.controls.joined_after(),
             leaves,
             unarchived: self.unarchived(),
-            recording: server.recording_report(settings),
+            recording: server.recording_report(settings).map(Box::new),
             own_settings: server.own_file.status.own_settings.clone(),
             access: server.own_file.status.access.clone(),
             notes: server.notes.clone(),

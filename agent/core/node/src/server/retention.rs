@@ -32,7 +32,7 @@ pub struct Retentions {
 }
 
 impl Retentions {
-    fn longest(&self) -> Option<Retention> {
+    pub(crate) fn longest(&self) -> Option<Retention> {
         self.streams.values().copied().chain(self.default).max()
     }
 
@@ -52,6 +52,7 @@ impl Server {
                 .map(|retention| retention.delete_after().as_secs()),
             fleet_retention: settings.has_retention,
             kept: self.kept.clone(),
+            volume: settings.recording_volume.clone(),
             longest_retention_seconds: self
                 .own_file
                 .retentions
@@ -116,8 +117,10 @@ impl Server {
         };
 
         streams.retain(|(stream, _)| is_long_term(stream));
-        let is_only_copy =
-            settings.facts.role == Role::Ingestion && !settings.archives && !streams.is_empty();
+        let is_only_copy = settings.facts.role == Role::Ingestion
+            && !settings.archives
+            && settings.recording_volume.is_none()
+            && !streams.is_empty();
         let stored = || streams.iter().filter_map(|(_, stored)| *stored);
         self.kept = is_only_copy.then(|| KeptRecordings {
             streams: streams.len() as u32,

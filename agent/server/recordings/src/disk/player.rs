@@ -49,20 +49,7 @@ impl Disk {
 
         let started_by =
             |files: &[(Name, Head)], time| files.partition_point(|(_, head)| head.start.0 <= time);
-        let (earlier, later) = files.split_at(started_by(&files, period.start.0));
-        let mut run = None;
-        for (name, head) in earlier.iter().rev().take(2).chain(later) {
-            let end = self
-                .open_file(stream, name)?
-                .map(|mut file| file.tail())
-                .transpose()?
-                .and_then(|tail| tail.end);
-            if end > Some(period.start) {
-                run = Some(head.run.clone());
-                break;
-            }
-        }
-
+        let run = self.choose_run(stream, &files, period.start)?;
         files.retain(|(_, head)| Some(&head.run) == run.as_ref());
         files.drain(
             ..started_by(&files, period.start.0.saturating_sub(MAX_VIDEO_DELAY)).saturating_sub(1),
@@ -75,6 +62,43 @@ impl Disk {
             current: None,
             excerpt: Excerpt::new(period),
         })
+    }
+
+    /// Chooses a run from `files`, which are sorted by time. Two runs overlap where a camera moved
+    /// between nodes that share a volume. A timeline then expects the run that ends last.
+    fn choose_run(
+        &self,
+        stream: &StreamName,
+        files: &[(Name, Head)],
+        start: UnixMillis,
+    ) -> io::Result<Option<String>> {
+        let end = |name: &Name| -> io::Result<Option<UnixMillis>> {
+            let tail = self.open_file(stream, name)?.map(|mut file| file.tail());
+            Ok(tail.transpose()?.and_then(|tail| tail.end))
+        };
+        let (earlier, later) = files.split_at(files.partition_point(|(_, it)| it.start <= start));
+
+        let mut containing = Vec::new();
+        for (name, head) in &earlier[earlier.len().saturating_sub(2)..] {
+            if end(name)? > Some(start) {
+                let last = later.iter().rfind(|(_, it)| it.run == head.run);
+                let until = match last {
+                    Some((name, last)) => end(name)?.or(Some(last.start)),
+                    None => end(name)?,
+                };
+                containing.push((until, &head.run));
+            }
+        }
+        if let Some((_, run)) = containing.into_iter().max_by_key(|(until, _)| *until) {
+            return Ok(Some(run.clone()));
+        }
+
+        for (name, head) in later {
+            if end(name)? > Some(start) {
+                return Ok(Some(head.run.clone()));
+            }
+        }
+        Ok(None)
     }
 
     fn open_file(&self, stream: &StreamName, name: &Name) -> io::Result<Option<SegmentFile<File>>> {

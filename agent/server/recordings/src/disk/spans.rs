@@ -245,7 +245,8 @@ fn bisect(
 }
 
 fn merge(mut stretches: Vec<Stretch>) -> impl Iterator<Item = Range<UnixMillis>> {
-    stretches.sort_by_key(|stretch| stretch.time.start);
+    // On a volume that nodes share, the files of two runs can alternate.
+    stretches.sort_by(|a, b| (&a.run, a.time.start).cmp(&(&b.run, b.time.start)));
     stretches.dedup_by(|later, earlier| {
         let pause =
             later
@@ -266,5 +267,6 @@ fn merge(mut stretches: Vec<Stretch>) -> impl Iterator<Item = Range<UnixMillis>>
         }
         continues
     });
+    stretches.sort_by_key(|stretch| stretch.time.start);
     stretches.into_iter().map(|stretch| stretch.time)
 }

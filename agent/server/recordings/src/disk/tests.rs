@@ -352,3 +352,20 @@ fn directory_that_cannot_be_read_is_an_error() {
     fs::write(fixture.disk.root.join("site"), "").unwrap();
     assert!(fixture.disk.list(&gate(), time(0)..time(9)).is_err());
 }
+
+#[test]
+fn overlapping_runs_on_a_shared_volume_play_every_frame_once() {
+    let fixture = Fixture::new();
+    for (run, number, frames) in [
+        (1, 0, 0..100),
+        (2, 0, 75..200),
+        (1, 1, 100..150),
+        (2, 1, 200..300),
+    ] {
+        fixture.write(&gate(), run, number, frames);
+    }
+    for start in [0, 75, 125] {
+        assert_eq!(fixture.clip(start..300), Vec::from_iter(start..300));
+    }
+    assert_eq!(fixture.listed(), (vec![0..150, 75..300], 0));
+}

@@ -15,11 +15,11 @@ fn gate() -> StreamName {
     StreamName::new("gate").expect("valid")
 }
 
-fn keeps(seconds: u64) -> Option<RecordingReport> {
-    Some(RecordingReport {
+fn keeps(seconds: u64) -> Option<Box<RecordingReport>> {
+    Some(Box::new(RecordingReport {
         retention_seconds: Some(seconds),
         ..RecordingReport::default()
-    })
+    }))
 }
 
 fn details(world: &World) -> Vec<String> {
@@ -106,10 +106,10 @@ fn recordings_of_a_vanished_instance_are_reported_until_acknowledged() {
     let kept = recorder(WEEK, false).node.server.kept;
     let mut fleet = fleet_with("b", |load| {
         load.state = NodeState::Offline;
-        load.recording = Some(RecordingReport {
+        load.recording = Some(Box::new(RecordingReport {
             kept: kept.clone(),
             ..Default::default()
-        });
+        }));
     });
     fleet[0].facts.as_mut().expect("set").instance = InstanceId::new("i-2").ok();
 
@@ -139,10 +139,10 @@ fn pinned_node_is_explained_only_with_autoscaling() {
         to: None,
     };
     let mut fleet = fleet_with("b", |load| {
-        load.recording = Some(RecordingReport {
+        load.recording = Some(Box::new(RecordingReport {
             kept: Some(kept.clone()),
             ..Default::default()
-        })
+        }))
     });
     let mut world = world();
     let is_explained = |world: &World| {
@@ -250,6 +250,40 @@ fn disk_that_cannot_hold_the_retention_is_reported() {
         assert_eq!(
             server.disk_shortage(&world.node.settings).as_deref(),
             expected
+        );
+    }
+}
+
+#[test]
+fn pod_warns_of_a_long_retention_only_on_temporary_storage() {
+    use crate::problems::{Release, Supervisor};
+
+    for (seconds, archives, volume, is_at_risk) in [
+        (WEEK, false, None, true),
+        (300, false, None, false),
+        (WEEK, true, None, false),
+        (WEEK, false, Some("claim"), false),
+    ] {
+        let mut world = recorder(seconds, archives);
+        let settings = &mut world.node.settings;
+        settings.records = true;
+        settings.recording_volume = volume.map(str::to_owned);
+        settings.supervisor = Supervisor::Kubernetes(Release {
+            namespace: "video".to_owned(),
+            ingestion: "in".to_owned(),
+            distribution: "out".to_owned(),
+        });
+        world.node.server.update_kept(settings);
+        for _ in 0..8 {
+            world.after(1_000).apply(Event::Tick);
+        }
+
+        let warns = details(&world)
+            .iter()
+            .any(|it| it.starts_with("recordings_temporary"));
+        assert_eq!(
+            (warns, world.node.server.kept.is_some()),
+            (is_at_risk, is_at_risk)
         );
     }
 }
