@@ -1,4 +1,4 @@
-# An mtxfleet node, consisting of the agent and MediaMTX on the host network. See docs/deploy/containers.md.
+# An mtxfleet node, consisting of the agent, its relay and MediaMTX on the host network. See docs/deploy/containers.md.
 name: mtxfleet
 
 services:
@@ -14,16 +14,29 @@ services:
       - config:/etc/mtxfleet:ro
       - recordings:/var/lib/mediamtx
 
+  # Pulls a distribution node's streams, and keeps them running while the agent restarts. It is idle on an ingestion node.
+  relay:
+    image: localhost/mtxfleet
+    user: mtxfleet
+    network_mode: host
+    restart: always
+    command: mtxfleet node-relay
+    ulimits:
+      nofile: 65536
+    volumes:
+      - state:/var/lib/mtxfleet
+
   agent:
     image: localhost/mtxfleet
     user: mtxfleet
     network_mode: host
     restart: always
-    # `docker compose stop` and `down` drain the node. MediaMTX stops afterwards, because the agent depends on it.
+    # `docker compose stop` and `down` drain the node. The containers that the agent depends on stop afterwards.
     command: tini -- mtxfleet agent --drain-on-sigterm 110s
     stop_grace_period: 2m
     depends_on:
       - mediamtx
+      - relay
     environment:
       MTXFLEET_SUPERVISOR: compose
     ulimits:

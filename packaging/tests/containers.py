@@ -31,7 +31,7 @@ graphroot = "{folder}/graph"
 runroot = "{folder}/run"
 """
 # Overrides the compose file's limits, which may exceed what the host allows.
-LIMITS = "services: {{agent: {{ulimits: {{nofile: {files}, nproc: {processes}}}}}}}"
+LIMITS = "services: {{agent: &limits {{ulimits: {{nofile: {files}, nproc: {processes}}}}}, relay: *limits}}"
 MAX_LIMIT = 65536
 
 
@@ -49,12 +49,12 @@ class Host:
     def __init__(self, folder: Path, compose: Path, first: int) -> None:
         self._folder, self._compose, self._first = folder, compose, first
 
-    def run(self, *command: str, within: float = machines.TIMEOUT) -> str:
+    def run(self, *command: str, stdin: str | None = None, within: float = machines.TIMEOUT) -> str:
         """Runs a command on the host and returns its output."""
         enter = ("nsenter", f"--target={self._first}", "--mount", "--net", "--pid")
         settings = {"CONTAINERS_CONF": "engine.conf", "CONTAINERS_STORAGE_CONF": "storage.conf"}
         environment = (f"{name}={self._folder / file}" for name, file in settings.items())
-        return machines.run(*enter, "env", *environment, *command, within=within)
+        return machines.run(*enter, "env", *environment, *command, stdin=stdin, within=within)
 
     def build(self, system: Path, package: Path, mediamtx: Path) -> None:
         """Builds the image from a local base system and MediaMTX binary, without using a registry."""
@@ -68,10 +68,10 @@ class Host:
         # Without chroot isolation, Podman would create its own network.
         self.run("podman", "build", "--isolation=chroot", *bases, *named, str(package.parent), within=300)
 
-    def compose(self, *command: str, within: float = machines.TIMEOUT) -> str:
+    def compose(self, *command: str, stdin: str | None = None, within: float = machines.TIMEOUT) -> str:
         """Runs a compose command."""
         files = ("--file", str(FILES / "compose.yaml"), "--file", str(self._folder / "limits.yaml"))
-        return self.run(str(self._compose), *files, *command, within=within)
+        return self.run(str(self._compose), *files, *command, stdin=stdin, within=within)
 
 
 @contextlib.contextmanager

@@ -380,7 +380,7 @@ write_files:
 class Containers(OnMachines):
     """The image of packaging/container."""
 
-    def test_two_containers_are_a_node_that_drains(self) -> None:
+    def test_containers_are_a_node_that_drains(self) -> None:
         if reason := containers.why_not():
             skip("container image and compose file", reason)
         host = self.ends.enter_context(containers.host(self.folder, image.parent.parent))
@@ -405,7 +405,30 @@ class Containers(OnMachines):
         in_container("agent", "mtxfleet", "reload")
         self.assertIn("is out of service", in_container("agent", "mtxfleet", "drain", "--within", "10s", "--wait"))
         host.compose("down")
-        note("ran", "container image, and a node of two containers")
+        self.check_relay_container(host, init)
+        note("ran", "container image, and a Compose node of each role")
+
+    def check_relay_container(self, host: containers.Host, init: tuple[str, ...]) -> None:
+        """Checks that a viewer of a distribution node stays connected while the agent's container restarts."""
+        host.compose("down", "--volumes")
+        owner = self.started()
+        self.camera(owner)
+        join = (*(word.replace("ingestion", "distribution") for word in init), "--from", "-")
+        host.compose("run", "-T", "--rm", "agent", *join, stdin=owner.run("mtxfleet invite"))
+        host.compose("up", "--detach")
+        self.watch(host)
+
+        log, url = self.folder / "viewer", f"{self.url('viewer', host)}/cam1"
+        command = f"ffmpeg -nostdin -loglevel error -rtsp_transport tcp -i {url} -c copy -flush_packets 1 -f framecrc -"
+        self.ends.enter_context(beside(*command.split(), log=log))
+
+        def wait_for_frames() -> None:
+            wanted = log.read_text().count("\n") + 100
+            wait_for("100 more frames", lambda: log.read_text().count("\n") >= wanted)
+
+        wait_for_frames()
+        host.run("podman", "restart", "--time=0", "mtxfleet_agent_1")
+        wait_for_frames()
 
 
 class Package(OnMachines):
