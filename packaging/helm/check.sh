@@ -26,12 +26,24 @@ secret() {
     awk -v key="$1:" '$1 == key { print $2 }' "$work/manifests" | sed -n "$2p" | base64 -d | sed "s|/run/secrets|$work|"
 }
 
+render() { helm template mtxfleet "${version[@]}" "$chart" "$@"; }
+
+# Fails unless the last rendering contains each argument.
+expect() {
+    for text; do
+        grep -qF -- "$text" "$work/manifests" || fail "the manifests lack '$text'"
+    done
+}
+
 check() {
     helm lint --quiet --strict "${version[@]}" "$chart" "$@"
-    helm template mtxfleet "${version[@]}" "$chart" "$@" >"$work/manifests"
+    render "$@" >"$work/manifests"
+    render "$@" | cmp -s - "$work/manifests" || fail "$*: two renderings differ"
+    [[ $(grep -c '^kind:' "$work/manifests") == "$(grep -c '^  namespace:' "$work/manifests")" ]] ||
+        fail "$*: an object has no namespace"
     mkdir -p "$work"/{mtxfleet,settings,archive}
     for key in cluster.key http.token worker.token camera.password viewer.password; do
-        secret "$key" 1 >"$work/mtxfleet/$key"
+        sha256sum <<<"$key" | cut -c1-64 >"$work/mtxfleet/$key"
     done
     echo secret >"$work/archive/secret.key"
     secret settings.toml 1 >"$work/settings/settings.toml"
@@ -41,7 +53,7 @@ check() {
     done
 }
 
-balancer() { helm template mtxfleet "${version[@]}" "$chart" --show-only templates/balancer.yaml "$@"; }
+balancer() { render --show-only templates/balancer.yaml "$@"; }
 
 check
 check --set autoscaling.enabled=true,podMonitor.enabled=true,keepSecrets=true,webrtc.enabled=true,balancer.tlsSecret=tls \
@@ -50,15 +62,30 @@ check --set autoscaling.enabled=true,podMonitor.enabled=true,keepSecrets=true,we
     --set-json 'settings.cameras=[{"name": "yard", "url": "rtsp://camera.example/1", "record": false}]' \
     --set-json 'nodes.config={"log": {"format": "json"}, "mediamtx": {"rtmp": "0.0.0.0:1935"}}'
 
+digest=sha256:$(sha256sum </dev/null | cut -c1-64)
+check --values "$chart/../platform-values.yaml" --set "image.digest=$digest,ipv6=true,fullnameOverride=video,nameOverride=cctv" \
+    --set priorityClassName=high,ingestion.persistence.enabled=true,containerSecurityContext.readOnlyRootFilesystem=false \
+    --set service.type=LoadBalancer,service.loadBalancerIP=192.0.2.1,service.nodePorts.publishRtmp=31935
+expect "@$digest" 'rtmp-bind=[::]:1935' 'name: video-ingestion' 'app.kubernetes.io/name: cctv' 'priorityClassName: "high"' \
+    'claimName: "video-recordings"' 'readOnlyRootFilesystem: false' 'loadBalancerIP: "192.0.2.1"' 'nodePort: 31935' \
+    'externalTrafficPolicy: "Local"' 'team: video' 'serviceAccountName: video-nodes' 'kind: Ingress' 'name: video-clients'
+check --set clusterAssignsUser=true
+if grep -E '^ *(runAsUser|runAsGroup|fsGroup|replicas):' "$work/manifests"; then
+    fail "the manifests set a field that the cluster owns"
+fi
+if grep -rw lookup "$chart/templates"; then
+    fail "rendering depends on the cluster"
+fi
+
 [[ $(balancer --set balancer.imageTag=a) == "$(balancer --set balancer.imageTag=a,image.tag=b,autoscaling.enabled=true)" ]] ||
     fail "an upgrade of the nodes would restart the balancers"
-if helm template mtxfleet "${version[@]}" "$chart" --set ingestion.replica=3 >/dev/null 2>&1; then
+if render --set ingestion.replica=3 >/dev/null 2>&1; then
     fail "the schema accepts a misspelled value"
 fi
-if helm template mtxfleet "${version[@]}" "$chart" --set 'autoscaling.enabled=true,settings.extra=[distribution]' >/dev/null 2>&1; then
+if render --set 'autoscaling.enabled=true,settings.extra=[distribution]' >/dev/null 2>&1; then
     fail "settings.extra can repeat a section of the scaling policies"
 fi
-helm template mtxfleet "${version[@]}" "$chart" --set existingSecret=own-keys,settings.existingSecret=own-settings >"$work/manifests"
+render --set existingSecret=own-keys,settings.existingSecret=own-settings >"$work/manifests"
 for name in own-keys own-settings; do
     grep -q "secretName: $name" "$work/manifests" || fail "the Secret $name is not mounted"
 done

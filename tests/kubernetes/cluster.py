@@ -10,6 +10,8 @@ from pathlib import Path
 HERE = Path(__file__).parent
 CHART = HERE.parent.parent / "packaging/helm/mtxfleet"
 RELEASE = "mtxfleet"
+ROLES = ("ingestion", "distribution")
+COMPONENTS = (*ROLES, "balancer")
 TIMEOUT = 300
 
 # The namespace enforces the `restricted` Pod Security Standard, which the test's own pods must pass too.
@@ -34,6 +36,10 @@ def wait_for(what, condition, timeout=TIMEOUT):
 
 def environment(**variables):
     return [{"name": name, "value": str(value)} for name, value in variables.items()]
+
+
+# The pods must never use the identity of a cloud machine that runs the test.
+NO_METADATA = environment(AWS_EC2_METADATA_DISABLED="true")
 
 
 class Cluster:
@@ -62,18 +68,46 @@ class Cluster:
         self.create("ConfigMap", "load", data={"load.py": (HERE / "load.py").read_text()})
         wait_for("the default service account", lambda: "default" in self.kubectl("get", "serviceaccounts"))
 
-    def helm(self, command, values):
+    def base_values(self) -> dict:
+        repository, tag = self.options.image.rsplit(":", 1)
+        return {
+            "image": {"repository": repository, "tag": tag},
+            "redis": {"image": self.options.redis_image},
+            "nodes": {"extraEnv": NO_METADATA},
+        }
+
+    def helm(self, command: str, values: dict, *flags: str, chart: str = str(CHART)) -> str:
         own = [f"--values={self.options.values}"] if self.options.values else []
         earlier = ["--reuse-values"] if command == "upgrade" else own
-        return self.run("helm", command, RELEASE, str(CHART), *earlier, "--values=-", stdin=json.dumps(values))
+        return self.run("helm", command, RELEASE, chart, *earlier, *flags, "--values=-", stdin=json.dumps(values))
+
+    def in_agent(self, *command: str, check: bool = True) -> str:
+        return self.kubectl("exec", self.pod_names("ingestion")[0], "--container=agent", "--", *command, check=check)
 
     def mtxfleet(self, *arguments, check=True):
-        pod = self.pods("ingestion")[0]["metadata"]["name"]
-        return self.kubectl("exec", pod, "--container=agent", "--", "mtxfleet", *arguments, check=check)
+        return self.in_agent("mtxfleet", *arguments, check=check)
+
+    def problems(self) -> dict[str, dict]:
+        """Returns the problems that `mtxfleet status` reports, by ID. Its exit code is not 0 if there are any."""
+        status, _ = json.JSONDecoder().raw_decode(self.mtxfleet("status", "--check", "--json", check=False))
+        return {problem["problem"]: problem for problem in status["problems"]}
+
+    def credentials(self) -> dict[str, str]:
+        secret = json.loads(self.kubectl("get", "secret", f"{RELEASE}-credentials", "--output=json"))
+        return {key: base64.b64decode(value).decode() for key, value in secret["data"].items()}
 
     def credential(self, key):
-        secret = json.loads(self.kubectl("get", "secret", f"{RELEASE}-credentials", "--output=json"))
-        return base64.b64decode(secret["data"][key]).decode()
+        return self.credentials()[key]
+
+    def set_credential(self, key: str, value: str) -> None:
+        self.kubectl("patch", "secret", f"{RELEASE}-credentials", "--patch", json.dumps({"stringData": {key: value}}))
+
+    def refresh_secrets(self) -> None:
+        """Changes the pods, which makes the kubelet update their Secrets without its usual delay."""
+        self.kubectl("annotate", "pods", "--selector=mtxfleet.io/node", "--overwrite", f"at={time.time()}", check=False)
+
+    def scale(self, component: str, replicas: int) -> None:
+        self.kubectl("scale", f"deployment/{RELEASE}-{component}", f"--replicas={replicas}")
 
     def pods(self, component):
         """Returns the component's pods, oldest first, including terminating ones."""
@@ -91,6 +125,17 @@ class Cluster:
         for component in components:
             self.kubectl("rollout", "status", f"deployment/{RELEASE}-{component}", f"--timeout={TIMEOUT}s")
             wait_for(f"old {component} pods to end", lambda c=component: len(self.pods(c)) == self.replicas(c))
+
+    def discard_pods(self) -> None:
+        """Removes the pods of deleted Deployments without waiting for their drains."""
+        selector = f"--selector=app.kubernetes.io/instance={RELEASE}"
+        wait_for("the ReplicaSets to be deleted", lambda: not self.kubectl("get", "replicasets", selector, "-oname"))
+        self.kubectl("delete", "pods", selector, "--force", "--grace-period=0", "--ignore-not-found")
+
+    def discard_release(self) -> None:
+        self.run("helm", "uninstall", RELEASE, "--ignore-not-found")
+        self.discard_pods()
+        self.wait_until_uninstalled()
 
     def wait_until_uninstalled(self):
         kinds = "all,secrets,configmaps,serviceaccounts,roles,rolebindings,poddisruptionbudgets,networkpolicies"
@@ -120,7 +165,7 @@ class Load:
         containers = [clients]
         if workers:
             agents = f"--agents=http://{RELEASE}-agents:8780"
-            command = ["mtxfleet", "relay", f"--cluster={RELEASE}", agents, "--metrics=0.0.0.0:9101"]
+            command = ["mtxfleet", "relay", f"--cluster={RELEASE}", agents, "--metrics=[::]:9101"]
             env = environment(MTXFLEET_UPSTREAM=viewer_url, MTXFLEET_WORKER_TOKEN=cluster.credential("worker.token"))
             containers.append({"name": "relay", "image": options.image, "command": command, "env": env})
         # Without a CPU request, the clients would be the first to stall on a busy node.

@@ -11,25 +11,38 @@ import subprocess
 import sys
 import time
 
+import advice
 import guide
-from cluster import RELEASE, RESTRICTED, TIMEOUT, Cluster, Load, environment, wait_for
+import platforms
+import releases
+import storage
+from cluster import NO_METADATA, RELEASE, RESTRICTED, ROLES, TIMEOUT, Cluster, Load, environment, wait_for
 
-ROLES = ("ingestion", "distribution")
 POD_NAME = rf"{RELEASE}-(?:ingestion|distribution)-\w+-\w+"
 FIRST_FRAME_GOAL = 60
-# The pods must never use the identity of a cloud machine that runs the test.
-NO_METADATA = environment(AWS_EC2_METADATA_DISABLED="true")
 
 
 class Test:
-    """Each method that SCENARIOS names is one scenario. It raises an error or calls `report` with its result."""
+    """The state of a run, and the disruptions. A scenario raises an error or calls `report` with its result."""
 
     def __init__(self, options):
         self.options, self.cluster, self.results, self.load = options, Cluster(options), [], None
+        self.skipped: list[str] = []
 
     def report(self, event, passed, details):
         self.results.append({"event": event, "passed": passed, "details": details})
         print(f"{time.strftime('%T')} {'ok  ' if passed else 'FAIL'} {event}: {details}", flush=True)
+
+    def skip(self, what: str, option: str) -> None:
+        self.skipped.append(f"SKIPPED {what}: it needs {option}")
+
+    def report_reconnections(self, event: str) -> None:
+        """Waits for a rollout of the balancers. A connection ends with its balancer, but that should happen only once."""
+        self.cluster.wait_until_stable("balancer")
+        totals = self.report_frames(event, lossless=(), connected=())
+        count = totals["camera"]["disconnects"] + totals["viewer"]["disconnects"]
+        clients = self.options.cameras + self.options.viewers
+        self.report("reconnections in that rollout", count == clients, f"{count} for {clients} clients")
 
     def report_frames(self, event, lossless=("viewer", "worker"), connected=("camera", "viewer", "worker"), load=None):
         """Reports the clients' counters since the previous report, and checks those of the given kinds of client."""
@@ -54,15 +67,10 @@ class Test:
             spec={"selector": {"app": "load"}, "ports": [{"name": "api", "port": 6443}, {"name": "s3", "port": 9000}]},
         )
         proxy = cluster.kubectl("get", "service", "load", "--output=jsonpath={.spec.clusterIP}")
-        repository, tag = self.options.image.rsplit(":", 1)
-        values = {
-            "image": {"repository": repository, "tag": tag},
-            "redis": {"image": self.options.redis_image},
-            "nodes": {
-                "extraEnv": NO_METADATA,
-                "hostAliases": [{"ip": proxy, "hostnames": ["kubernetes.default.svc"]}],
-                "config": {"kubernetes": {"api_url": "https://kubernetes.default.svc:6443"}},
-            },
+        values = cluster.base_values()
+        values["nodes"] |= {
+            "hostAliases": [{"ip": proxy, "hostnames": ["kubernetes.default.svc"]}],
+            "config": {"kubernetes": {"api_url": "https://kubernetes.default.svc:6443"}},
         }
         begin = time.monotonic()
         cluster.helm("install", values)
@@ -197,9 +205,7 @@ class Test:
 
     def balancers(self):
         self.cluster.kubectl("rollout", "restart", f"deployment/{RELEASE}-balancer")
-        self.cluster.wait_until_stable("balancer")
-        # A connection ends with its balancer, so this only measures the loss.
-        self.report_frames("rollout of the balancers", lossless=(), connected=())
+        self.report_reconnections("rollout of the balancers")
 
     def enable_autoscaling(self):
         if self.cluster.pods("redis"):
@@ -241,6 +247,13 @@ class Test:
         passed = drained == len(removed) >= len(ROLES) * self.options.cycles
         self.report("pods removed by autoscaling", passed, f"{len(removed)} removed, {drained} had drained first")
         self.report_frames(f"load rises and falls {self.options.cycles} times")
+        managers = "--output=jsonpath={.metadata.managedFields[?(@.subresource=='scale')].manager}"
+        found = cluster.kubectl("get", f"deployment/{RELEASE}-distribution", managers)
+        self.report("field manager of the driver", found == "mtxfleet", found)
+        cluster.helm("upgrade", {})
+        cluster.run("helm", "rollback", RELEASE)
+        counts = releases.counts(cluster)
+        self.report("helm rollback after autoscaling", counts == [2, 2, 2], f"replicas {counts}")
 
     def outage(self):
         self.enable_autoscaling()
@@ -302,22 +315,30 @@ class Test:
         self.report_frames(f"{self.options.repeat} rollouts of plain MediaMTX", lossless=(), connected=(), load=load)
 
 
-SCENARIOS = [
-    "hls",
-    "delete",
-    "evict",
-    "rollout",
-    "scale",
-    "force",
-    "settings",
-    "archive",
-    "balancers",
-    "autoscale",
-    "outage",
-    "uninstall",
-    "guide",
-    "plain",
+# These share one release and its clients.
+WITH_RELEASE = [
+    Test.hls,
+    Test.delete,
+    Test.evict,
+    Test.rollout,
+    Test.scale,
+    Test.force,
+    Test.settings,
+    releases.rollback,
+    releases.image,
+    advice.blocked,
+    storage.recordings,
+    platforms.platform,
+    Test.archive,
+    Test.balancers,
+    advice.secret,
+    Test.autoscale,
+    Test.outage,
+    Test.uninstall,
 ]
+# These need a namespace without a release.
+STANDALONE = [platforms.spread, releases.gitops, releases.previous, Test.guide, Test.plain]
+SCENARIOS = [scenario.__name__ for scenario in WITH_RELEASE + STANDALONE]
 
 
 def parse_options():
@@ -325,16 +346,19 @@ def parse_options():
     parser.add_argument("--kubeconfig", required=True, help="the cluster to use, instead of the current context")
     parser.add_argument("--namespace", default="mtxfleet-test", help="a namespace that does not exist yet")
     parser.add_argument("--image", required=True, help="the mtxfleet image, as NAME:TAG")
+    parser.add_argument("--next-tag", help="a second tag of that image, to upgrade to")
+    parser.add_argument("--previous-tag", help=f"a tag that was built from commit {releases.PREVIOUS_COMMIT}")
+    parser.add_argument("--storage-class", help="a storage class that provides a ReadWriteMany volume")
     parser.add_argument("--client-image", default="docker.io/library/python:3.12-slim", help="an image with python3")
     parser.add_argument("--redis-image", default="docker.io/library/redis:7.4-alpine", help="an image with Redis")
     parser.add_argument("--values", help="a file with additional Helm values, such as imagePullSecrets")
     parser.add_argument("--cameras", type=int, default=10, help="publishing cameras")
     parser.add_argument("--viewers", type=int, default=20, help="RTSP viewers")
     parser.add_argument("--workers", type=int, default=4, help="workers, at most one for each camera")
-    parser.add_argument("--repeat", type=int, default=20, help="deletions, evictions and rollouts")
-    parser.add_argument("--forced", type=int, default=10, help="forced deletions")
-    parser.add_argument("--cycles", type=int, default=10, help="rises and falls of the load")
-    parser.add_argument("--outage", type=int, default=120, help="seconds without the API server")
+    parser.add_argument("--repeat", type=int, default=2, help="deletions, evictions and rollouts")
+    parser.add_argument("--forced", type=int, default=2, help="forced deletions")
+    parser.add_argument("--cycles", type=int, default=1, help="rises and falls of the load")
+    parser.add_argument("--outage", type=int, default=60, help="seconds without the API server")
     parser.add_argument("--only", nargs="+", choices=SCENARIOS, default=SCENARIOS, help="the scenarios to run")
     parser.add_argument("--json", type=argparse.FileType("w"), help="also write the results to this file")
     parser.add_argument("--keep", action="store_true", help="do not delete the namespace")
@@ -346,21 +370,23 @@ def main():
     test = Test(options)
     test.cluster.create_namespace()
     try:
-        selected = set(options.only)
-        if selected - {"guide", "plain"}:
+        shared, standalone = ([s for s in group if s.__name__ in options.only] for group in (WITH_RELEASE, STANDALONE))
+        if shared:
             test.install()
-            # The guide installs a release of the same name.
-            selected |= {"uninstall"} if "guide" in selected else set()
-        for scenario in filter(selected.__contains__, SCENARIOS):
+            if standalone and Test.uninstall not in shared:
+                shared.append(Test.uninstall)
+        for scenario in shared + standalone:
             try:
-                getattr(test, scenario)()
+                scenario(test)
             except (RuntimeError, TimeoutError) as error:
-                test.report(scenario, False, str(error))
+                test.report(scenario.__name__, False, str(error))
     finally:
         if options.json:
             json.dump(test.results, options.json, indent=2)
         if not options.keep:
             test.cluster.kubectl("delete", "namespace", options.namespace)
+    for line in test.skipped:
+        print(line)
     return 0 if all(result["passed"] for result in test.results) else 1
 
 

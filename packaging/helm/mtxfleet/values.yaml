@@ -1,17 +1,36 @@
 # docs/deploy/kubernetes.md explains these values with examples.
 
+# The chart ignores this value. An umbrella chart can use it as the `condition` of its dependency.
+enabled: true
+
+# Replace "mtxfleet" in names and labels, or the whole prefix of names. Do not change them after the installation.
+nameOverride: ""
+fullnameOverride: ""
+
 image:
   # Build the image with `make image`, and push it to a registry that your cluster can reach.
   repository: localhost/mtxfleet
-  # Defaults to the chart's appVersion.
+  # Defaults to the chart's appVersion. The image must not be older than the chart.
   tag: ""
+  # For example sha256:0123... It takes precedence over the tag.
+  digest: ""
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
+# Values for all pods. Each component also has its own podLabels and priorityClassName.
+podLabels: {}
+priorityClassName: ""
+# These are merged into defaults that pass the `restricted` Pod Security Standard. Any user and group ID works.
+podSecurityContext: {}
+containerSecurityContext: {}
+# Omit the default runAsUser, runAsGroup and fsGroup, for a cluster that assigns them, such as OpenShift.
+clusterAssignsUser: false
+
+# Listen on IPv6 as well as IPv4. Set this if the pods' primary addresses or the Service use IPv6.
+ipv6: false
+
 # Name of your own Secret with the keys cluster.key, http.token and worker.token. It also needs camera.password and
-# viewer.password unless settings.defaultUsers is false. If this is empty, the chart generates the Secret. Set it if you
-# use `helm template`, Argo CD or another tool that cannot look up the existing values, because every rendering would
-# generate new ones.
+# viewer.password unless settings.defaultUsers is false. If this is empty, the setup Job generates the Secret.
 existingSecret: ""
 
 # Keep the generated credentials and the stored settings after `helm uninstall`.
@@ -35,16 +54,27 @@ settings:
 
 ingestion:
   # An upgrade keeps the current number of pods unless you change this value. It is ignored if autoscaling.enabled is
-  # true. With `helm template` or Argo CD, set it to null if another autoscaler manages the Deployment.
+  # true, or if it is null.
   replicas: 2
   # Requests and limits of the agent and MediaMTX containers. CPU usage is measured against the CPU limit.
   agentResources:
     requests: {cpu: 50m, memory: 64Mi}
   mediamtxResources:
     requests: {cpu: 100m, memory: 128Mi}
-  # The volume source for the rolling recording, for example a generic ephemeral volume. Defaults to an emptyDir.
+  # One PersistentVolumeClaim for the recordings of all ingestion pods. `helm uninstall` keeps it.
+  persistence:
+    enabled: false
+    size: 100Gi
+    storageClassName: ""
+    # ReadWriteOnce works only if all ingestion pods run on one Kubernetes node.
+    accessModes: [ReadWriteMany]
+    # Use your own claim instead.
+    existingClaim: ""
+  # Any other volume source for the recordings, for example a generic ephemeral volume. Defaults to an emptyDir.
   recordingsVolume: {}
   podAnnotations: {}
+  podLabels: {}
+  priorityClassName: ""
   nodeSelector: {}
   tolerations: []
   affinity: {}
@@ -59,6 +89,8 @@ distribution:
   mediamtxResources:
     requests: {cpu: 100m, memory: 128Mi}
   podAnnotations: {}
+  podLabels: {}
+  priorityClassName: ""
   nodeSelector: {}
   tolerations: []
   affinity: {}
@@ -80,18 +112,21 @@ nodes:
 
 balancer:
   replicas: 2
-  # Pin this to upgrade the nodes without restarting the balancers. Defaults to image.tag.
+  # Pin this to upgrade the nodes without restarting the balancers. It can be TAG or TAG@DIGEST, and defaults to the
+  # image of the nodes.
   imageTag: ""
   # The time that a terminating balancer has to drain.
   terminationGracePeriodSeconds: 60
-  # Name of a Secret whose key tls-combined.pem holds a certificate and its private key. It enables RTSPS, and serves
-  # HLS and WHEP over TLS only.
+  # Name of a kubernetes.io/tls Secret, or of one whose key tls-combined.pem holds a certificate and its private key.
+  # It enables RTSPS, and serves HLS and WHEP over TLS only.
   tlsSecret: ""
   extraArgs: []
   # All RTSP and HLS traffic passes through the balancers.
   resources:
     requests: {cpu: 200m, memory: 128Mi}
   podAnnotations: {}
+  podLabels: {}
+  priorityClassName: ""
   nodeSelector: {}
   tolerations: []
   affinity: {}
@@ -107,6 +142,41 @@ service:
     whep: 9889
     publishTls: 8322
     watchTls: 9322
+    publishRtmp: 1935
+    watchRtmp: 2935
+  # Fixed node ports, with the same keys as `ports`.
+  nodePorts: {}
+  # These are copied to the Service's spec unless they are empty. The policy Local preserves the clients' addresses.
+  externalTrafficPolicy: ""
+  clusterIP: ""
+  externalIPs: []
+  loadBalancerIP: ""
+  loadBalancerClass: ""
+  loadBalancerSourceRanges: []
+  ipFamilyPolicy: ""
+  ipFamilies: []
+
+# An Ingress for browsers. RTSP and RTMP need the Service.
+ingress:
+  enabled: false
+  ingressClassName: ""
+  annotations: {}
+  # Host names for HLS, and for WebRTC signalling.
+  hosts: []
+  whepHosts: []
+  # For example [{secretName: video-tls, hosts: [video.example]}].
+  tls: []
+
+# Restrict incoming connections. The lists hold NetworkPolicy peers, such as {ipBlock: {cidr: 10.1.0.0/16}}.
+networkPolicy:
+  enabled: false
+  # The peers that may reach the Service's ports. An empty list admits all.
+  clients: []
+  # The peers that may reach every port of the nodes and balancers, such as workers and Prometheus.
+  trusted: []
+
+rtmp:
+  enabled: false
 
 hls:
   enabled: true
@@ -143,8 +213,24 @@ redis:
   resources:
     requests: {cpu: 10m, memory: 32Mi}
     limits: {memory: 192Mi}
+  podLabels: {}
+  priorityClassName: ""
 
+# The Job that generates the credentials and sets the replica counts at each installation and upgrade.
+setup:
+  podAnnotations: {}
+  podLabels: {}
+  priorityClassName: ""
+  # These default to the values of the ingestion pods and their agent.
+  resources: {}
+  nodeSelector: {}
+  tolerations: []
+
+# The service account of the ingestion and distribution pods.
 serviceAccount:
+  create: true
+  # Defaults to the prefix of the release's names.
+  name: ""
   # For example eks.amazonaws.com/role-arn, to give the pods an AWS identity.
   annotations: {}
 

@@ -3,8 +3,9 @@
 {{- $name := include "mtxfleet.name" .root -}}
 {{- $values := .root.Values -}}
 {{- $domain := printf "%s.svc.%s" .root.Release.Namespace $values.clusterDomain -}}
+{{- $any := include "mtxfleet.anyAddress" .root -}}
 {{- $config := dict
-  "node" (dict "role" .role "supervisor" "kubernetes")
+  "node" (dict "role" .role "supervisor" "kubernetes" "mediamtx_usage_file" "/run/mediamtx-state/usage.json")
   "cluster" (dict
     "name" $name
     "key_file" "/run/secrets/mtxfleet/cluster.key"
@@ -12,28 +13,34 @@
     "strict_by_default" true)
   "gossip" (dict "seeds" (list (printf "%s-gossip.%s.:7946" $name $domain)) "seed_refresh" "2s")
   "http" (dict
-    "listen" "0.0.0.0:8780"
+    "listen" (print $any ":8780")
     "token_file" "/run/secrets/mtxfleet/http.token"
     "worker_token_file" "/run/secrets/mtxfleet/worker.token")
-  "mediamtx" (dict "file" "/run/mediamtx/mediamtx.yml" "restart_command" (list "touch" "/var/lib/mediamtx/restart"))
+  "mediamtx" (dict "file" "/run/mediamtx/mediamtx.yml" "restart_command" (list "touch" "/run/mediamtx-state/restart"))
   "settings" (dict "file" "/run/secrets/settings/settings.toml")
-  "kubernetes" (dict "namespace" .root.Release.Namespace "settings_secret" (printf "%s-state" $name))
+  "kubernetes" (dict
+    "namespace" .root.Release.Namespace
+    "settings_secret" (print $name "-state")
+    "ingestion_deployment" (print $name "-ingestion")
+    "distribution_deployment" (print $name "-distribution")
+    "watched_deployments" (include "mtxfleet.deployments" .root | fromYamlArray))
 -}}
+{{- if ($values.rtmp).enabled }}
+  {{- $_ := set $config.mediamtx "rtmp" (print $any ":1935") }}
+{{- end }}
 {{- if eq .role "ingestion" }}
   {{- $_ := set $config.mediamtx "recording_dir" "/var/lib/mediamtx/recordings" }}
 {{- else }}
   {{- if $values.hls.enabled }}
-    {{- $_ := set $config.mediamtx "hls" "0.0.0.0:8888" }}
+    {{- $_ := set $config.mediamtx "hls" (print $any ":8888") }}
   {{- end }}
   {{- if $values.webrtc.enabled }}
-    {{- $_ := set $config.mediamtx "webrtc" "0.0.0.0:8889" }}
+    {{- $_ := set $config.mediamtx "webrtc" (print $any ":8889") }}
     {{- with $values.webrtc.publicAddresses }}{{ $_ := set $config.mediamtx "webrtc_public" . }}{{ end }}
   {{- end }}
 {{- end }}
 {{- if $values.autoscaling.enabled }}
   {{- $_ := set $config "cloud" (dict "driver" "kubernetes" "boot_deadline" "5m") }}
-  {{- $_ := set $config.kubernetes "ingestion_deployment" (printf "%s-ingestion" $name) }}
-  {{- $_ := set $config.kubernetes "distribution_deployment" (printf "%s-distribution" $name) }}
 {{- end }}
 {{- with $values.archive.url }}
   {{- $_ := set $config "archive" (dict "url" .) }}

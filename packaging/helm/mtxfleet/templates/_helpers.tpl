@@ -1,13 +1,30 @@
+{{/*
+`helm upgrade --reuse-values` keeps the defaults of the installed chart. Templates must therefore accept that a newer
+value is missing, as in (.Values.rtmp).enabled.
+*/}}
+
 {{/* The prefix of all object names, which is also the fleet's name. It leaves room for the longest suffix. */}}
 {{- define "mtxfleet.name" -}}
-{{- $name := ternary .Release.Name (printf "%s-mtxfleet" .Release.Name) (contains "mtxfleet" .Release.Name) -}}
-{{- $name | trunc 32 | trimSuffix "-" -}}
+{{- $chart := .Values.nameOverride | default "mtxfleet" -}}
+{{- $name := ternary .Release.Name (printf "%s-%s" .Release.Name $chart) (contains $chart .Release.Name) -}}
+{{- .Values.fullnameOverride | default $name | trunc 32 | trimSuffix "-" -}}
 {{- end -}}
 
 {{/* Pods carry no version label, so that a new chart version restarts only the pods whose template changed. */}}
 {{- define "mtxfleet.selector" -}}
-app.kubernetes.io/name: mtxfleet
+app.kubernetes.io/name: {{ .Values.nameOverride | default "mtxfleet" }}
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
+{{- end -}}
+
+{{/* Takes root and component. */}}
+{{- define "mtxfleet.componentSelector" -}}
+{{ include "mtxfleet.selector" .root }}
+app.kubernetes.io/component: {{ .component }}
+{{- end -}}
+
+{{- define "mtxfleet.metadata" -}}
+namespace: {{ .Release.Namespace | quote }}
+labels: {{- include "mtxfleet.labels" . | nindent 2 }}
 {{- end -}}
 
 {{- define "mtxfleet.labels" -}}
@@ -18,7 +35,15 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- end -}}
 
 {{- define "mtxfleet.imageTag" -}}
-{{- .Values.image.tag | default .Chart.AppVersion -}}
+{{- .Values.image.tag | default .Chart.AppVersion }}{{ with .Values.image.digest }}@{{ . }}{{ end -}}
+{{- end -}}
+
+{{- define "mtxfleet.image" -}}
+{{ .Values.image.repository }}:{{ include "mtxfleet.imageTag" . }}
+{{- end -}}
+
+{{- define "mtxfleet.serviceAccount" -}}
+{{- .Values.serviceAccount.name | default (include "mtxfleet.name" .) -}}
 {{- end -}}
 
 {{- define "mtxfleet.credentials" -}}
@@ -29,64 +54,33 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- if and .Values.autoscaling.enabled (not .Values.redis.url) }}true{{ end -}}
 {{- end -}}
 
-{{/*
-The replicas field of a Deployment. Takes root, component and autoscaled.
-
-An upgrade repeats the current number, which kubectl or an autoscaler may have set. Another number would undo that or fail
-with a conflict, and removing the field would reset it to 1. The value applies again only when it has changed, which
-the annotation mtxfleet.io/replicas shows.
-*/}}
-{{- define "mtxfleet.replicas" -}}
-{{- $wanted := (get .root.Values .component).replicas -}}
-{{- $name := printf "%s-%s" (include "mtxfleet.name" .root) .component -}}
-{{- $current := lookup "apps/v1" "Deployment" .root.Release.Namespace $name -}}
-{{- $changed := ne (dig "metadata" "annotations" "mtxfleet.io/replicas" "" $current) (toJson $wanted) -}}
-{{- if and $changed (not .autoscaled) (not (kindIs "invalid" $wanted)) -}}
-replicas: {{ $wanted }}
-{{- else if $current -}}
-replicas: {{ $current.spec.replicas }}
-{{- end -}}
+{{/* The names of all Deployments, as a list. */}}
+{{- define "mtxfleet.deployments" -}}
+{{- $name := include "mtxfleet.name" . -}}
+[{{ $name }}-ingestion, {{ $name }}-distribution, {{ $name }}-balancer{{ if include "mtxfleet.startsRedis" . }}, {{ $name }}-redis{{ end }}]
 {{- end -}}
 
-{{/* Takes the user ID. The image has the users mediamtx (999) and mtxfleet (998). */}}
-{{- define "mtxfleet.containerSecurity" -}}
-securityContext:
-  runAsUser: {{ . }}
-  runAsGroup: 999
-  allowPrivilegeEscalation: false
-  readOnlyRootFilesystem: true
-  capabilities:
-    drop: [ALL]
+{{- define "mtxfleet.anyAddress" -}}
+{{- if .Values.ipv6 }}[::]{{ else }}0.0.0.0{{ end -}}
 {{- end -}}
 
-{{/* The part of a pod's spec that all components share. Takes root, component and that component's values. */}}
-{{- define "mtxfleet.podSpec" -}}
-automountServiceAccountToken: false
-enableServiceLinks: false
-securityContext:
-  runAsNonRoot: true
-  fsGroup: 999
-  seccompProfile:
-    type: RuntimeDefault
-{{- with .root.Values.imagePullSecrets }}
-imagePullSecrets: {{- toYaml . | nindent 2 }}
+{{/* The balancers' ports for clients, each with its key in service.ports and its flag. */}}
+{{- define "mtxfleet.clientPorts" -}}
+- {key: publish, port: 8554, flag: ingestion-bind}
+- {key: watch, port: 9554, flag: distribution-bind}
+{{- if .Values.hls.enabled }}
+- {key: hls, port: 9888, flag: hls-bind}
 {{- end }}
-{{- range $key := list "nodeSelector" "tolerations" "affinity" }}
-{{- with get $.values $key }}
-{{ $key }}: {{- toYaml . | nindent 2 }}
+{{- if .Values.webrtc.enabled }}
+- {key: whep, port: 9889, flag: whep-bind}
 {{- end }}
+{{- if .Values.balancer.tlsSecret }}
+- {key: publishTls, port: 8322, flag: ingestion-rtsps-bind}
+- {key: watchTls, port: 9322, flag: rtsps-bind}
 {{- end }}
-{{- with .root.Values.topologySpreadKeys }}
-topologySpreadConstraints:
-  {{- range . }}
-  - topologyKey: {{ . }}
-    maxSkew: 1
-    whenUnsatisfiable: ScheduleAnyway
-    labelSelector:
-      matchLabels:
-        {{- include "mtxfleet.selector" $.root | nindent 8 }}
-        app.kubernetes.io/component: {{ $.component }}
-  {{- end }}
+{{- if (.Values.rtmp).enabled }}
+- {key: publishRtmp, port: 1935, flag: ingestion-rtmp-bind}
+- {key: watchRtmp, port: 2935, flag: rtmp-bind}
 {{- end }}
 {{- end -}}
 

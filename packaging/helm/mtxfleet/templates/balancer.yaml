@@ -1,64 +1,69 @@
 {{- $name := include "mtxfleet.name" . }}
 {{- $values := .Values.balancer }}
+{{- $any := include "mtxfleet.anyAddress" . }}
 # Nothing in this pod template depends on the nodes' configuration, so an upgrade of the nodes leaves these pods running.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: {{ $name }}-balancer
+  namespace: {{ $.Release.Namespace | quote }}
   labels:
     {{- include "mtxfleet.labels" . | nindent 4 }}
     app.kubernetes.io/component: balancer
   annotations:
-    mtxfleet.io/replicas: {{ toJson $values.replicas | quote }}
+    # The setup Job applies this value. Without any annotation here, client-side apply would delete the Job's own.
+    mtxfleet.io/declared-replicas: {{ toJson $values.replicas | quote }}
 spec:
-  {{- include "mtxfleet.replicas" (dict "root" . "component" "balancer" "autoscaled" false) | nindent 2 }}
   minReadySeconds: 5
   strategy:
-    rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
+    # All new pods start together, so that a disconnected client does not reconnect to a pod that is replaced next.
+    rollingUpdate: {maxSurge: 100%, maxUnavailable: 0}
   selector:
     matchLabels:
       {{- include "mtxfleet.selector" . | nindent 6 }}
       app.kubernetes.io/component: balancer
   template:
+    {{- $pod := dict "root" . "component" "balancer" "values" $values }}
     metadata:
       labels:
-        {{- include "mtxfleet.selector" . | nindent 8 }}
-        app.kubernetes.io/component: balancer
+        {{- include "mtxfleet.podLabels" $pod | nindent 8 }}
       {{- with $values.podAnnotations }}
       annotations: {{- toYaml . | nindent 8 }}
       {{- end }}
     spec:
-      {{- include "mtxfleet.podSpec" (dict "root" . "component" "balancer" "values" $values) | nindent 6 }}
+      {{- include "mtxfleet.podSpec" $pod | nindent 6 }}
       terminationGracePeriodSeconds: {{ $values.terminationGracePeriodSeconds }}
       containers:
         - name: balancer
           image: "{{ .Values.image.repository }}:{{ $values.imageTag | default (include "mtxfleet.imageTag" .) }}"
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           # tini reaps the HAProxy and RTSP proxy processes that a reload leaves behind.
+          {{- if $values.tlsSecret }}
+          # Only the pod can see which keys the Secret has.
+          command:
+            - sh
+            - -c
+            - |
+              file=/run/secrets/tls/tls.pem
+              [ -e $file ] || file=/run/secrets/tls/tls.crt
+              exec tini -- mtxfleet balancer --certificate=$file "$@"
+            - balancer
+          {{- else }}
           command: [tini, --, mtxfleet, balancer]
+          {{- end }}
           args:
             - --agents=http://{{ $name }}-agents.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}:8780
             - --worker-token-file=/run/secrets/mtxfleet/worker.token
-            - --ingestion-bind=0.0.0.0:8554
-            - --distribution-bind=0.0.0.0:9554
-            - --metrics=0.0.0.0:9100
-            - --health-bind=0.0.0.0:8781
+            {{- range include "mtxfleet.clientPorts" . | fromYamlArray }}
+            - --{{ .flag }}={{ $any }}:{{ .port }}
+            {{- end }}
+            - --metrics={{ $any }}:9100
+            - --health-bind={{ $any }}:8781
             - --drain-on-stop={{ sub $values.terminationGracePeriodSeconds 5 }}s
-            {{- if .Values.hls.enabled }}
-            - --hls-bind=0.0.0.0:9888
-            {{- end }}
-            {{- if .Values.webrtc.enabled }}
-            - --whep-bind=0.0.0.0:9889
-            {{- end }}
-            {{- if $values.tlsSecret }}
-            - --certificate=/run/secrets/tls/tls.pem
-            - --ingestion-rtsps-bind=0.0.0.0:8322
-            - --rtsps-bind=0.0.0.0:9322
-            {{- end }}
             {{- with $values.extraArgs }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
-          {{- include "mtxfleet.containerSecurity" 998 | nindent 10 }}
+          {{- include "mtxfleet.containerSecurity" (list $ 998) | nindent 10 }}
           resources: {{- toYaml $values.resources | nindent 12 }}
           ports:
             - {name: publish, containerPort: 8554}
@@ -98,7 +103,11 @@ spec:
           secret:
             secretName: {{ . }}
             defaultMode: 288
-            items: [{key: tls-combined.pem, path: tls.pem}]
+            optional: true
+            items:
+              - {key: tls-combined.pem, path: tls.pem}
+              - {key: tls.crt, path: tls.crt}
+              - {key: tls.key, path: tls.crt.key}
         {{- end }}
         - name: state
           emptyDir: {}

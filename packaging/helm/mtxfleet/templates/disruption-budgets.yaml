@@ -5,7 +5,7 @@ apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   name: {{ include "mtxfleet.name" $ }}-{{ $component }}
-  labels: {{- include "mtxfleet.labels" $ | nindent 4 }}
+  {{- include "mtxfleet.metadata" $ | nindent 2 }}
 spec:
   maxUnavailable: 1
   unhealthyPodEvictionPolicy: AlwaysAllow

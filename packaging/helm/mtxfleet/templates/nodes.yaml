@@ -1,5 +1,5 @@
 {{- $name := include "mtxfleet.name" . }}
-{{- $image := printf "%s:%s" .Values.image.repository (include "mtxfleet.imageTag" .) }}
+{{- $image := include "mtxfleet.image" . }}
 {{- $nodes := .Values.nodes }}
 {{- range $role := list "ingestion" "distribution" }}
 {{- $values := get $.Values $role }}
@@ -11,7 +11,7 @@ apiVersion: v1
 kind: Secret
 metadata:
   name: {{ $name }}-{{ $role }}
-  labels: {{- include "mtxfleet.labels" $ | nindent 4 }}
+  {{- include "mtxfleet.metadata" $ | nindent 2 }}
 data:
   agent.toml: {{ $config | b64enc }}
 ---
@@ -19,13 +19,14 @@ apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: {{ $name }}-{{ $role }}
+  namespace: {{ $.Release.Namespace | quote }}
   labels:
     {{- include "mtxfleet.labels" $ | nindent 4 }}
     app.kubernetes.io/component: {{ $role }}
   annotations:
-    mtxfleet.io/replicas: {{ toJson $values.replicas | quote }}
+    # The setup Job applies this value. Without any annotation here, client-side apply would delete the Job's own.
+    mtxfleet.io/declared-replicas: {{ toJson $values.replicas | quote }}
 spec:
-  {{- include "mtxfleet.replicas" (dict "root" $ "component" $role "autoscaled" $.Values.autoscaling.enabled) | nindent 2 }}
   minReadySeconds: {{ $nodes.minReadySeconds }}
   strategy:
     rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
@@ -34,10 +35,10 @@ spec:
       {{- include "mtxfleet.selector" $ | nindent 6 }}
       app.kubernetes.io/component: {{ $role }}
   template:
+    {{- $pod := dict "root" $ "component" $role "values" $values }}
     metadata:
       labels:
-        {{- include "mtxfleet.selector" $ | nindent 8 }}
-        app.kubernetes.io/component: {{ $role }}
+        {{- include "mtxfleet.podLabels" $pod | nindent 8 }}
         mtxfleet.io/node: "true"
       annotations:
         checksum/config: {{ $config | sha256sum }}
@@ -48,8 +49,8 @@ spec:
         {{- toYaml . | nindent 8 }}
         {{- end }}
     spec:
-      {{- include "mtxfleet.podSpec" (dict "root" $ "component" $role "values" $values) | nindent 6 }}
-      serviceAccountName: {{ $name }}
+      {{- include "mtxfleet.podSpec" $pod | nindent 6 }}
+      serviceAccountName: {{ include "mtxfleet.serviceAccount" $ }}
       terminationGracePeriodSeconds: {{ $nodes.terminationGracePeriodSeconds }}
       {{- if $hostNetwork }}
       hostNetwork: true
@@ -65,13 +66,15 @@ spec:
           image: {{ $image | quote }}
           imagePullPolicy: {{ $.Values.image.pullPolicy }}
           command: [mtxfleet, run-mediamtx, /run/mediamtx/mediamtx.yml]
-          workingDir: /var/lib/mediamtx
-          {{- include "mtxfleet.containerSecurity" 999 | nindent 10 }}
+          # Pods may share the recordings volume, so the files for the agent are in a directory of their own.
+          workingDir: /run/mediamtx-state
+          {{- include "mtxfleet.containerSecurity" (list $ 999) | nindent 10 }}
           resources: {{- toYaml $values.mediamtxResources | nindent 12 }}
           ports:
             - {name: rtsp, containerPort: 8554}
           volumeMounts:
             - {name: mediamtx-config, mountPath: /run/mediamtx, readOnly: true}
+            - {name: mediamtx-state, mountPath: /run/mediamtx-state}
             - {name: mediamtx, mountPath: /var/lib/mediamtx}
         {{- if eq $role "distribution" }}
         # The relay pulls the pod's streams. In its own container, it keeps them running while the agent's container restarts.
@@ -86,7 +89,7 @@ spec:
             {{- if eq ($log.format | default "") "json" }}
             - --log-json
             {{- end }}
-          {{- include "mtxfleet.containerSecurity" 998 | nindent 10 }}
+          {{- include "mtxfleet.containerSecurity" (list $ 998) | nindent 10 }}
           resources: {{- toYaml $values.relayResources | nindent 12 }}
           volumeMounts:
             - {name: state, mountPath: /var/lib/mtxfleet}
@@ -108,10 +111,16 @@ spec:
             # Empty unless the cluster copies its nodes' topology labels to pods.
             - name: MTXFLEET_ZONE
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
+            {{- with and (eq $role "ingestion") (include "mtxfleet.recordingsVolumeName" $) }}
+            - name: KUBERNETES_NODE
+              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+            - name: MTXFLEET_RECORDING_VOLUME
+              value: {{ . | quote }}
+            {{- end }}
             {{- with $nodes.extraEnv }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
-          {{- include "mtxfleet.containerSecurity" 998 | nindent 10 }}
+          {{- include "mtxfleet.containerSecurity" (list $ 998) | nindent 10 }}
           resources: {{- toYaml $values.agentResources | nindent 12 }}
           ports:
             - {name: http, containerPort: 8780}
@@ -140,6 +149,7 @@ spec:
             - {name: archive, mountPath: /run/secrets/archive, readOnly: true}
             {{- end }}
             - {name: mediamtx-config, mountPath: /run/mediamtx}
+            - {name: mediamtx-state, mountPath: /run/mediamtx-state}
             - {name: mediamtx, mountPath: /var/lib/mediamtx}
             - {name: state, mountPath: /var/lib/mtxfleet}
             - {name: tmp, mountPath: /tmp}
@@ -167,8 +177,10 @@ spec:
         {{- end }}
         - name: mediamtx-config
           emptyDir: {medium: Memory}
+        - name: mediamtx-state
+          emptyDir: {}
         - name: mediamtx
-          {{- $values.recordingsVolume | default (dict "emptyDir" dict) | toYaml | nindent 10 }}
+          {{- eq $role "ingestion" | ternary (include "mtxfleet.recordingsVolume" $) "emptyDir: {}" | nindent 10 }}
         - name: state
           emptyDir: {}
         - name: tmp

@@ -3,6 +3,7 @@ apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
   name: {{ include "mtxfleet.name" . }}
+  namespace: {{ $.Release.Namespace | quote }}
   labels:
     {{- include "mtxfleet.labels" . | nindent 4 }}
     {{- with .Values.podMonitor.labels }}

@@ -5,6 +5,7 @@ apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: {{ $name }}-redis
+  namespace: {{ $.Release.Namespace | quote }}
   labels:
     {{- include "mtxfleet.labels" . | nindent 4 }}
     app.kubernetes.io/component: redis
@@ -17,18 +18,18 @@ spec:
       {{- include "mtxfleet.selector" . | nindent 6 }}
       app.kubernetes.io/component: redis
   template:
+    {{- $pod := dict "root" . "component" "redis" "values" .Values.redis }}
     metadata:
       labels:
-        {{- include "mtxfleet.selector" . | nindent 8 }}
-        app.kubernetes.io/component: redis
+        {{- include "mtxfleet.podLabels" $pod | nindent 8 }}
     spec:
-      {{- include "mtxfleet.podSpec" (dict "root" . "component" "redis" "values" .Values.redis) | nindent 6 }}
+      {{- include "mtxfleet.podSpec" $pod | nindent 6 }}
       containers:
         - name: redis
           image: {{ .Values.redis.image | quote }}
           imagePullPolicy: IfNotPresent
           command: [redis-server, --save, "", --protected-mode, "no", --maxmemory, 128mb]
-          {{- include "mtxfleet.containerSecurity" 998 | nindent 10 }}
+          {{- include "mtxfleet.containerSecurity" (list $ 998) | nindent 10 }}
           resources: {{- toYaml .Values.redis.resources | nindent 12 }}
           ports:
             - {name: redis, containerPort: 6379}
@@ -40,7 +41,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ $name }}-redis
-  labels: {{- include "mtxfleet.labels" . | nindent 4 }}
+  {{- include "mtxfleet.metadata" . | nindent 2 }}
 spec:
   selector:
     {{- include "mtxfleet.selector" . | nindent 4 }}
@@ -54,7 +55,7 @@ apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
   name: {{ $name }}-redis
-  labels: {{- include "mtxfleet.labels" . | nindent 4 }}
+  {{- include "mtxfleet.metadata" . | nindent 2 }}
 spec:
   podSelector:
     matchLabels:

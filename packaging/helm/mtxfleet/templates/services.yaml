@@ -1,30 +1,31 @@
 {{- $name := include "mtxfleet.name" . }}
-{{- $ports := .Values.service.ports }}
+{{- $values := .Values.service }}
 apiVersion: v1
 kind: Service
 metadata:
   name: {{ $name }}
-  labels: {{- include "mtxfleet.labels" . | nindent 4 }}
+  {{- include "mtxfleet.metadata" . | nindent 2 }}
   {{- with .Values.service.annotations }}
   annotations: {{- toYaml . | nindent 4 }}
   {{- end }}
 spec:
-  type: {{ .Values.service.type }}
+  type: {{ $values.type }}
+  {{- range $key, $value := omit $values "type" "annotations" "ports" "nodePorts" }}
+  {{- with $value }}
+  {{ $key }}: {{ toJson . }}
+  {{- end }}
+  {{- end }}
   selector:
     {{- include "mtxfleet.selector" . | nindent 4 }}
     app.kubernetes.io/component: balancer
   ports:
-    - {name: publish, port: {{ $ports.publish }}, targetPort: 8554}
-    - {name: watch, port: {{ $ports.watch }}, targetPort: 9554}
-    {{- if .Values.hls.enabled }}
-    - {name: hls, port: {{ $ports.hls }}, targetPort: 9888}
-    {{- end }}
-    {{- if .Values.webrtc.enabled }}
-    - {name: whep, port: {{ $ports.whep }}, targetPort: 9889}
-    {{- end }}
-    {{- if .Values.balancer.tlsSecret }}
-    - {name: publish-tls, port: {{ $ports.publishTls }}, targetPort: 8322}
-    - {name: watch-tls, port: {{ $ports.watchTls }}, targetPort: 9322}
+    {{- range include "mtxfleet.clientPorts" . | fromYamlArray }}
+    - name: {{ kebabcase .key }}
+      port: {{ get $values.ports .key | default .port }}
+      targetPort: {{ .port }}
+      {{- with get ($values.nodePorts | default dict) .key }}
+      nodePort: {{ . }}
+      {{- end }}
     {{- end }}
 ---
 # The agents' HTTP API, for balancers, workers and the status page.
@@ -32,7 +33,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ $name }}-agents
-  labels: {{- include "mtxfleet.labels" . | nindent 4 }}
+  {{- include "mtxfleet.metadata" . | nindent 2 }}
 spec:
   selector:
     {{- include "mtxfleet.selector" . | nindent 4 }}
@@ -45,7 +46,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ $name }}-gossip
-  labels: {{- include "mtxfleet.labels" . | nindent 4 }}
+  {{- include "mtxfleet.metadata" . | nindent 2 }}
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
