@@ -13,6 +13,7 @@ use mtxfleet_sys::tls;
 
 use crate::command::api::{Listing, NodeArgs};
 use crate::command::exit::{self, ExitError};
+use crate::command::hooks;
 use crate::command::machine::shutdown;
 use crate::command::up;
 use crate::command::{
@@ -103,6 +104,10 @@ pub(crate) enum Command {
     Balancer(Box<balancer::Balancer>),
     #[command(hide = true)]
     BalancerRtsp(balancer::BalancerRtsp),
+    #[command(hide = true)]
+    Hook(hooks::Hook),
+    #[command(hide = true)]
+    ClientHooks(hooks::ClientHooks),
     /// Generate mediamtx.yml or haproxy.cfg.
     Render(render::Render),
     /// Simulate a scaling policy over weeks of load and compare it with other autoscalers.
@@ -179,6 +184,8 @@ async fn run(command: Command) -> anyhow::Result<()> {
         Command::BeforeShutdown(command) => command.run().await,
         Command::AfterBoot(command) => command.run().await,
         Command::BalancerReady { address } => balancer::check_ready(address).await,
+        Command::Hook(hook) => hook.run().await,
+        Command::ClientHooks(hooks) => hooks.run().await,
         Command::Init(init) => init.run(),
         Command::Invite(invite) => invite.run().await,
         Command::Import(import) => import.run().await,

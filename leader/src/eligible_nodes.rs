@@ -27,6 +27,7 @@ pub struct EligibleNodes {
     in_use: BTreeSet<NodeId>,
     /// Each node's current ability to pull cameras, and the time when that last changed.
     since: BTreeMap<NodeId, (Fitness, Mono)>,
+    first_update: Option<Mono>,
 }
 
 impl EligibleNodes {
@@ -48,10 +49,16 @@ impl EligibleNodes {
             .retain(|node, (fitness, _)| seen.get(node) == Some(fitness));
 
         let was_empty = self.in_use.is_empty();
+        // An agent that has had time to find other nodes, and is still alone, has no reason to
+        // wait.
+        let first_update = *self.first_update.get_or_insert(now);
+        let is_alone = seen.len() == 1 && now.since(first_update) >= settle;
         for (node, fitness) in seen {
             let (_, since) = *self.since.entry(node.clone()).or_insert((*fitness, now));
             match fitness {
-                Fitness::Fit if now.since(since) >= settle => _ = self.in_use.insert(node.clone()),
+                Fitness::Fit if is_alone || now.since(since) >= settle => {
+                    _ = self.in_use.insert(node.clone())
+                }
                 Fitness::Uncertain if now.since(since) >= UNHEALTHY_GRACE => {
                     _ = self.in_use.remove(node)
                 }
@@ -145,5 +152,12 @@ mod tests {
         );
         assert_eq!(update(&mut eligible, 20, &[("a", Uncertain)]), ["a"]);
         assert!(update(&mut eligible, 21, &[("a", Uncertain)]).is_empty());
+    }
+
+    #[test]
+    fn only_node_takes_cameras_as_soon_as_its_server_has_started() {
+        let mut eligible = EligibleNodes::default();
+        assert!(update(&mut eligible, 0, &[("a", Fitness::Uncertain)]).is_empty());
+        assert_eq!(update(&mut eligible, 6, &[("a", Fitness::Fit)]), ["a"]);
     }
 }

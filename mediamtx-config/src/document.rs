@@ -5,10 +5,12 @@ use crate::retention::overridden_stream;
 use crate::yaml::{self, Map, Yaml};
 
 mod expiry;
+mod fleet_paths;
 mod needs;
 mod recording;
 
 pub use expiry::Expiry;
+pub use fleet_paths::FLEET_PATH_MARK;
 pub use needs::Need;
 
 /// Settings that the fleet depends on, each with the reason why it cannot be overridden. A `*`
@@ -256,7 +258,10 @@ impl Document {
                     })
                 });
 
-                closing(old, new).next().is_some() && (stays || is_of_many || is_live(path))
+                !fleet_paths::is_marked(old)
+                    && !fleet_paths::is_marked(new)
+                    && closing(old, new).next().is_some()
+                    && (stays || is_of_many || is_live(path))
             };
 
             let within: Vec<&str> = match key {

@@ -146,6 +146,8 @@ pub struct DistributionFrontends {
     /// The agents' HTTP ports, which serve the list of cameras at the root of the HLS and WHEP
     /// frontends. Default: none.
     pub camera_pages: Option<Vec<Server>>,
+    /// The ingestion nodes to which the WHEP frontend sends WHIP publishers. Default: none.
+    pub whip: Option<Vec<Server>>,
     /// A server's maximum load as a percentage of the mean load. It must exceed 100.
     ///
     /// Above that load, new connections for the server's streams go to other servers. At low load
@@ -161,6 +163,7 @@ impl DistributionFrontends {
             hls: None,
             whep: None,
             camera_pages: None,
+            whip: None,
             balance_factor: 150,
         }
     }

@@ -117,6 +117,7 @@ fn balancer_with_static_server_lists() {
     });
     balancer.distribution = Some(DistributionFrontends {
         camera_pages: None,
+        whip: None,
         rtsp: Frontend {
             bind: at("0.0.0.0:9554"),
             servers: servers(&dist, 8554),

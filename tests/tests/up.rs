@@ -23,3 +23,8 @@ async fn machines_are_drained_upgraded_and_restarted_without_loss() -> anyhow::R
 async fn pages_show_the_permitted_cameras_and_play_the_visible_ones() -> anyhow::Result<()> {
     run("pages").await
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn applications_see_one_mediamtx() -> anyhow::Result<()> {
+    run("applications").await
+}

@@ -80,3 +80,49 @@ pub fn describe_permissions(permissions: &[Vec<String>; 3]) -> String {
         .collect::<Vec<_>>()
         .join(", and ")
 }
+
+/// Stores a path's settings as `[paths.NAME]`, or as `[path_defaults]` if there is no name.
+pub fn set_path(
+    document: &mut DocumentMut,
+    name: Option<&str>,
+    fields: &mtxfleet_paths::Fields,
+) -> anyhow::Result<()> {
+    let new = Item::Table(
+        fields
+            .iter()
+            .filter_map(|(key, value)| Some((key, from_json(value)?)))
+            .collect(),
+    );
+    let item = match name {
+        None => &mut document["path_defaults"],
+        Some(name) => {
+            let paths = document["paths"]
+                .or_insert(toml_edit::table())
+                .as_table_mut()
+                .ok_or_else(|| anyhow::anyhow!("write paths as [paths.NAME] tables"))?;
+            paths.set_implicit(true);
+            paths.entry(name).or_insert(Item::None)
+        }
+    };
+    *item = new;
+    Ok(())
+}
+
+/// Returns `None` for null, which TOML lacks.
+fn from_json(value: &serde_json::Value) -> Option<toml_edit::Value> {
+    use serde_json::Value as Json;
+    Some(match value {
+        Json::Null => return None,
+        Json::Bool(flag) => (*flag).into(),
+        Json::Number(number) => number
+            .as_i64()
+            .map(Into::into)
+            .or(number.as_f64().map(Into::into))?,
+        Json::String(text) => text.into(),
+        Json::Array(items) => items.iter().filter_map(from_json).collect(),
+        Json::Object(object) => object
+            .iter()
+            .filter_map(|(key, value)| Some((key, from_json(value)?)))
+            .collect(),
+    })
+}

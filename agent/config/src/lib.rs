@@ -29,6 +29,7 @@ use crate::saved::declared::Declared;
 use crate::saved::{closed, disk, missing};
 use crate::webhook::WebhookSettings;
 
+pub mod applications;
 mod cameras;
 mod cluster;
 mod container;
@@ -91,6 +92,7 @@ pub struct Config {
     /// The scaling policies from `[ingestion]` and `[distribution]`, with `orchestrator.dry_run`
     /// applied.
     pub policies: Policies,
+    pub applications: applications::Applications,
     /// The `[cameras]` section. Without it, the fleet pulls no cameras.
     pub cameras: Option<Cameras>,
     pub webhooks: Vec<WebhookSettings>,
@@ -102,6 +104,12 @@ pub struct Config {
 }
 
 impl Config {
+    /// Whether this is an ingestion node on which `mediamtx.hls` and `mediamtx.webrtc` take effect.
+    /// In a cloud, one template gives them to both roles, although they are meant for viewers.
+    pub fn is_ingestion_for_browsers(&self) -> bool {
+        self.node.role == Role::Ingestion && self.cloud.is_none()
+    }
+
     /// Returns warnings about settings that are valid but probably unintended.
     pub fn warnings(&self) -> impl Iterator<Item = String> {
         let instance = (self.cloud.is_some() && self.node.instance.is_none()).then_some(
@@ -119,15 +127,7 @@ impl Config {
             "AI workers have no token of their own, so they must use http.token, which also \
              allows them to drain nodes. Set http.worker_token.",
         );
-        let rendered = &self.mediamtx.rendered;
-        let has_players = rendered.hls.is_some() || rendered.webrtc.is_some();
-
-        // Do not warn on cloud instances, where one template gives both roles the same settings.
-        let players = (has_players && self.node.role == Role::Ingestion && self.cloud.is_none()).then_some(
-            "mediamtx.hls and mediamtx.webrtc have no effect on an ingestion node. Set them in the \
-             agent.toml of distribution nodes.",
-        );
-        let fixed = [instance, worker_token, players, self.open_access_warning()]
+        let fixed = [instance, worker_token, self.open_access_warning()]
             .into_iter()
             .flatten()
             .map(str::to_owned);
@@ -415,9 +415,14 @@ fn sections(
     let node_table = root.table("node");
     let node = cluster::node(&node_table, machine);
     let mut cluster = cluster::cluster(&root.table("cluster"));
+    let fleet_text = match fleet_settings {
+        SavedSettings::Known(text) => text,
+        _ => "",
+    };
+    let applications = applications::applications(root, fleet_text);
     let access = access::access(
         &root.table("access"),
-        cluster.as_ref().is_some_and(|cluster| cluster.strict),
+        cluster.as_ref().is_some_and(|cluster| cluster.strict) && !applications.plain_http_auth,
     );
     let mediamtx_table = root.table("mediamtx");
     let mut mediamtx = mediamtx::mediamtx(&mediamtx_table);
@@ -480,7 +485,7 @@ fn sections(
         &root.table("cameras"),
         role,
         has_registry,
-        fleet_cameras.is_some(),
+        fleet_cameras.is_some() || applications.paths.pulled().next().is_some(),
     );
     let webhooks = root
         .tables("webhook")
@@ -542,6 +547,7 @@ fn sections(
         storage,
         orchestrator,
         policies,
+        applications,
         cameras,
         webhooks,
         log,

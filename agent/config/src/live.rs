@@ -35,7 +35,26 @@ type ApplyFn = fn(&mut Config, &Config);
 ///
 /// Architecture invariant: every key of the fleet settings is listed here. Otherwise one change
 /// would restart all agents simultaneously.
-const LIVE_KEYS: [(&[&str], ApplyFn); 11] = [
+const LIVE_KEYS: [(&[&str], ApplyFn); 12] = [
+    (
+        &[
+            "applications.api_user",
+            "applications.external_api_auth",
+            "applications.plain_http_auth",
+            "applications.unlisted_paths",
+            "paths",
+        ],
+        |live, new| {
+            let applications = &mut live.applications;
+            applications
+                .api_access
+                .clone_from(&new.applications.api_access);
+            applications.plain_http_auth = new.applications.plain_http_auth;
+            applications.unlisted_paths = new.applications.unlisted_paths;
+            applications.paths.clone_from(&new.applications.paths);
+            applications.cameras.clone_from(&new.applications.cameras);
+        },
+    ),
     (&["access"], |live, new| live.access.clone_from(&new.access)),
     (&["balancer.addresses", "balancer.names"], |live, new| {
         live.balancer.names.clone_from(&new.balancer.names);

@@ -12,8 +12,9 @@ use super::section::{Reader, plain};
 ///
 /// Architecture invariant: none of these keys names a program or a file. Otherwise anyone who can
 /// change the settings could run commands on every machine, or exfiltrate any file that the agent
-/// can read.
-pub const FLEET_KEYS: [&str; 32] = [
+/// can read. Paths can name them, but only those that `applications.allowed_values` lists take
+/// effect.
+pub const FLEET_KEYS: [&str; 38] = [
     "access.balancers",
     "access.http",
     "access.jwks",
@@ -23,6 +24,10 @@ pub const FLEET_KEYS: [&str; 32] = [
     "access.open",
     "access.origins",
     "access.user",
+    "applications.api_user",
+    "applications.external_api_auth",
+    "applications.plain_http_auth",
+    "applications.unlisted_paths",
     "balancer.addresses",
     "balancer.haproxy.expected_pollers",
     "balancer.haproxy.quiet_period",
@@ -43,6 +48,8 @@ pub const FLEET_KEYS: [&str; 32] = [
     "mediamtx.capacity",
     "mediamtx.rtsp_readers",
     "orchestrator",
+    "path_defaults",
+    "paths",
     "recording",
     "storage",
     "webhook",
@@ -142,6 +149,11 @@ fn merge_table<'a>(
                 );
                 continue;
             }
+        }
+
+        // Paths have MediaMTX's keys, so they are parsed separately.
+        if key == "paths" || key == "path_defaults" {
+            continue;
         }
 
         // The inventory reader parses the cameras, so they are not merged here.

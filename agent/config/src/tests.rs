@@ -431,17 +431,6 @@ fn warns_if_workers_need_the_operator_token() {
 }
 
 #[test]
-fn warns_about_player_ports_on_ingestion_nodes() {
-    let is_noted = |role: &str| {
-        let text = minimal().replace("\"distribution\"", &format!("\"{role}\""))
-            + "[mediamtx]\nhls = \"0.0.0.0:8888\"\n";
-        let config = Config::parse(&text, "agent.toml").unwrap();
-        config.warnings().any(|note| note.contains("mediamtx.hls"))
-    };
-    assert!(is_noted("ingestion") && !is_noted("distribution"));
-}
-
-#[test]
 fn webhook_events_accept_a_prefix_wildcard() {
     let hook = |events| {
         let secret = format!("whsec_{}", "A".repeat(32));

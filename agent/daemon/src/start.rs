@@ -3,6 +3,7 @@
 
 mod api;
 mod configuration;
+mod control;
 mod deployments;
 mod fleet;
 mod recordings;

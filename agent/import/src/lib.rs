@@ -34,6 +34,8 @@ const MAX_LINES: usize = 2_000_000;
 pub struct Source {
     pub cameras: Vec<CameraEntry>,
     pub users: Vec<UserEntry>,
+    /// What applications need. It is filled in only if the fleet takes over the server.
+    pub applications: mediamtx::applications::Applications,
     /// Other fleet settings, by dotted key.
     pub settings: Vec<(&'static str, Value)>,
     /// The old server's addresses, if the file is a `mediamtx.yml`.
@@ -66,6 +68,18 @@ pub struct UserEntry {
 /// Fails if the file as a whole cannot be read. Problems with single entries are in
 /// [`Source::errors`].
 pub fn read(bytes: &[u8], options: Options) -> Result<Source, String> {
+    read_with(bytes, options, &[])
+}
+
+/// Like [`read`], for a server that runs with these environment variables.
+///
+/// # Errors
+/// Fails if the file as a whole cannot be read.
+pub fn read_with(
+    bytes: &[u8],
+    options: Options,
+    environment: &[(String, String)],
+) -> Result<Source, String> {
     let text::Decoded { text, is_guessed } = text::decode(bytes)?;
     if text.trim().is_empty() {
         return Err("the file is empty".to_owned());
@@ -78,7 +92,7 @@ pub fn read(bytes: &[u8], options: Options) -> Result<Source, String> {
     }
 
     let mut source = if mediamtx::is_config(&text) {
-        mediamtx::read(&text, options)?
+        mediamtx::read(&text, options, environment)?
     } else {
         spreadsheet::read(&text)?
     };

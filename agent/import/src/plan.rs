@@ -5,6 +5,7 @@
 use std::collections::HashMap;
 
 use anyhow::bail;
+use mtxfleet_config::edit::set_path;
 use mtxfleet_config::edit::{PERMISSIONS, describe_permissions, item_at, same, tables, text};
 use mtxfleet_config::url_secrets::HIDDEN;
 use mtxfleet_config::{password, units, url_secrets};
@@ -12,6 +13,7 @@ use toml_edit::{Array, ArrayOfTables, DocumentMut, Item, Table, Value, value};
 
 use super::camera::{CameraEntry, validate};
 use super::{Source, UserEntry};
+use crate::mediamtx::applications::Applications;
 
 /// The keys of a [`CameraEntry`] that are stored in `[[recording.camera]]`.
 const RECORDING_KEYS: [&str; 2] = ["retention", "segment_duration"];
@@ -59,6 +61,7 @@ pub fn apply(source: &Source, document: &mut DocumentMut) -> anyhow::Result<Vec<
     }
 
     apply_users(&source.users, document, &mut changes)?;
+    apply_applications(&source.applications, document, &mut changes)?;
     apply_cameras(&source.cameras, document, &mut changes, &mut errors)?;
     if !errors.is_empty() {
         let line = |error: &String| {
@@ -74,6 +77,48 @@ pub fn apply(source: &Source, document: &mut DocumentMut) -> anyhow::Result<Vec<
     }
 
     Ok(changes)
+}
+
+/// Adds paths and API users to the settings of a new fleet.
+fn apply_applications(
+    applications: &Applications,
+    document: &mut DocumentMut,
+    changes: &mut Vec<Change>,
+) -> anyhow::Result<()> {
+    for user in &applications.api_users {
+        let table = user_table(
+            &UserEntry {
+                permissions: Default::default(),
+                ..user.clone()
+            },
+            &[],
+        )?;
+        changes.push(Change {
+            verb: "add",
+            kind: "user",
+            name: text(&table, "name").unwrap_or_default().to_owned(),
+            details: "may use the control API".to_owned(),
+        });
+        tables(document, "applications.api_user")?.push(table);
+    }
+
+    let paths = &applications.paths;
+    let defaults = (!paths.defaults.is_empty()).then_some((None, &paths.defaults));
+    for (name, fields) in defaults.into_iter().chain(
+        paths
+            .paths
+            .iter()
+            .map(|(name, fields)| (Some(name.as_str()), fields)),
+    ) {
+        set_path(document, name, fields)?;
+        changes.push(Change {
+            verb: "add",
+            kind: "path",
+            name: name.unwrap_or("(defaults)").to_owned(),
+            details: crate::abbreviate(&Vec::from_iter(fields.keys())),
+        });
+    }
+    Ok(())
 }
 
 /// Adds or updates cameras and their recording overrides.

@@ -344,3 +344,58 @@ fn export_has_no_formula_and_no_secret_from_a_url_and_imports_unchanged() {
     );
     assert_eq!(import("", export(true)).expect("valid").0, settings);
 }
+
+fn take_over(file: &str, variables: &[(&str, &str)]) -> Source {
+    let variables = Vec::from_iter(
+        variables
+            .iter()
+            .map(|(name, value)| ((*name).to_owned(), (*value).to_owned())),
+    );
+    let options = Options {
+        allow_anonymous: true,
+        takes_ports: true,
+        ..Options::default()
+    };
+    read_with(file.as_bytes(), options, &variables).expect("valid")
+}
+
+#[test]
+fn retention_of_the_defaults_is_kept_without_any_path() {
+    let (settings, _) =
+        import("", "pathDefaults: {record: yes, recordDeleteAfter: 0s}").expect("valid");
+    assert!(settings.contains("retention = \"forever\""), "{settings}");
+}
+
+#[test]
+fn variables_override_the_file() {
+    let source = take_over(
+        "api: no",
+        &[
+            ("MTX_API", "yes"),
+            ("MTX_PATHS_GATE_SOURCE", "rtmp://a/b"),
+            ("MTX_AUTHINTERNALUSERS_1_IPS", "10.0.0.0/8"),
+        ],
+    );
+    assert_eq!(source.applications.anonymous_api, ["10.0.0.0/8"]);
+    assert_eq!(Vec::from_iter(source.applications.paths.pulled()), ["gate"]);
+}
+
+#[test]
+fn access_does_not_get_wider() {
+    for file in [
+        "api: no",
+        "api: yes\napiTrustedProxies: [127.0.0.1]",
+        "api: yes\nauthMethod: http",
+    ] {
+        let source = take_over(file, &[]);
+        assert!(source.applications.anonymous_api.is_empty(), "{file}");
+        assert!(
+            source
+                .users
+                .iter()
+                .all(|user| user.permissions[2].is_empty()),
+            "nobody could play recordings"
+        );
+        assert_eq!(source.applications.paths.defaults["record"], false);
+    }
+}

@@ -16,6 +16,7 @@ use mtxfleet_daemon::process::{init_default_logging, stop_signal};
 use mtxfleet_haproxy::{Config, Frontends};
 use mtxfleet_proxy::drain::DrainSettings;
 use mtxfleet_proxy::process::{RtspSettings, finish_stop};
+use mtxfleet_proxy::srt::SrtPorts;
 use mtxfleet_wire::decode_text;
 
 use super::exit::Exit;
@@ -52,6 +53,19 @@ pub struct Balancer {
     distribution_bind: Option<SocketAddr>,
     #[command(flatten)]
     players: PlayerPorts,
+    /// Let RTSP clients use UDP, with RTP on this port and RTCP on the next. Leave it off behind a
+    /// TCP load balancer, so that clients fall back to TCP.
+    #[arg(long, env = "MTXFLEET_UDP_PORT", value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..65535))]
+    udp_port: Option<u16>,
+    /// UDP address to listen on for SRT publishers and viewers.
+    #[arg(long)]
+    srt_bind: Option<SocketAddr>,
+    /// SRT port of the nodes.
+    #[arg(long, default_value_t = 8890)]
+    srt_port: u16,
+    /// SRT port of the distribution nodes [default: --srt-port].
+    #[arg(long)]
+    distribution_srt_port: Option<u16>,
     /// Address to listen on for workers that cannot reach an agent directly. Pass it to those
     /// workers as `agents`.
     #[arg(long)]
@@ -304,6 +318,12 @@ impl Balancer {
             rtmp_port: self.players.rtmp_port,
             distribution_rtmp_port: self.players.distribution_rtmp_port,
             host,
+            udp_port: self.udp_port,
+            srt: self.srt_bind.map(|listen| SrtPorts {
+                listen,
+                ingestion: self.srt_port,
+                distribution: self.distribution_srt_port.unwrap_or(self.srt_port),
+            }),
             max_connections: self.max_connections,
             agents: self.agents_bind,
             send_proxy: self.send_proxy,

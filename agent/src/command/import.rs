@@ -23,6 +23,7 @@ use super::init::local;
 use super::output::print_text;
 use super::settings_change::{change, document};
 use super::table::Table;
+use super::up::previous::environment_of;
 use super::{camera, input, user};
 
 /// The size limit for an imported file. It is far more than needed for the number of cameras that
@@ -109,9 +110,9 @@ impl Import {
         let options = Options {
             allow_anonymous: self.allow_anonymous,
             is_own_settings,
-            takes_ports: false,
+            ..Options::default()
         };
-        let mut source = mtxfleet_import::read(&bytes, options)
+        let mut source = mtxfleet_import::read_with(&bytes, options, &environment_of(&self.file))
             .map_err(|problem| anyhow!("cannot import {file}: {problem}"))?;
 
         let apply = |source: &Source, current: &SettingsView, document: &mut DocumentMut| {

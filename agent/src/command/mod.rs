@@ -20,6 +20,7 @@ pub mod exit;
 pub mod forget;
 mod health;
 pub mod helm_hook;
+pub mod hooks;
 pub mod import;
 pub mod init;
 pub mod input;

@@ -17,7 +17,7 @@ mod machine;
 mod migration;
 mod nodes;
 mod plan;
-mod previous;
+pub(super) mod previous;
 mod services;
 mod summary;
 
@@ -42,6 +42,8 @@ use super::machine::shutdown;
 use crate::terminal::output::print_text;
 
 const START_TIMEOUT: Duration = Duration::from_secs(30);
+/// A new agent pulls no cameras for this long, the default of `cameras.rebalance_delay`.
+const SETTLING_TIME: Duration = Duration::from_secs(5);
 const DEFAULT_DRAIN_TIME: Duration = Duration::from_secs(120);
 const ROLES: [Role; 2] = [Role::Ingestion, Role::Distribution];
 
@@ -201,6 +203,7 @@ async fn bring_up(plan: &mut Plan, supervisor: &mut impl Supervisor) -> anyhow::
 async fn start(plan: &mut Plan, supervisor: &mut impl Supervisor) -> anyhow::Result<()> {
     nodes::write(plan)?;
     supervisor.start(Part::Agents, plan).await?;
+    let started = Instant::now();
     wait_until(supervisor, async || {
         have_joined(&plan.layout, plan.is_new).await
     })
@@ -212,6 +215,7 @@ async fn start(plan: &mut Plan, supervisor: &mut impl Supervisor) -> anyhow::Res
     floating::write_config(plan)?;
 
     if let Some(previous) = &mut plan.previous {
+        tokio::time::sleep_until(started + SETTLING_TIME).await;
         previous.stop(plan.layout.has_services).await?;
     }
     supervisor.start(Part::Servers, plan).await?;

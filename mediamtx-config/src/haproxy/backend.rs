@@ -16,6 +16,7 @@ pub(super) const RTSP: &str = "distribution_rtsp";
 pub(super) const HLS: &str = "distribution_hls";
 pub(super) const WHEP: &str = "distribution_whep";
 pub(super) const PLAYERS: &str = "distribution_players";
+pub(super) const WHIP: &str = "ingestion_whip";
 pub(super) const PAGES: &str = "distribution_pages";
 pub(super) const INGESTION_RTMP: &str = "ingestion_rtmp";
 pub(super) const RTMP: &str = "distribution_rtmp";
@@ -244,11 +245,33 @@ pub(super) fn distribution(haproxy: &Haproxy, frontends: &DistributionFrontends,
         servers(haproxy, PLAYERS, &agents, Kind::Agent, out);
     }
 
+    if let Some(nodes) = &frontends.whip {
+        _ = writeln!(out, "\nbackend {WHIP}{WHIP_RULES}");
+        servers(haproxy, WHIP, nodes, Kind::Http, out);
+    }
     if let Some(agents) = &frontends.camera_pages {
         _ = writeln!(out, "\nbackend {PAGES}{PAGES_RULES}");
         servers(haproxy, PAGES, agents, Kind::Http, out);
     }
 }
+
+/// Matches a WHIP endpoint, the URL of its session, and MediaMTX's page for publishing.
+const WHIP_REQUESTS: &str = "{ path_reg '/(whip(/[0-9a-f-]{36})?|publish)$' }";
+
+/// A session's URL names its node, as for WHEP.
+const WHIP_RULES: &str = r"
+    mode http
+    balance uri
+    hash-type consistent
+    http-request set-header X-Forwarded-For %[src]
+    http-response replace-header Location '^(.*[?].*)$' '\1&mtxfleet=%s'
+    http-response replace-header Location '^([^?]*)$' '\1?mtxfleet=%s'
+    use-server %[url_param(mtxfleet),url_dec] if { url_param(mtxfleet) -m found }
+    option http-server-close
+    option persist
+    option httpchk
+    http-check send meth OPTIONS uri /
+    http-check expect status 200-499";
 
 /// The backend for the camera pages. Its health check leaves out agents that do not have them.
 const PAGES_RULES: &str = "
@@ -362,7 +385,10 @@ fn http(
     let shown = PAGE.replace("KIND", kind);
     let cookie = COOKIE.replace("COOKIE", cookie);
     let by_stream = by_stream("txn.key", frontends.balance_factor);
-    let pages = route_to_camera_pages(frontends, kind);
+    let mut pages = route_to_camera_pages(frontends, kind);
+    if *backend == WHEP && frontends.whip.is_some() {
+        pages += &format!("\n    use_backend {WHIP} if {WHIP_REQUESTS}");
+    }
     *out += &format!("
 frontend to_{backend}
     mode http

@@ -49,11 +49,15 @@ impl Haproxy {
         let backends = self
             .frontends()
             .map(|(_, backend, kind, frontend)| (backend, &frontend.servers, kind));
-        let pages = self
-            .distribution
-            .iter()
-            .flat_map(|frontends| &frontends.camera_pages);
-        let backends = backends.chain(pages.map(|servers| (backend::PAGES, servers, Kind::Http)));
+        let optional = self.distribution.iter().flat_map(|frontends| {
+            [
+                (backend::PAGES, &frontends.camera_pages),
+                (backend::WHIP, &frontends.whip),
+            ]
+        });
+        let backends = backends.chain(
+            optional.filter_map(|(name, servers)| Some((name, servers.as_ref()?, Kind::Http))),
+        );
 
         let mut live = Vec::new();
         for (backend, servers, kind) in backends.chain([(backend::PLAYERS, &agents, Kind::Agent)]) {

@@ -21,7 +21,13 @@ use serde::{Deserialize as _, Deserializer, Serializer};
 
 /// The top-level sections of the fleet settings that the first release does not know. A `#@`
 /// comment that names any other section comes from a newer release, and stays a comment.
-pub const NEWER_SECTIONS: &[&str] = &["recording", "storage"];
+pub const NEWER_SECTIONS: &[&str] = &[
+    "recording",
+    "storage",
+    "applications",
+    "paths",
+    "path_defaults",
+];
 
 const MARK: &str = "#@";
 

@@ -220,7 +220,7 @@ impl History {
     }
 
     /// Returns the current version and its ancestors.
-    fn lineage(&self) -> impl Iterator<Item = &Arc<Version>> {
+    pub fn lineage(&self) -> impl Iterator<Item = &Arc<Version>> {
         let mut next = self.newest().map(|newest| &newest.id);
         self.versions().filter(move |version| {
             let is_next = next == Some(&version.id);

@@ -20,10 +20,6 @@ use crate::inventory::Camera;
 use crate::saved::{Saved, SavedControls};
 
 #[derive(Debug, Clone, PartialEq)]
-#[expect(
-    clippy::large_enum_variant,
-    reason = "the large variant is the most common one"
-)]
 pub enum Effect {
     /// Publish this report by gossip.
     Publish(OwnReport),

@@ -10,6 +10,8 @@
 //! hides it, errors never repeat a URL that may contain it, and gossip carries only a hash keyed
 //! with the cluster key.
 
+mod paths;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -37,7 +39,7 @@ pub const MARK_KEY: &str = "rpiCameraTextOverlay";
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Camera {
     pub name: StreamName,
-    /// The `rtsp://` or `rtsps://` URL, without credentials.
+    /// The URL, without credentials.
     url: Url,
     credentials: Option<Credentials>,
     transport: &'static str,
@@ -48,6 +50,7 @@ pub struct Camera {
     /// `pathDefaults` in `mediamtx.yml`.
     absolute_timestamp: Option<bool>,
     record: Option<bool>,
+    extra: paths::Extra,
     /// Whether the camera accepts only one connection at a time, so that it must be released before
     /// its next owner can pull it.
     pub single_connection: bool,
@@ -141,6 +144,9 @@ impl Camera {
         }
         if let Some(record) = self.record {
             settings["record"] = record.into();
+        }
+        for (key, value) in &self.extra.0 {
+            settings[key] = value.clone();
         }
 
         settings
@@ -490,8 +496,8 @@ fn named_camera(section: &Section<'_>, name: Option<StreamName>) -> Option<Camer
     let url = section
         .key(
             "url",
-            "The camera's `rtsp://` or `rtsps://` URL, without credentials. Write `#` as `%23` \
-             and a literal `%` as `%25`.",
+            "The camera's RTSP, RTMP, HLS, SRT or WHEP URL, without credentials. Write `#` as \
+             `%23` and a literal `%` as `%25`.",
         )
         .required("rtsp://10.1.1.20:554/stream1", camera_url);
     let verbatim = |text: &str| Ok(text.to_owned());
@@ -580,6 +586,7 @@ fn named_camera(section: &Section<'_>, name: Option<StreamName>) -> Option<Camer
         absolute_timestamp,
         record,
         single_connection,
+        extra: paths::Extra::default(),
         hash: String::new(),
         credentials_hash: None,
         settings_hash: String::new(),
@@ -636,10 +643,14 @@ fn escapes(text: &str) -> impl Iterator<Item = bool> {
 /// Parses a camera URL. Errors do not repeat the text, because it may contain a password.
 fn camera_url(text: &str) -> Result<Url, String> {
     let invalid_url = || {
-        "is not a valid camera URL; use rtsp://HOST:PORT/PATH or rtsps://HOST:PORT/PATH".to_owned()
+        "is not a valid camera URL; use rtsp://HOST:PORT/PATH, or an RTSPS, RTMP, HLS, SRT or \
+         WHEP URL"
+            .to_owned()
     };
     let url = Url::parse(text.trim()).map_err(|_| invalid_url())?;
-    if !matches!(url.scheme(), "rtsp" | "rtsps") || url.host_str().is_none_or(str::is_empty) {
+    if !mtxfleet_paths::keys::is_network_source(url.as_str())
+        || url.host_str().is_none_or(str::is_empty)
+    {
         return Err(invalid_url());
     }
     if url.fragment().is_some() {

@@ -111,6 +111,9 @@ pub struct BalancerView {
 pub struct BalancerReply {
     /// The operator's drain or undrain request that the balancer has yet to carry out, if any.
     pub request: Option<BalancerRequest>,
+    /// Whether the agent needs the balancer's sessions, for the control API or for hooks.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub wants_sessions: bool,
 }
 
 /// An operator's request to drain a balancer or return it to service. The agent repeats it until
@@ -155,4 +158,28 @@ pub struct BalancerDrainCommand {
 pub struct BalancerUndrainCommand {
     /// The name of the balancer.
     pub balancer: String,
+}
+
+/// The route to which a balancer sends [`ClientList`]. The response lists the IDs of the clients to
+/// disconnect.
+pub const CLIENT_LIST_PATH: &str = "/v1/control/clients";
+
+/// The cameras and viewers that a balancer serves itself.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ClientList {
+    pub balancer: String,
+    pub clients: Vec<ListedClient>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ListedClient {
+    /// A UUID that stays the same when the client moves to another node or balancer process.
+    pub id: String,
+    pub created: crate::UnixMillis,
+    pub address: String,
+    pub user: String,
+    pub stream: String,
+    pub query: String,
+    pub publishes: bool,
+    pub is_rtmp: bool,
 }

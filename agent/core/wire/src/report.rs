@@ -124,6 +124,12 @@ pub struct NodeFacts {
     /// agents require a worker's credential for those requests instead.
     #[serde(default)]
     pub knows_agents: bool,
+    /// Whether the agent serves MediaMTX's control API for the fleet.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_control_api: bool,
+    /// The port on which an ingestion node accepts WHIP publishers.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub whip_port: Option<u16>,
     /// The instance name of the node's systemd units, `mtxfleet@UNIT` and `mediamtx@UNIT`. If it is
     /// empty, the units are `mtxfleet` and `mediamtx`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -457,6 +463,8 @@ impl NodeFacts {
             instance: None,
             image: None,
             knows_agents: true,
+            has_control_api: false,
+            whip_port: None,
             tls: NodeTls {
                 agent: None,
                 rtsps: None,

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use mtxfleet_config::{CameraFields, ClusterKey, ConfigErrors, Inventory, MAX_INVENTORY_BYTES};
 use mtxfleet_node::inventory::InventoryUpdate;
+use mtxfleet_paths::{Fields, Paths};
 use mtxfleet_wire::decode_text;
 use tokio::io::AsyncReadExt as _;
 use tokio::sync::{mpsc, watch};
@@ -61,11 +62,15 @@ pub fn watch_file(path: PathBuf, key: ClusterKey) -> mpsc::Receiver<InventoryUpd
 pub fn watch_settings(
     mut texts: watch::Receiver<Option<Arc<str>>>,
     key: ClusterKey,
+    for_node: impl Fn(Fields) -> Fields + Send + Sync + 'static,
 ) -> mpsc::Receiver<InventoryUpdate> {
     let (update, receiver) = mpsc::channel(4);
     tokio::spawn(async move {
-        let mut reading =
-            InventoryReader::new(move |text: &String| Inventory::from_settings(text, &key));
+        let mut reading = InventoryReader::new(move |text: &String| {
+            let paths =
+                Paths::parse(text).map_err(|problem| ConfigErrors::one("paths", problem))?;
+            Ok(Inventory::from_settings(text, &key)?.with_paths(&paths, &for_node, &key))
+        });
         let mut has_begun = false;
         loop {
             let text = texts.borrow_and_update().as_ref().map(ToString::to_string);

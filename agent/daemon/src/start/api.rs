@@ -105,6 +105,7 @@ impl Api {
         let server = server.await.with_context(listen_error)?;
 
         wiring.on_reload(auth::reload_hook(&server, &agent_login));
+        super::control::start(wiring, &server, configuration, fleet, agent_login.clone())?;
         wiring.add_problem_source(frames_lost::watch(
             server.workers.clone(),
             snapshots.clone(),

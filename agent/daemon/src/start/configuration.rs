@@ -15,6 +15,7 @@ use mtxfleet_config::{Cluster, Config, ConfigErrors, Inventory};
 use mtxfleet_fleet_settings::History;
 use mtxfleet_mediamtx::MediaMtx;
 use mtxfleet_node::saved::SavedControls;
+use mtxfleet_replication::copies::Found;
 use mtxfleet_replication::copies::{Copier, Store};
 use mtxfleet_replication::declared_file::DeclaredFile;
 use mtxfleet_replication::secret_store::SecretStore;
@@ -39,6 +40,9 @@ pub(super) struct Configuration {
     own: watch::Sender<Vec<String>>,
     change: mpsc::Sender<SettingsRequest>,
     changes: mpsc::Receiver<SettingsRequest>,
+    /// Takes versions of the settings that did not arrive through gossip.
+    pub found: mpsc::Sender<Found>,
+    copies: mpsc::Receiver<Found>,
     pub reload: mpsc::Sender<ReloadRequest>,
     reloads: mpsc::Receiver<ReloadRequest>,
 }
@@ -83,6 +87,7 @@ impl Configuration {
         let history = watch::Sender::default();
         let own = watch::Sender::new(wiring.config.own.keys.clone());
         let (change, changes) = mpsc::channel(8);
+        let (found, copies) = mpsc::channel(1);
         let (reload, reloads) = mpsc::channel(4);
         Ok(Self {
             cluster,
@@ -92,6 +97,8 @@ impl Configuration {
             secret,
             history,
             own,
+            found,
+            copies,
             change,
             changes,
             reload,
@@ -186,7 +193,8 @@ impl Configuration {
             .registry
             .as_ref()
             .map(|registry| Store::Redis(registry.settings_copy()));
-        let (found, copies) = mpsc::channel(1);
+        let waits = self.report().waits;
+        let copies = self.copies;
         for store in redis.into_iter().chain(
             api.archive
                 .clone()
@@ -199,7 +207,7 @@ impl Configuration {
                 store,
                 keys,
                 history: self.history.subscribe(),
-                found: found.clone(),
+                found: self.found.clone(),
             };
             wiring.add_problem_source(copier.start());
         }
@@ -207,7 +215,7 @@ impl Configuration {
         let keeper = SettingsReplicator {
             declared,
             restored,
-            waits: self.report().waits,
+            waits,
             unwritten: wiring.unwritten.subscribe(),
             cluster: self.cluster,
             file: self.file,

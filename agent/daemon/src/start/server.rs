@@ -13,6 +13,7 @@ use mtxfleet_wire::Role;
 use super::settings::certificate_files;
 use super::wiring::Wiring;
 use crate::adapter::server_file::ServerFileWriter;
+use crate::adapter::server_file::paths::for_camera;
 use crate::adapter::server_upgrade::UpgradeWatcher;
 use crate::adapter::system::MachineSampler;
 use crate::adapter::{certificates, inventory, server_version};
@@ -54,8 +55,12 @@ impl Server {
         let inventory = match config.cameras.as_ref().map(|cameras| &cameras.inventory) {
             Some(InventorySource::File(file)) => Some(inventory::watch_file(file.clone(), key)),
             Some(InventorySource::Redis) => None,
-            Some(InventorySource::Fleet) | None => pulls_here
-                .then(|| inventory::watch_settings(wiring.fleet_settings.subscribe(), key)),
+            Some(InventorySource::Fleet) | None => pulls_here.then(|| {
+                let config = Arc::clone(&config);
+                inventory::watch_settings(wiring.fleet_settings.subscribe(), key, move |fields| {
+                    for_camera(fields, &config)
+                })
+            }),
         };
         inventory
             .into_iter()

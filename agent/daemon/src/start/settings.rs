@@ -43,6 +43,14 @@ pub(super) fn facts(
             .and_then(|cloud| cloud.driver.image())
             .cloned(),
         knows_agents: true,
+        has_control_api: true,
+        whip_port: config
+            .mediamtx
+            .rendered
+            .webrtc
+            .as_ref()
+            .filter(|_| config.is_ingestion_for_browsers())
+            .map(|webrtc| webrtc.address.port()),
         unit: unit(path),
         config: config_file(path),
         tls: tls(config),

@@ -14,6 +14,12 @@ pub struct Listener {
     pub port: u16,
 }
 
+impl std::fmt::Display for Listener {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        SocketAddr::new(self.ip.unwrap_or([0; 4].into()), self.port).fmt(f)
+    }
+}
+
 /// A protocol that is turned off is `None`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listeners {
@@ -23,6 +29,11 @@ pub struct Listeners {
     pub webrtc: Option<Listener>,
     pub webrtc_udp: Option<Listener>,
     pub webrtc_tcp: Option<Listener>,
+    /// The RTP port of RTSP clients that use UDP.
+    pub rtp: Option<Listener>,
+    pub srt: Option<Listener>,
+    pub api: Option<Listener>,
+    pub playback: Option<Listener>,
     /// The other addresses at which WebRTC clients reach the server.
     #[serde(default)]
     pub webrtc_hosts: Vec<String>,
@@ -38,7 +49,9 @@ impl Default for Listeners {
 impl Listeners {
     pub(super) fn read(root: &Map) -> Result<Self, String> {
         let listener = |protocol: &str, key: &str, default: &str| {
-            let is_on = root.get(protocol).is_none_or(is_set)
+            let is_on = root
+                .get(protocol)
+                .map_or(!["api", "playback"].contains(&protocol), is_set)
                 && !root.get(&format!("{protocol}Disable")).is_some_and(is_set);
             let address = text(root.get(key)).unwrap_or(default);
             (is_on && !address.is_empty())
@@ -48,6 +61,13 @@ impl Listeners {
                     })
                 })
                 .transpose()
+        };
+        let either = |former, current| {
+            if text(root.get(former)).is_some() {
+                former
+            } else {
+                current
+            }
         };
         let hosts = list(
             root.get("webrtcAdditionalHosts")
@@ -64,8 +84,20 @@ impl Listeners {
             rtmp: listener("rtmp", "rtmpAddress", ":1935")?,
             hls: listener("hls", "hlsAddress", ":8888")?,
             webrtc: listener("webrtc", "webrtcAddress", ":8889")?,
-            webrtc_udp: listener("webrtc", "webrtcLocalUDPAddress", ":8189")?,
-            webrtc_tcp: listener("webrtc", "webrtcLocalTCPAddress", "")?,
+            webrtc_udp: listener(
+                "webrtc",
+                either("webrtcICEUDPMuxAddress", "webrtcLocalUDPAddress"),
+                ":8189",
+            )?,
+            webrtc_tcp: listener(
+                "webrtc",
+                either("webrtcICETCPMuxAddress", "webrtcLocalTCPAddress"),
+                "",
+            )?,
+            rtp: listener("rtsp", "rtpAddress", ":8000")?.filter(|_| allows_transport(root, "udp")),
+            srt: listener("srt", "srtAddress", ":8890")?,
+            api: listener("api", "apiAddress", ":9997")?,
+            playback: listener("playback", "playbackAddress", ":9996")?,
             webrtc_hosts: hosts
                 .iter()
                 .filter_map(|host| text(Some(host)))
@@ -85,6 +117,10 @@ impl Listeners {
             &mut self.webrtc,
             &mut self.webrtc_udp,
             &mut self.webrtc_tcp,
+            &mut self.rtp,
+            &mut self.srt,
+            &mut self.api,
+            &mut self.playback,
         ];
         for listener in optional.into_iter().flatten().chain([&mut self.rtsp]) {
             listener.ip = listener
@@ -94,6 +130,15 @@ impl Listeners {
         self.webrtc_hosts.clear();
         self
     }
+}
+
+pub(super) fn allows_transport(root: &Map, transport: &str) -> bool {
+    let listed = root.get("protocols").or(root.get("rtspTransports"));
+    listed.is_none()
+        || list(listed, "")
+            .unwrap_or_default()
+            .iter()
+            .any(|item| text(Some(item)) == Some(transport))
 }
 
 fn parse(address: &str) -> Option<Listener> {
@@ -113,10 +158,13 @@ fn parse(address: &str) -> Option<Listener> {
     })
 }
 
-/// Returns the web origins whose pages may play streams over any of these listeners.
-pub(super) fn origins<'a>(root: &'a Map, listeners: &Listeners) -> Vec<&'a str> {
+/// Returns the web origins whose pages may use any of these listeners.
+pub(super) fn origins(
+    root: &Map,
+    listeners: impl IntoIterator<Item = (&'static str, Option<Listener>)>,
+) -> Vec<&str> {
     let mut origins = Vec::new();
-    for (protocol, _) in [("hls", listeners.hls), ("webrtc", listeners.webrtc)]
+    for (protocol, _) in listeners
         .into_iter()
         .filter(|(_, listener)| listener.is_some())
     {

@@ -10,16 +10,17 @@ use crate::{Source, abbreviate};
 
 /// Path features that a pulled camera has no key for, apart from the `runOn` hooks.
 #[rustfmt::skip]
-const UNSUPPORTED: [&str; 12] = [
+const UNSUPPORTED: [&str; 13] = [
     "alwaysAvailable", "fallback", "forward", "maxReaders", "rtspAnyPort", "sourceAnyPortEnable", "rtspDemuxMpegts",
     "rtspRangeType", "rtspRangeStart", "rtspScale", "srtPublishPassphrase", "srtReadPassphrase",
+    "disablePublisherOverride",
 ];
 
 /// One entry of `paths`, together with the defaults that apply to it.
 #[derive(Clone, Copy)]
 pub(super) struct Path<'a> {
     pub name: &'a str,
-    own: &'a Map,
+    pub own: &'a Map,
     root: &'a Map,
 }
 
@@ -51,7 +52,7 @@ impl<'a> Path<'a> {
 
     /// Whether the entry matches many streams.
     pub(super) fn is_pattern(&self) -> bool {
-        self.name.starts_with('~') || ["all", "all_others"].contains(&self.name)
+        self.name.starts_with('~') || ["all", "all_others", "pathDefaults"].contains(&self.name)
     }
 
     pub(super) fn is_published(&self) -> bool {
@@ -59,12 +60,14 @@ impl<'a> Path<'a> {
             .is_none_or(|source| source == "publisher")
     }
 
-    pub(super) fn is_camera(&self) -> bool {
+    pub(super) fn is_camera(&self, options: Options) -> bool {
         let scheme = self
             .text("source")
             .and_then(|source| source.split_once("://"))
             .map(|(scheme, _)| scheme);
-        matches!(scheme, Some("rtsp" | "rtsps")) && !self.is_pattern()
+        let stays_a_path = options.takes_ports && self.get("sourceOnDemand").is_some_and(is_set)
+            || options.pins_local_sources && self.text("source").is_some_and(super::is_local);
+        matches!(scheme, Some("rtsp" | "rtsps")) && !self.is_pattern() && !stays_a_path
     }
 
     pub(super) fn is_recorded(&self, options: Options) -> bool {
@@ -112,7 +115,7 @@ pub(super) fn all<'a>(root: &'a Map, errors: &mut Vec<String>) -> Vec<Path<'a>> 
 }
 
 pub(super) fn import(paths: &[Path<'_>], options: Options, source: &mut Source) {
-    for path in paths.iter().filter(|path| path.is_camera()) {
+    for path in paths.iter().filter(|path| path.is_camera(options)) {
         match camera(path, options) {
             Ok(camera) => source.cameras.push(camera),
             Err(problem) => source
@@ -130,18 +133,17 @@ pub(super) fn import(paths: &[Path<'_>], options: Options, source: &mut Source) 
         (!names.is_empty()).then(|| abbreviate(&names))
     };
     source.notes.extend(
-        names(&|path| path.is_camera() && path.get("sourceOnDemand").is_some_and(is_set)).map(
-            |names| {
+        names(&|path| path.is_camera(options) && path.get("sourceOnDemand").is_some_and(is_set))
+            .map(|names| {
                 format!(
                     "The fleet pulls cameras all the time, so sourceOnDemand is ignored for these \
                  cameras: {names}."
                 )
-            },
-        ),
+            }),
     );
 
     let changes_transport =
-        |path: &Path<'_>| path.is_camera() && !matches!(transport(path), "tcp" | "udp");
+        |path: &Path<'_>| path.is_camera(options) && !matches!(transport(path), "tcp" | "udp");
     source.notes.extend(names(&changes_transport).map(|names| {
         format!(
             "The fleet will use TCP for these cameras, because it does not support the \
@@ -152,7 +154,7 @@ pub(super) fn import(paths: &[Path<'_>], options: Options, source: &mut Source) 
     if options.is_own_settings {
         source
             .notes
-            .extend(names(&|path| path.is_camera()).map(|names| {
+            .extend(names(&|path| path.is_camera(options)).map(|names| {
                 format!(
                     "The import moves these cameras to the fleet settings: {names}. Afterwards, \
                  remove their paths from the mediamtx.overrides file and run `mtxfleet apply`."
@@ -160,16 +162,20 @@ pub(super) fn import(paths: &[Path<'_>], options: Options, source: &mut Source) 
             }));
         return;
     }
+    if options.takes_ports {
+        return;
+    }
 
     source.skipped.extend(
-        names(&|path| !path.is_camera() && !path.is_published()).map(|names| {
+        names(&|path| !path.is_camera(options) && !path.is_published()).map(|names| {
             format!(
                 "These paths are not imported, because their source is not a fixed RTSP URL: \
-             {names}. To keep them on one node, put them in the file set in mediamtx.overrides."
+                 {names}. Add them to [paths] in the fleet settings, or to the file set in \
+                 mediamtx.overrides."
             )
         }),
     );
-    report_unsupported(paths, &mut source.skipped);
+    report_unsupported(paths, options, &mut source.skipped);
 }
 
 fn transport<'a>(path: &Path<'a>) -> &'a str {
@@ -226,7 +232,7 @@ fn camera(path: &Path<'_>, options: Options) -> Result<CameraEntry, String> {
     Ok(camera)
 }
 
-fn report_unsupported(paths: &[Path<'_>], skipped: &mut Vec<String>) {
+fn report_unsupported(paths: &[Path<'_>], options: Options, skipped: &mut Vec<String>) {
     let is_hook = |key: &str| {
         key.starts_with("runOn")
             && !["Restart", "Timeout", "After"]
@@ -238,13 +244,13 @@ fn report_unsupported(paths: &[Path<'_>], skipped: &mut Vec<String>) {
     for path in defaults.iter().chain(
         paths
             .iter()
-            .filter(|path| path.is_camera() || path.is_published()),
+            .filter(|path| path.is_camera(options) || path.is_published()),
     ) {
-        for (key, _) in path
-            .own
-            .entries()
-            .filter(|(key, value)| (is_hook(key) || UNSUPPORTED.contains(key)) && is_set(value))
-        {
+        for (key, _) in path.own.entries().filter(|(key, value)| match *key {
+            "overridePublisher" => **value == Yaml::Bool(false),
+            "useAbsoluteTimestamp" => path.is_published() && is_set(value),
+            _ => (is_hook(key) || UNSUPPORTED.contains(key)) && is_set(value),
+        }) {
             users_of.entry(key).or_default().push(path.name);
         }
     }

@@ -60,13 +60,19 @@ impl Policy {
 
 pub(super) fn import(root: &Map, paths: &[Path<'_>], options: Options, source: &mut Source) {
     let mut recorded: Vec<(&Path<'_>, Policy)> = Vec::new();
-    for path in paths {
+    // The defaults apply to paths that an application adds later, which may turn recording on.
+    let defaults = Path::defaults(root);
+    let has_api = options.takes_ports && root.get("api").is_some_and(super::is_set);
+    let uses_defaults = has_api || !options.is_own_settings && defaults.is_recorded(options);
+
+    for path in paths.iter().chain(uses_defaults.then_some(&defaults)) {
         // A path that no longer records may still have recordings.
         let pattern = path
             .text("recordPath")
             .unwrap_or(DEFAULT_RECORD_PATH)
             .to_owned();
         let is_wanted = path.is_recorded(options)
+            || has_api
             || path
                 .text("recordPath")
                 .is_some_and(|own| own != DEFAULT_RECORD_PATH);
@@ -75,7 +81,7 @@ pub(super) fn import(root: &Map, paths: &[Path<'_>], options: Options, source: &
         }
 
         match Policy::of(path, options) {
-            _ if !path.is_recorded(options) => {}
+            _ if !path.is_recorded(options) && path.name != defaults.name => {}
             Ok(policy) => recorded.push((path, policy)),
             Err(problem) => source
                 .errors
@@ -138,7 +144,7 @@ pub(super) fn import(root: &Map, paths: &[Path<'_>], options: Options, source: &
         .find(|(recorded, _)| recorded.name == path.name)
     {
         Some((_, policy)) => path.is_pattern() && *policy != fleet,
-        None => true,
+        None => !options.takes_ports,
     };
     let differing: Vec<&str> = paths
         .iter()
@@ -149,9 +155,8 @@ pub(super) fn import(root: &Map, paths: &[Path<'_>], options: Options, source: &
 
     if !differing.is_empty() {
         source.notes.push(format!(
-            "The fleet records every stream that is published to it. The retention {retention} \
-             now also applies to these paths, which had other recording settings or were not \
-             recorded: {path_names}.",
+            "The retention {retention} now also applies to these paths, which had other \
+             recording settings or were not recorded: {path_names}.",
             path_names = abbreviate(&differing)
         ));
     }
@@ -168,7 +173,7 @@ pub(super) fn import(root: &Map, paths: &[Path<'_>], options: Options, source: &
 }
 
 /// Parses a duration as Go's `time.ParseDuration` does, with the unit `d` that MediaMTX adds.
-fn duration(text: &str) -> Option<Duration> {
+pub fn duration(text: &str) -> Option<Duration> {
     const UNITS: [(&str, f64); 8] = [
         ("ns", 1e-9),
         ("us", 1e-6),

@@ -37,7 +37,7 @@ pub(super) fn import(root: &Map, paths: &[Path<'_>], options: Options, source: &
             ("access.jwt_issuer", "authJWTIssuer"),
             ("access.jwt_audience", "authJWTAudience"),
         ]),
-        "internal" => return import_accounts(root, paths, options, source),
+        "internal" => return import_accounts(root, accounts(root, paths), options, source),
         other => {
             return source.errors.push(format!(
                 "authMethod: {other:?} is not valid; use internal, http or jwt"
@@ -48,27 +48,112 @@ pub(super) fn import(root: &Map, paths: &[Path<'_>], options: Options, source: &
     source.notes.push(
         "Every node must be able to reach the authentication server at the URL above.".to_owned(),
     );
-    for key in [
-        "authHTTPExclude",
-        "authJWTExclude",
-        "authHTTPFingerprint",
-        "authJWTJWKSFingerprint",
-    ] {
-        if root.get(key).is_some_and(is_set) {
-            source.skipped.push(format!(
-                "The setting {key} is not imported. The fleet authenticates every client, and \
-                 always verifies the TLS certificate of the authentication server."
-            ));
-        }
+
+    let is_plain = |url: &str| url.starts_with("http://") && !super::is_local(url);
+    if source.settings.iter().any(|(key, url)| {
+        ["access.http", "access.jwks"].contains(key) && url.as_str().is_some_and(is_plain)
+    }) {
+        source
+            .settings
+            .push(("applications.plain_http_auth", true.into()));
+        source.notes.push(
+            "The authentication server does not use HTTPS, so keep it on a private network."
+                .to_owned(),
+        );
+    }
+    if carries_api(root, options) {
+        source
+            .settings
+            .push(("applications.external_api_auth", true.into()));
+    }
+
+    // Everyone may do what is excluded from authentication.
+    let key = if text(root.get("authMethod")) == Some("jwt") {
+        "authJWTExclude"
+    } else {
+        "authHTTPExclude"
+    };
+    let excluded = permissions(root.get(key), "any").map(|permissions| {
+        vec![Account {
+            user: "any",
+            pass: None,
+            ips: &[],
+            permissions,
+        }]
+    });
+    import_accounts(root, excluded, options, source);
+}
+
+fn carries_api(root: &Map, options: Options) -> bool {
+    options.takes_ports && root.get("api").is_some_and(is_set)
+}
+
+fn import_api_account(root: &Map, account: &Account<'_>, options: Options, source: &mut Source) {
+    if !account.ips.is_empty() && root.get("apiTrustedProxies").is_some_and(is_set) {
+        return source.skipped.push(format!(
+            "The API permission of {} is not imported, because all clients of a proxy would get \
+             it.",
+            account.user
+        ));
+    }
+
+    // Only the credentials and the networks of the result are used.
+    match convert(
+        &Account {
+            permissions: vec![("read", "")],
+            ..*account
+        },
+        options,
+        &mut source.skipped,
+    ) {
+        Ok(Some(user)) if user.credentials.is_some() => source.applications.api_users.push(user),
+        Ok(Some(user)) if user.networks.is_empty() => source
+            .applications
+            .anonymous_api
+            .extend(["0.0.0.0/0", "::/0"].map(str::to_owned)),
+        Ok(user) => source
+            .applications
+            .anonymous_api
+            .extend(user.into_iter().flat_map(|user| user.networks)),
+        Err(problem) => source
+            .errors
+            .push(format!("user {}: {problem}", account.user)),
     }
 }
 
-fn import_accounts(root: &Map, paths: &[Path<'_>], options: Options, source: &mut Source) {
-    let accounts = match accounts(root, paths) {
+fn import_accounts(
+    root: &Map,
+    accounts: Result<Vec<Account<'_>>, String>,
+    options: Options,
+    source: &mut Source,
+) {
+    let accounts = match accounts {
         Ok(accounts) => accounts,
         Err(problem) => return source.errors.push(format!("authInternalUsers: {problem}")),
     };
-    for account in accounts {
+    for mut account in accounts {
+        if carries_api(root, options)
+            && account
+                .permissions
+                .iter()
+                .any(|(action, _)| *action == "api")
+        {
+            import_api_account(root, &account, options, source);
+            if account
+                .permissions
+                .iter()
+                .all(|(action, _)| !ACTIONS.contains(action))
+            {
+                continue;
+            }
+        }
+        // Without a playback server, this permission had no effect.
+        if account.user == "any" && !root.get("playback").is_some_and(is_set) {
+            account
+                .permissions
+                .retain(|(action, _)| *action != "playback");
+        }
+
         match convert(&account, options, &mut source.skipped) {
             Ok(Some(user)) => add(&mut source.users, user),
             Ok(None) => {}
@@ -131,17 +216,21 @@ fn accounts<'a>(root: &'a Map, paths: &[Path<'a>]) -> Result<Vec<Account<'a>>, S
         return paths
             .iter()
             .flat_map(|path| LEGACY.map(|keys| of_path(path, keys)))
+            .chain([Ok(local_api_account())])
             .collect();
     }
 
     let Some(entries) = root.get("authInternalUsers") else {
         let permissions = ACTIONS.map(|action| (action, "")).to_vec();
-        return Ok(vec![Account {
-            user: "any",
-            pass: None,
-            ips: &[],
-            permissions,
-        }]);
+        return Ok(vec![
+            local_api_account(),
+            Account {
+                user: "any",
+                pass: None,
+                ips: &[],
+                permissions,
+            },
+        ]);
     };
 
     let account = |entry: &'a Yaml| {
@@ -153,30 +242,8 @@ fn accounts<'a>(root: &'a Map, paths: &[Path<'a>]) -> Result<Vec<Account<'a>>, S
         // Reject unknown keys. A misspelled `ips` or `path` would otherwise silently remove a
         // restriction.
         only_keys(entry, &["user", "pass", "ips", "permissions"], user)?;
-        let permission = |permission: &'a Yaml| match permission {
-            Yaml::Map(permission) => {
-                only_keys(permission, &["action", "path"], user)?;
-                let path = match permission.get("path") {
-                    None | Some(Yaml::Null) => "",
-                    Some(Yaml::Text(path) | Yaml::Number(path)) => path,
-                    Some(_) => {
-                        return Err(format!(
-                            "a permission of user {user} has a path that is not a string; put \
-                             the path in quotes"
-                        ));
-                    }
-                };
-                Ok((text(permission.get("action")).unwrap_or_default(), path))
-            }
-            _ => Err(format!(
-                "each permission of user {user} must have an action"
-            )),
-        };
 
-        let permissions = list(entry.get("permissions"), "permissions")?
-            .iter()
-            .map(permission)
-            .collect::<Result<_, _>>()?;
+        let permissions = permissions(entry.get("permissions"), user)?;
         Ok(Account {
             user,
             pass: text(entry.get("pass")),
@@ -186,6 +253,47 @@ fn accounts<'a>(root: &'a Map, paths: &[Path<'a>]) -> Result<Vec<Account<'a>>, S
     };
 
     list(Some(entries), "it")?.iter().map(account).collect()
+}
+
+/// MediaMTX's default rule for the control API.
+fn local_api_account() -> Account<'static> {
+    static LOOPBACK: std::sync::LazyLock<[Yaml; 2]> =
+        std::sync::LazyLock::new(|| ["127.0.0.1", "::1"].map(|ip| Yaml::Text(ip.to_owned())));
+    Account {
+        user: "any",
+        pass: None,
+        ips: &*LOOPBACK,
+        permissions: vec![("api", "")],
+    }
+}
+
+fn permissions<'a>(
+    listed: Option<&'a Yaml>,
+    user: &str,
+) -> Result<Vec<(&'a str, &'a str)>, String> {
+    let permission = |permission: &'a Yaml| match permission {
+        Yaml::Map(permission) => {
+            only_keys(permission, &["action", "path"], user)?;
+            let path = match permission.get("path") {
+                None | Some(Yaml::Null) => "",
+                Some(Yaml::Text(path) | Yaml::Number(path)) => path,
+                Some(_) => {
+                    return Err(format!(
+                        "a permission of user {user} has a path that is not a string; put \
+                             the path in quotes"
+                    ));
+                }
+            };
+            Ok((text(permission.get("action")).unwrap_or_default(), path))
+        }
+        _ => Err(format!(
+            "each permission of user {user} must have an action"
+        )),
+    };
+    list(listed, "permissions")?
+        .iter()
+        .map(permission)
+        .collect()
 }
 
 fn only_keys(map: &Map, known: &[&str], user: &str) -> Result<(), String> {

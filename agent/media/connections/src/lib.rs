@@ -2,7 +2,7 @@
 //!
 //! | Job | Modules |
 //! |---|---|
-//! | Reading a client's requests | `target`, `http_tunnel` |
+//! | Reading a client's requests | `target`, `http_tunnel`, `udp` |
 //! | Admission and authentication | `admission`, `auth_failures`, `guess_limit`, `tickets`, `sessions` |
 //! | Connections to nodes | `node`, `node_tls`, `agent_client`, `load`, `exchange`, `passthrough` |
 //! | Handing connections to a new process | `successor`, `transfer` |
@@ -27,6 +27,7 @@ pub mod target;
 pub mod threads;
 mod tickets;
 pub mod transfer;
+pub mod udp;
 mod unprotected;
 
 use std::io;

@@ -29,6 +29,10 @@ pub struct SessionInfo {
     pub user: String,
     /// The client's address, if the balancer passes client addresses on to the nodes.
     pub address: Option<SocketAddr>,
+    /// The client's address, whether or not the nodes see it.
+    pub client: SocketAddr,
+    pub query: String,
+    pub is_rtmp: bool,
     pub publishes: bool,
     pub stream: String,
     pub authenticated: Instant,
@@ -82,6 +86,16 @@ impl Sessions {
             .values()
             .filter(|(_, revoked)| !revoked.is_cancelled())
             .map(describe)
+            .collect()
+    }
+
+    /// Returns the open sessions, each with the token that disconnects it.
+    pub fn details(&self) -> Vec<(SessionInfo, CancellationToken)> {
+        self.lock()
+            .open
+            .values()
+            .filter(|(_, revoked)| !revoked.is_cancelled())
+            .cloned()
             .collect()
     }
 

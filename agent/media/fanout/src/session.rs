@@ -22,6 +22,7 @@ pub(crate) use handover::Movable;
 use mtxfleet_connections::http_tunnel::Accepted;
 use mtxfleet_connections::threads;
 use mtxfleet_connections::threads::MediaThread;
+use mtxfleet_connections::udp;
 use mtxfleet_rtsp::Socket;
 use mtxfleet_rtsp::message::{parse, read_raw};
 use requests::Reply;
@@ -104,6 +105,10 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
+    pub(crate) const fn release_for_udp(&mut self, releases: bool) {
+        self.session.releases_for_udp = releases;
+    }
+
     /// Creates the state for a viewer's connection. If `lease` is given, it keeps one stream open
     /// for the viewer, and the connection is authorized only for that stream.
     pub(crate) fn new(streams: Arc<Streams>, lease: Option<Lease>) -> Self {
@@ -124,6 +129,7 @@ impl Connection {
             id,
             lease,
             is_restricted,
+            releases_for_udp: false,
             subscription: None,
             has_played: false,
             is_shifted: false,
@@ -256,6 +262,9 @@ struct Session {
     lease: Option<Lease>,
     /// True if the connection is authorized only for the one stream that it was created for.
     is_restricted: bool,
+    /// Whether a first SETUP for UDP returns the connection to the caller, instead of being
+    /// refused.
+    releases_for_udp: bool,
     /// The viewer's ID among the stream's subscribers. `None` unless it is playing.
     subscription: Option<u64>,
     /// Whether the session has played before. If so, it is not sent the cached frames on PLAY,
@@ -325,7 +334,10 @@ impl Session {
                 Err(_) => return End::TimedOut,
             };
 
-            if self.needs_new_authorization(&request) {
+            let wants_udp = self.releases_for_udp
+                && self.session_id().is_none()
+                && udp::client_ports(&request).is_some();
+            if wants_udp || self.needs_new_authorization(&request) {
                 bytes.extend_from_slice(buffer);
                 *buffer = bytes;
                 return End::Released;

@@ -7,10 +7,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use mtxfleet_connections::udp;
 use mtxfleet_connections::{HandoverConnection, HandoverKind, KeyframeClock, Successor, plain_fd};
 use mtxfleet_rtsp::Socket;
+use mtxfleet_rtsp::message::parse;
 use mtxfleet_rtsp::sdp::Description;
 use mtxfleet_wire::StreamName;
+use rtsp_types::Message;
 use tokio::net::TcpStream;
 
 use crate::channel::Audience;
@@ -51,7 +54,7 @@ pub struct Shared {
 pub struct Joined(Lease);
 
 /// An authenticated viewer.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Viewer {
     /// The local and the remote address of the connection.
     pub ends: (SocketAddr, SocketAddr),
@@ -60,6 +63,8 @@ pub struct Viewer {
     /// The message that is sent to a new balancer process during a handover. The new process uses
     /// it to admit this viewer.
     pub handover: HandoverKind,
+    /// The balancer's RTP port, if the viewer may use UDP.
+    pub udp_port: Option<u16>,
 }
 
 impl Shared {
@@ -128,11 +133,25 @@ impl Shared {
         socket: Socket,
         buffer: BytesMut,
     ) -> Option<(Socket, BytesMut)> {
+        let udp_port = viewer.udp_port.filter(|_| matches!(socket, Socket::Tcp(_)));
+        let stream = joined.0.stream.clone();
+        let mut connection = Connection::new(Arc::clone(&self.streams), Some(joined.0));
+        connection.release_for_udp(udp_port.is_some());
+        let (socket, buffer) = self.run(connection, viewer.clone(), socket, buffer).await?;
+
+        let wants_udp = matches!(parse(&buffer), Ok(Some((Message::Request(request), _))) if udp::client_ports(&request).is_some());
+        let Some(port) = udp_port.filter(|_| wants_udp) else {
+            return Some((socket, buffer));
+        };
+        let connection = Connection::new(
+            Arc::clone(&self.streams),
+            Some(self.join(&stream, None).await.ok()?.0),
+        );
         self.run(
-            Connection::new(Arc::clone(&self.streams), Some(joined.0)),
+            connection,
             viewer,
-            socket,
-            buffer,
+            udp::bridge(socket, buffer, port).ok()?,
+            BytesMut::new(),
         )
         .await
     }
@@ -165,6 +184,7 @@ impl Shared {
             ends: (own, peer),
             latest,
             handover,
+            ..
         } = viewer;
         let latest = latest.map(|latest| (latest, Unread::new(own, peer)));
         let plain = plain_fd(&socket).and_then(|socket| socket.try_clone_to_owned().ok());

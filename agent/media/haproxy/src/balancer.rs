@@ -179,6 +179,8 @@ impl Balancer {
             rtmp_port: frontends.rtmp_port,
             distribution_rtmp_port: frontends.rtmp_port_of(Role::Distribution),
             urls: frontends.urls(),
+            udp_port: frontends.udp_port,
+            srt: frontends.srt,
             max_connections: frontends.max_connections,
             metrics,
             health,

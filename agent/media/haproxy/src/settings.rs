@@ -36,6 +36,9 @@ pub struct Frontends {
     pub distribution_rtmp_port: Option<u16>,
     /// The host at which clients reach this balancer, as it is written in a URL.
     pub host: Option<String>,
+    /// The RTP port for RTSP clients that use UDP.
+    pub udp_port: Option<u16>,
+    pub srt: Option<mtxfleet_proxy::srt::SrtPorts>,
     /// The maximum number of concurrent connections.
     pub max_connections: Option<u32>,
     /// The address for workers that can reach the agents only through the balancer.
@@ -196,6 +199,21 @@ impl Frontends {
                 .collect()
         };
 
+        let whip_servers = || {
+            let server = |(id, node): (&NodeId, &Member)| {
+                let server = Server::new(
+                    server_name(id),
+                    SocketAddr::new(node.rtsp.ip(), node.whip_port?),
+                    node.agent_check,
+                );
+                Some(if node.offers.players {
+                    verified(server)
+                } else {
+                    server
+                })
+            };
+            fleet.nodes.iter().filter_map(server).collect()
+        };
         let readers = self.distribution.map(|bind| Frontend {
             bind,
             servers: servers(Role::Distribution, None),
@@ -214,6 +232,7 @@ impl Frontends {
             distribution: readers.map(|rtsp| DistributionFrontends {
                 hls: self.hls.map(player),
                 whep: self.whep.map(player),
+                whip: self.whep.and(self.ingestion).map(|_| whip_servers()),
                 camera_pages: self
                     .hls
                     .or(self.whep)

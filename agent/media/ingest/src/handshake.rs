@@ -113,6 +113,19 @@ impl Handshake {
         format!("GET_PARAMETER {url} RTSP/1.0\r\nCSeq: 1\r\n{session}\r\n").into()
     }
 
+    /// Returns the query of an RTSP camera's URL.
+    pub(crate) fn query(&self) -> String {
+        let Requests::Rtsp(requests) = &self.requests else {
+            return String::new();
+        };
+        requests
+            .announce
+            .request_uri()
+            .and_then(|url| url.query())
+            .unwrap_or_default()
+            .to_owned()
+    }
+
     pub(crate) fn is_srtp(&self) -> bool {
         matches!(&self.requests, Requests::Rtsp(requests) if requests.is_srtp)
     }

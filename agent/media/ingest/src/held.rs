@@ -146,6 +146,9 @@ impl Held {
 
         let mut superseded = pin!(self.claim.state.superseded.clone().cancelled_owned());
         let registration = self.publishing.settings.sessions.register(SessionInfo {
+            client: self.handshake.client,
+            query: self.handshake.query(),
+            is_rtmp: matches!(self.handshake.requests, crate::handshake::Requests::Rtmp(_)),
             user: self.handshake.user.clone(),
             address: self
                 .publishing

@@ -29,6 +29,8 @@ pub struct PublishSettings {
     pub nodes: watch::Receiver<Arc<Vec<Node>>>,
     /// Whether to send client addresses to nodes with the PROXY protocol, version 2.
     pub send_proxy: bool,
+    /// The RTP port for cameras that use UDP.
+    pub udp_port: Option<u16>,
     pub successor: Successor,
     pub logins: AuthFailures,
     pub tickets: Arc<Tickets>,

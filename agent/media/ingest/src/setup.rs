@@ -11,6 +11,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use mtxfleet_connections::node::Node;
 use mtxfleet_connections::target::Target;
+use mtxfleet_connections::udp;
 use mtxfleet_connections::{
     Answer, Authorized, ConnectionGuard, Fallback, Passthrough, SessionGrant, Slot, unavailable,
     user_of,
@@ -112,6 +113,18 @@ pub(crate) async fn serve(
             return client.write_all(&unavailable(&bytes)).await;
         }
         let is_announced = accepted.announce.is_some();
+        if let (Some(port), Socket::Tcp(_)) = (publishing.settings.udp_port, &client)
+            && is_announced
+            && udp::client_ports(&request).is_some()
+        {
+            client = udp::bridge(
+                client,
+                [&bytes[..], &read.split()].concat()[..].into(),
+                port,
+            )?;
+            message = with_timeout(read_raw(&mut client, &mut read)).await;
+            continue;
+        }
 
         // Like MediaMTX, the balancer accepts SRTP only inside TLS, because the request contains
         // the key.

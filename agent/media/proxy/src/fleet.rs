@@ -59,6 +59,8 @@ pub struct Member {
     #[serde(default)]
     pub offers: NodeTls,
     pub agent_check: SocketAddr,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub whip_port: Option<u16>,
     /// The base URL of the node's agent, as `http://host:port`.
     pub agent: String,
     pub state: NodeState,
@@ -86,6 +88,7 @@ impl Member {
             rtsp,
             tls: (load.server == ServerHealth::Up).then_some(load.rtsp_tls),
             offers: facts.tls.clone(),
+            whip_port: facts.whip_port,
             agent_check: SocketAddr::new(
                 rtsp.ip(),
                 if facts.agent_check == 0 {
@@ -205,6 +208,7 @@ impl Fleet {
                 tls: None,
                 offers: NodeTls::default(),
                 agent_check: address,
+                whip_port: None,
                 agent,
                 state,
                 is_down: false,

@@ -67,6 +67,7 @@ pub(super) struct Gate {
     pub logins: AuthFailures,
     pub sessions: Sessions,
     pub tunnels: Tunnels,
+    pub udp_port: Option<u16>,
     pub unprotected: Unprotected,
 }
 
@@ -431,6 +432,9 @@ impl Gate {
             ticket_user,
         } = admitted;
         let registration = self.sessions.register(SessionInfo {
+            client: access.client,
+            query: access.query.clone(),
+            is_rtmp: false,
             user: ticket_user
                 .or_else(|| access.login.as_ref().map(|(user, _)| user.clone()))
                 .unwrap_or_default(),
@@ -444,6 +448,7 @@ impl Gate {
             ends: (own, access.client),
             latest,
             handover,
+            udp_port: self.udp_port,
         };
         let watching = self
             .viewers

@@ -2,13 +2,17 @@
 //! return. Reporting requires the worker token.
 
 use std::io;
+use std::net::SocketAddr;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use futures::future::join_all;
 use mtxfleet_connections::AgentClient;
 use mtxfleet_connections::node::Node;
+use mtxfleet_connections::{SessionInfo, Sessions};
+use mtxfleet_sys::clock::Clock;
 use mtxfleet_wire::{BalancerReply, BalancerRequest, BalancerStatus};
+use mtxfleet_wire::{CLIENT_LIST_PATH, ClientList, ListedClient, UnixMillis, fnv1a};
 use tokio::time::timeout;
 
 use crate::connections::Connections;
@@ -25,6 +29,7 @@ pub(crate) struct Heartbeat<'a> {
     nodes: &'a Nodes,
     drain: &'a Drain,
     connections: &'a Connections,
+    sessions: &'a Sessions,
     agents: AgentClient,
     last_request: Option<String>,
 }
@@ -35,12 +40,14 @@ impl<'a> Heartbeat<'a> {
         nodes: &'a Nodes,
         drain: &'a Drain,
         connections: &'a Connections,
+        sessions: &'a Sessions,
     ) -> Self {
         Self {
             settings,
             nodes,
             drain,
             connections,
+            sessions,
             agents: AgentClient::new(settings.worker_token_file.clone()),
             last_request: None,
         }
@@ -90,9 +97,14 @@ impl<'a> Heartbeat<'a> {
         };
 
         let send = async |node: &Node| {
-            self.agents
+            let reply = self
+                .agents
                 .post::<BalancerReply>(node, "/v1/balancers", &status, REQUEST_TIMEOUT)
-                .await
+                .await?;
+            if reply.wants_sessions {
+                self.send_clients(node).await;
+            }
+            io::Result::Ok(reply)
         };
         let nodes = self.nodes.watch().borrow().clone();
         let replies = join_all(
@@ -104,6 +116,60 @@ impl<'a> Heartbeat<'a> {
         .await;
 
         replies.into_iter().find_map(|reply| reply.ok()?.request)
+    }
+
+    /// Lists the clients for an agent's control API, and disconnects those that were kicked there.
+    async fn send_clients(&self, node: &Node) {
+        let (clients, disconnects): (Vec<_>, Vec<_>) = self
+            .sessions
+            .details()
+            .into_iter()
+            .map(|(info, disconnect)| (self.describe(info), disconnect))
+            .unzip();
+        let list = ClientList {
+            balancer: self.settings.name.clone(),
+            clients,
+        };
+
+        // The agent notices a missing list, and repeats a kick.
+        let Ok(kicked) = self
+            .agents
+            .post::<Vec<String>>(node, CLIENT_LIST_PATH, &list, REQUEST_TIMEOUT)
+            .await
+        else {
+            return;
+        };
+        for (client, disconnect) in list.clients.iter().zip(disconnects) {
+            if kicked.contains(&client.id) {
+                disconnect.cancel();
+            }
+        }
+    }
+
+    fn describe(&self, info: SessionInfo) -> ListedClient {
+        let address =
+            SocketAddr::new(info.client.ip().to_canonical(), info.client.port()).to_string();
+        let [high, low] = [0, 1].map(|half| {
+            fnv1a(format!("{half} {address} {} {}", self.settings.name, info.stream).as_bytes())
+        });
+        ListedClient {
+            id: uuid::Builder::from_random_bytes(
+                (u128::from(high) << 64 | u128::from(low)).to_be_bytes(),
+            )
+            .into_uuid()
+            .to_string(),
+            created: UnixMillis(
+                Clock::wall()
+                    .0
+                    .saturating_sub(info.authenticated.elapsed().as_millis() as u64),
+            ),
+            address,
+            user: info.user,
+            stream: info.stream,
+            query: info.query,
+            publishes: info.publishes,
+            is_rtmp: info.is_rtmp,
+        }
     }
 
     fn carry_out(&self, request: &BalancerRequest) -> io::Result<()> {

@@ -30,6 +30,8 @@ mod gate;
 
 mod shared_port;
 
+pub mod srt;
+
 mod nodes;
 mod owners;
 mod saturation;

@@ -73,6 +73,9 @@ pub struct RtspSettings {
     pub rtmp_port: u16,
     pub distribution_rtmp_port: u16,
     pub urls: BalancerUrls,
+    /// The RTP port for RTSP clients that use UDP.
+    pub udp_port: Option<u16>,
+    pub srt: Option<crate::srt::SrtPorts>,
     pub max_connections: Option<u32>,
     /// The address on which to serve Prometheus metrics.
     pub metrics: Option<SocketAddr>,

@@ -41,6 +41,7 @@ use crate::nodes::Nodes;
 use crate::process::{Bind, ListenerKind, RtspSettings};
 use crate::revocation::RevocationPoller;
 use crate::shared_port;
+use crate::srt::Srt;
 use crate::superseded::disconnect_superseded_cameras;
 use crate::tls::Certificate;
 use crate::upstream::Viewers;
@@ -93,6 +94,10 @@ pub async fn run(settings: RtspSettings, dir: &Path) -> io::Result<()> {
         .addresses()
         .try_for_each(|address| listeners::bind(address).map(drop))?;
 
+    settings
+        .srt
+        .map_or(Ok(()), |ports| ports.bind(None).map(drop))?;
+
     let nodes = Arc::new(
         Nodes::new(&settings.name, settings.send_proxy)
             .with_tickets(Tickets::new(settings.worker_token_file.clone()))
@@ -136,6 +141,23 @@ pub async fn run(settings: RtspSettings, dir: &Path) -> io::Result<()> {
 
     let nodes = &server.gate.nodes;
     let connections = &server.connections;
+    if let Some(ports) = settings.srt {
+        let srt = Arc::new(Srt::new(
+            ports,
+            nodes.watch(),
+            server.admission.clone(),
+            connections.clone(),
+            drain.stage.subscribe(),
+        ));
+        for socket in ports.bind(settings.drain.floating_address)? {
+            tokio::spawn(
+                succeeded
+                    .clone()
+                    .run_until_cancelled_owned(Arc::clone(&srt).accept(socket)),
+            );
+        }
+    }
+
     if let Some(listener) = health {
         let health = Health {
             drain: Arc::clone(&drain),
@@ -155,7 +177,8 @@ pub async fn run(settings: RtspSettings, dir: &Path) -> io::Result<()> {
     }
 
     let identity = settings.identity()?;
-    let mut heartbeat = Heartbeat::new(&settings, nodes, &drain, connections);
+    let mut heartbeat =
+        Heartbeat::new(&settings, nodes, &drain, connections, &server.gate.sessions);
     let lifetime = async {
         let take_over = |kind, call| connections.spawn(Arc::clone(&server).take_over(kind, call));
         let is_replaced = tokio::select! {
@@ -269,6 +292,7 @@ impl Server {
         let logins = AuthFailures::default();
         let sessions = Sessions::default();
         let publishing = Publishing::new(PublishSettings {
+            udp_port: settings.udp_port,
             nodes: nodes.watch(),
             send_proxy: nodes.send_proxy,
             successor: successor.clone(),
@@ -279,6 +303,7 @@ impl Server {
         _ = nodes.publishing.set(Arc::clone(&publishing));
 
         let gate = Gate {
+            udp_port: settings.udp_port,
             nodes,
             viewers,
             shared,

@@ -419,6 +419,43 @@ impl Auth {
         }
     }
 
+    /// Whether the request has the operator token or MediaMTX's `api` permission.
+    pub(super) async fn allows_api(
+        &self,
+        access: &mtxfleet_auth::ApiAccess,
+        headers: &HeaderMap,
+        query: &str,
+        from: Option<IpAddr>,
+    ) -> bool {
+        let sent = credential(headers, header::AUTHORIZATION.as_str());
+        let mut request = AuthRequest {
+            action: "api".to_owned(),
+            ..playback_request(sent, from, "")
+        }
+        .with_details("", query, "");
+        if let Some((user, password)) = request
+            .token
+            .split_once(':')
+            .filter(|_| request.user.is_empty())
+        {
+            // MediaMTX also accepts `Bearer USER:PASSWORD`.
+            request.user = user.to_owned();
+            request.password = password.to_owned();
+        }
+
+        match (self.principal(headers), &self.authenticator) {
+            (Principal::Operator, _) => true,
+            (Principal::Anonymous, Some(authenticator)) => {
+                authenticator.allows_api(access, &request).await
+            }
+            (Principal::Unknown, Some(authenticator)) => {
+                self.limit_guesses(from, authenticator.allows_api(access, &request))
+                    .await
+            }
+            _ => false,
+        }
+    }
+
     /// Returns the collector for the authentication counters.
     pub(super) fn collector(self: &Arc<Self>) -> Collector {
         let auth = Arc::clone(self);

@@ -67,7 +67,10 @@ async fn report(
     app: AppState,
     JsonBody(status): JsonBody<BalancerStatus, MAX_REPORT_BYTES>,
 ) -> Json<BalancerReply> {
-    Json(app.balancers.report(status))
+    Json(BalancerReply {
+        wants_sessions: app.mounted.wants_sessions(),
+        ..app.balancers.report(status)
+    })
 }
 
 async fn drain(
@@ -121,7 +124,7 @@ impl Entry {
 }
 
 impl Balancers {
-    fn list(&self) -> Vec<BalancerView> {
+    pub(super) fn list(&self) -> Vec<BalancerView> {
         self.known
             .borrow()
             .values()

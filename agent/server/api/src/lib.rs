@@ -46,6 +46,7 @@ pub mod example;
 mod feed;
 pub mod fleet_settings;
 mod former_metrics;
+pub mod host;
 pub mod metrics;
 mod openapi;
 mod page;
@@ -228,6 +229,8 @@ pub enum HttpRequest {
 /// A running HTTP server. Dropping it stops the listeners.
 #[derive(Debug)]
 pub struct HttpServer {
+    pub host: host::Host,
+
     address: SocketAddr,
     tls_address: Option<SocketAddr>,
     /// The API's authentication state, through which the accepted tokens can be replaced while the
@@ -313,7 +316,8 @@ impl HttpServer {
             client,
         )));
 
-        let router = routes::router(routes::App {
+        let app = Arc::new(routes::App {
+            mounted: host::Mounted::default(),
             balancers: balancers::Balancers::default(),
             snapshot,
             requests,
@@ -329,6 +333,13 @@ impl HttpServer {
             budget,
             settings: settings.settings,
         });
+        let router = routes::router(Arc::clone(&app));
+        let host = host::Host::new(
+            app,
+            settings.identity.server().into(),
+            Arc::clone(&counts),
+            limits,
+        );
 
         if let Some((listener, acceptor)) = tls {
             let run = serve::run(
@@ -352,6 +363,7 @@ impl HttpServer {
             listener, tls, router, counts, limits,
         )));
         Ok(Self {
+            host,
             address,
             tls_address,
             auth,

@@ -48,6 +48,7 @@ pub(super) struct App {
     pub record: Arc<CachedFile>,
     pub answers: ResponseCache,
     pub live: Arc<Live>,
+    pub mounted: super::host::Mounted,
     pub settings: SettingsHandle,
 }
 
@@ -59,14 +60,18 @@ impl App {
 
 pub(super) type AppState = State<Arc<App>>;
 
-pub(super) fn router(app: App) -> Router {
+pub(super) fn router(app: Arc<App>) -> Router {
     let api = api()
         .router(&app.auth)
         .nest("/mtxfleet/cameras", super::camera_pages::router())
         .fallback(unknown)
         .method_not_allowed_fallback(wrong_method);
     api.layer(middleware::from_fn(render_errors))
-        .with_state(Arc::new(app))
+        .layer(middleware::from_fn_with_state(
+            Arc::clone(&app),
+            super::host::dispatch,
+        ))
+        .with_state(app)
 }
 
 /// Declares all routes.

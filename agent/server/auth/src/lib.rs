@@ -12,6 +12,7 @@
 //! `mtxfleet auth-fallback` therefore both listen on `access.auth_listen` with `SO_REUSEPORT`, and
 //! Linux passes each connection to one of them.
 
+mod api_access;
 #[doc(hidden)]
 pub mod fuzzing;
 mod go_regex;
@@ -31,6 +32,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::Duration;
 
+pub use api_access::{ApiAccess, ApiUser};
 pub use mediamtx_config::Network;
 use mtxfleet_config_reader::{ClusterKey, Credentials};
 use mtxfleet_node::problems::kinds;

@@ -142,8 +142,9 @@ pub fn access(section: &Section<'_>, is_strict: bool) -> Option<Access> {
 
     let http_url = |text: &str| match http_url(text)? {
         url if is_strict && url.scheme() == "http" && !is_loopback(&url) => Err(
-            "must use https:// for another machine, because an attacker on the network could read \
-             credentials or forge the response"
+            "must use https:// for another machine, because an attacker on the network could \
+             read credentials or forge the response; on a private network, set \
+             applications.plain_http_auth = true"
                 .to_owned(),
         ),
         url => Ok(url),

@@ -31,6 +31,17 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 pub async fn probe(camera: &Camera) -> Result<(), CameraFault> {
     let url = camera.url();
     let host = url.host_str().unwrap_or_default();
+    if !matches!(url.scheme(), "rtsp" | "rtsps") {
+        // For other protocols, only the TCP port can be checked.
+        let port = url
+            .port_or_known_default()
+            .filter(|_| !matches!(url.scheme(), "srt" | "moqt"));
+        return match port {
+            Some(port) => connect(host.trim_matches(['[', ']']), port).await.map(drop),
+            None => Ok(()),
+        };
+    }
+
     let is_tls = url.scheme() == "rtsps";
     let port = url.port().unwrap_or(if is_tls { 322 } else { 554 });
     let stream = connect(host.trim_matches(['[', ']']), port).await?;

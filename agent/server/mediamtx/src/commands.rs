@@ -62,7 +62,7 @@ impl MediaMtx {
     }
 
     /// Sends a request and returns the response body, or `None` for a 404.
-    pub(super) async fn request(
+    pub async fn request(
         &self,
         method: Method,
         path: String,

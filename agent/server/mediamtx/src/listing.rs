@@ -4,6 +4,7 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
+use mediamtx_config::FLEET_PATH_MARK;
 use mediamtx_config::{Retention, overridden_stream};
 use mtxfleet_node::server::retention::Retentions;
 use mtxfleet_node::server::sample::{
@@ -248,9 +249,11 @@ fn retentions(paths: &[ConfiguredPath]) -> Retentions {
 
 fn recorded(paths: &[ConfiguredPath]) -> Option<BTreeSet<String>> {
     let is_reported = paths.iter().any(|path| path.record.is_some());
-    let read = paths
-        .iter()
-        .filter(|path| path.record == Some(true) && path.record_format != "mpegts");
+    // If the fleet settings turn recording off, that is no reason for a warning.
+    let read = paths.iter().filter(|path| {
+        (path.record == Some(true) || path.mark == FLEET_PATH_MARK)
+            && path.record_format != "mpegts"
+    });
     is_reported.then(|| read.map(|path| path.record_path.clone()).collect())
 }
 
@@ -272,7 +275,9 @@ fn takes(paths: &[ConfiguredPath]) -> Option<AcceptedSources> {
         .filter_map(|(_, source)| port(source));
     let asks: BTreeSet<u16> = asks.collect();
     Some(AcceptedSources {
-        publishers: sources.iter().any(|(_, source)| *source == "publisher"),
+        publishers: sources
+            .iter()
+            .any(|(path, source)| *source == "publisher" || path.mark == FLEET_PATH_MARK),
         resolver_ports: asks,
     })
 }

@@ -237,6 +237,7 @@ impl Connection {
                     .await;
             };
             shared.counters().held += 1;
+            _ = shared.missing.send(stream.clone());
             (found, presence) = self.hold(&stream).await?;
         }
 

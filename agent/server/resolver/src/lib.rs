@@ -33,6 +33,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use tokio::net::TcpListener;
+use tokio::sync::broadcast;
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio_util::task::TaskTracker;
@@ -126,6 +127,7 @@ struct Shared {
     settings: ResolverSettings,
     own: Own,
     held: HeldRequests,
+    missing: broadcast::Sender<StreamName>,
     /// The resolver's counters. The number of requests that are waiting for an owner (`holding`) is
     /// not kept here, but read from `held`.
     counters: Mutex<ResolverCounters>,
@@ -196,6 +198,7 @@ impl Resolver {
         );
         let (counters, sent, relay, accepted, tunnels) = Default::default();
         let shared = Arc::new(Shared {
+            missing: broadcast::Sender::new(256),
             settings,
             own,
             held,
@@ -279,6 +282,11 @@ impl Resolver {
     /// Whether a request has been redirected or relayed since the previous call.
     pub fn has_sent(&self) -> bool {
         self.shared.sent.swap(false, Ordering::Relaxed)
+    }
+
+    /// Reports each stream that MediaMTX asks for while no node has it.
+    pub fn missing_streams(&self) -> broadcast::Receiver<StreamName> {
+        self.shared.missing.subscribe()
     }
 
     pub fn counters(&self) -> ResolverCounters {

@@ -35,7 +35,12 @@ const SHARED: [&str; 11] = [
 const MAX_EXTRA_SEEDS: usize = 7;
 
 /// Keys that are identical on every node, although the rest of their section is not.
-const SHARED_KEYS: [&str; 2] = ["balancer.names", "balancer.addresses"];
+const SHARED_KEYS: [&str; 4] = [
+    "applications.allowed_values",
+    "applications.origins",
+    "balancer.names",
+    "balancer.addresses",
+];
 
 #[derive(Debug, clap::Args)]
 pub struct Invite {

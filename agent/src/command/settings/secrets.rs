@@ -7,7 +7,14 @@ use mtxfleet_config::url_secrets::HIDDEN;
 use toml_edit::visit_mut::VisitMut;
 use toml_edit::{DocumentMut, Item, KeyMut, TableLike, Value};
 
-const SECRET_KEYS: [&str; 4] = ["password", "token", "worker_token", "secret"];
+const SECRET_KEYS: [&str; 6] = [
+    "srtPublishPassphrase",
+    "whepBearerToken",
+    "password",
+    "token",
+    "worker_token",
+    "secret",
+];
 
 /// Returns the text with a placeholder for each secret. Comments and layout stay as they are.
 pub(super) fn hide(text: &str) -> String {

@@ -32,6 +32,8 @@ struct Header {
     agents: Vec<String>,
     address: Option<IpAddr>,
     listeners: Listeners,
+    /// The text of the machine's own MediaMTX settings.
+    overrides: Option<String>,
 }
 
 /// Returns the header for an invitation from the node in `directory`.
@@ -40,6 +42,10 @@ pub(crate) fn header(directory: &Path, agents: Vec<String>) -> anyhow::Result<St
         Some(machine) => Header {
             agents,
             address: machine.address,
+            overrides: Some(directory.join(nodes::OVERRIDES_FILE))
+                .filter(|file| file.exists())
+                .map(std::fs::read_to_string)
+                .transpose()?,
             listeners: machine
                 .listeners
                 .for_other_machine(machine.advertise.parse().ok()),
@@ -85,6 +91,10 @@ impl Invitation {
             keys,
             header: header.unwrap_or_default(),
         })
+    }
+
+    pub(super) fn overrides(&self) -> Option<String> {
+        self.header.overrides.clone()
     }
 
     pub(super) fn check_same_fleet(&self, layout: &Layout) -> anyhow::Result<()> {

@@ -16,6 +16,15 @@ const FILE: &str = "machine.json";
 pub(super) const HEALTH_PORT: u16 = 8781;
 pub(super) const NODE_HLS_PORT: u16 = 18888;
 pub(super) const NODE_WEBRTC_PORT: u16 = 18889;
+pub(super) const NODE_WHIP_PORT: u16 = 19889;
+
+/// WebRTC media goes directly to a node, so WHIP publishers use the port after that of viewers.
+pub(super) const fn for_publishers(viewers: Listener) -> Listener {
+    Listener {
+        port: viewers.port.wrapping_add(1),
+        ..viewers
+    }
+}
 
 /// The ports of one node. Those of its MediaMTX are 10000 above the usual ones, which belong to the
 /// balancer.
@@ -23,6 +32,7 @@ pub(super) struct NodePorts {
     pub rtsp: u16,
     pub rtsps: u16,
     pub rtmp: u16,
+    pub srt: u16,
     pub playback: u16,
     pub api: u16,
     pub metrics: u16,
@@ -42,6 +52,7 @@ impl NodePorts {
             rtsp: 18554 + offset,
             rtsps: 18322 + offset,
             rtmp: 11935 + offset,
+            srt: 18890 + offset,
             playback: 19996 + offset,
             api: 19997 + offset,
             metrics: 19998 + offset,

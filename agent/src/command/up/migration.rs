@@ -1,6 +1,7 @@
 //! Builds the settings of a new fleet, from an old server's file if there is one, and takes over
 //! that server's recordings.
 
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow, ensure};
@@ -11,12 +12,15 @@ use mtxfleet_import::mediamtx::Options;
 use mtxfleet_import::mediamtx::listeners::Listeners;
 use toml_edit::{Array, DocumentMut, Item, value};
 
+use super::Up;
 use super::machine::Machine;
 use super::plan::Plan;
 use super::previous::Previous;
+use super::previous::environment_of;
 use crate::command::import::old_recordings::OldRecordings;
 use crate::command::import::{MAX_FILE_BYTES, report};
 use crate::command::init::initial_settings::InitialSettings;
+use crate::command::init::machine::interfaces;
 use crate::command::init::settings::InitKeys;
 use crate::command::input;
 use crate::terminal::output::print_text;
@@ -32,17 +36,27 @@ pub(super) struct Migration {
 impl Migration {
     pub(super) fn read(
         file: &Path,
-        recordings: Option<PathBuf>,
+        flags: &Up,
         previous: Option<&Previous>,
     ) -> anyhow::Result<Self> {
         let shown = file.display();
+        let recordings = flags.recordings.clone();
+        let is_on_loopback = flags.advertise.as_ref().map_or_else(
+            || interfaces().is_empty(),
+            |host| host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback()),
+        );
         let options = Options {
             allow_anonymous: true,
             takes_ports: true,
+            pins_local_sources: !is_on_loopback,
             ..Options::default()
         };
-        let source = mtxfleet_import::read(&input::bytes(file, MAX_FILE_BYTES)?, options)
-            .map_err(|problem| anyhow!("cannot import {shown}: {problem}"))?;
+        let source = mtxfleet_import::read_with(
+            &input::bytes(file, MAX_FILE_BYTES)?,
+            options,
+            &environment_of(file),
+        )
+        .map_err(|problem| anyhow!("cannot import {shown}: {problem}"))?;
         ensure!(
             source.errors.is_empty(),
             "cannot import {shown}, so nothing was changed:\n  {}",

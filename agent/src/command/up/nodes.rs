@@ -1,6 +1,7 @@
 //! Writes the configuration of a machine's two nodes and of its balancer. Files that exist keep the
 //! operator's changes.
 
+use std::net::SocketAddr;
 use std::path::Path;
 
 use anyhow::Context as _;
@@ -8,16 +9,20 @@ use mediamtx_config::Document;
 use mtxfleet_config::Config;
 use mtxfleet_daemon::account::as_owner_of;
 use mtxfleet_daemon::adapter::server_file::compose;
+use mtxfleet_import::mediamtx::listeners::Listener;
 use mtxfleet_wire::Role;
 
 use super::ROLES;
 use super::layout::Layout;
+use super::machine::Machine;
 use super::machine::{HEALTH_PORT, NODE_HLS_PORT, NODE_WEBRTC_PORT, NodePorts};
+use super::machine::{NODE_WHIP_PORT, for_publishers};
 use super::plan::Plan;
 use crate::command::init::local::local_address;
 use crate::command::init::{Init, machine as host};
 
 pub(super) const BALANCER_FILE: &str = "balancer.conf";
+pub(super) const OVERRIDES_FILE: &str = "overrides.yml";
 const OPTIONS_PREFIX: &str = "OPTIONS=";
 
 pub(super) fn load(layout: &Layout) -> anyhow::Result<Config> {
@@ -46,6 +51,18 @@ pub(super) fn write(plan: &Plan) -> anyhow::Result<()> {
     plan.machine.save(&layout.config)?;
 
     if plan.is_new {
+        let imported = plan
+            .migration
+            .as_ref()
+            .map(|migration| &migration.source.applications.overrides)
+            .filter(|overrides| !overrides.is_empty());
+        if let Some(text) = imported
+            .map(|overrides| Document::from_json(overrides).to_string())
+            .or_else(|| plan.invitation.as_ref()?.overrides())
+        {
+            write_file(&layout.config.join(OVERRIDES_FILE), &text)?;
+        }
+
         let invitation = plan
             .invitation
             .as_ref()
@@ -86,7 +103,24 @@ fn keys(plan: &Plan, role: Role) -> Vec<String> {
 
     set("node.id", &machine.name);
     set("node.advertise", &machine.advertise);
-    set("mediamtx.rtsp_listen", &machine.internal(ports.rtsp));
+    // Hooks read and publish at `localhost:$RTSP_PORT`.
+    let has_hooks = plan
+        .migration
+        .iter()
+        .any(|migration| !migration.source.applications.allowed_values().is_empty())
+        || plan
+            .invitation
+            .iter()
+            .any(|invitation| invitation.keys.get("applications.allowed_values").is_some());
+    let rtsp = if has_hooks {
+        machine.public(Listener {
+            ip: None,
+            port: ports.rtsp,
+        })
+    } else {
+        machine.internal(ports.rtsp)
+    };
+    set("mediamtx.rtsp_listen", &rtsp);
     set(
         "mediamtx.rtsp",
         &local_address(machine.internal(ports.rtsp)),
@@ -99,8 +133,11 @@ fn keys(plan: &Plan, role: Role) -> Vec<String> {
     ] {
         set(key, &format!("http://{}", machine.private(port)));
     }
-    if public.rtmp.is_some() {
-        set("mediamtx.rtmp", &machine.internal(ports.rtmp));
+    for (key, address) in optional_ports(machine, role) {
+        address.inspect(|address| set(key, address));
+    }
+    if let Some(file) = Some(layout.config.join(OVERRIDES_FILE)).filter(|file| file.exists()) {
+        set("mediamtx.overrides", &file.display());
     }
 
     if role == Role::Ingestion {
@@ -119,26 +156,6 @@ fn keys(plan: &Plan, role: Role) -> Vec<String> {
             "node.state_dir",
             &layout.state.join(role.as_str()).display(),
         );
-        for (key, address) in [
-            (
-                "mediamtx.hls",
-                public.hls.map(|_| machine.internal(NODE_HLS_PORT)),
-            ),
-            (
-                "mediamtx.webrtc",
-                public.webrtc.map(|_| machine.internal(NODE_WEBRTC_PORT)),
-            ),
-            (
-                "mediamtx.webrtc_media",
-                public.webrtc_udp.map(|listener| machine.public(listener)),
-            ),
-            (
-                "mediamtx.webrtc_media_tcp",
-                public.webrtc_tcp.map(|listener| machine.public(listener)),
-            ),
-        ] {
-            address.inspect(|address| set(key, address));
-        }
     }
 
     if !layout.has_services {
@@ -149,7 +166,24 @@ fn keys(plan: &Plan, role: Role) -> Vec<String> {
             toml::Value::from(vec!["touch", &request])
         ));
     }
-    if role == Role::Distribution && public.webrtc.is_some() {
+    if let Some(applications) = plan
+        .migration
+        .as_ref()
+        .map(|migration| &migration.source.applications)
+        .filter(|_| role == Role::Ingestion)
+    {
+        for (key, list) in [
+            ("allowed_values", applications.allowed_values()),
+            ("anonymous_api", applications.anonymous_api.clone()),
+            ("origins", applications.origins.clone()),
+        ] {
+            keys.extend(
+                (!list.is_empty())
+                    .then(|| format!("applications.{key}={}", toml::Value::from(list))),
+            );
+        }
+    }
+    if public.webrtc.is_some() {
         let hosts = [
             &public.webrtc_hosts[..],
             std::slice::from_ref(&machine.advertise),
@@ -160,6 +194,47 @@ fn keys(plan: &Plan, role: Role) -> Vec<String> {
             toml::Value::from(hosts)
         ));
     }
+    keys
+}
+
+/// Returns a node's addresses for the protocols that can be turned off.
+fn optional_ports(machine: &Machine, role: Role) -> Vec<(&'static str, Option<SocketAddr>)> {
+    let listeners = &machine.listeners;
+    let ports = NodePorts::of(role);
+    let internal = |listener: Option<Listener>, port| listener.map(|_| machine.internal(port));
+    let public = |listener: Option<Listener>| listener.map(|listener| machine.public(listener));
+
+    let mut keys = vec![
+        ("mediamtx.rtmp", internal(listeners.rtmp, ports.rtmp)),
+        ("mediamtx.srt", internal(listeners.srt, ports.srt)),
+    ];
+    keys.extend(match role {
+        Role::Ingestion => vec![
+            (
+                "mediamtx.webrtc",
+                internal(listeners.webrtc, NODE_WHIP_PORT),
+            ),
+            (
+                "mediamtx.webrtc_media",
+                public(listeners.webrtc_udp.map(for_publishers)),
+            ),
+            (
+                "mediamtx.webrtc_media_tcp",
+                public(listeners.webrtc_tcp.map(for_publishers)),
+            ),
+            ("applications.api_listen", public(listeners.api)),
+            ("applications.playback_listen", public(listeners.playback)),
+        ],
+        Role::Distribution => vec![
+            ("mediamtx.hls", internal(listeners.hls, NODE_HLS_PORT)),
+            (
+                "mediamtx.webrtc",
+                internal(listeners.webrtc, NODE_WEBRTC_PORT),
+            ),
+            ("mediamtx.webrtc_media", public(listeners.webrtc_udp)),
+            ("mediamtx.webrtc_media_tcp", public(listeners.webrtc_tcp)),
+        ],
+    });
     keys
 }
 
@@ -250,6 +325,15 @@ fn first_options(plan: &Plan) -> String {
             ingestion.rtmp, distribution.rtmp
         );
     }
+    options.extend(public.rtp.map(|rtp| format!(" --udp-port {}", rtp.port)));
+    options.extend(public.srt.map(|srt| {
+        format!(
+            " --srt-bind {} --srt-port {} --distribution-srt-port {}",
+            machine.public(srt),
+            ingestion.srt,
+            distribution.srt
+        )
+    }));
     for (name, listener, port) in [
         ("hls", public.hls, NODE_HLS_PORT),
         ("whep", public.webrtc, NODE_WEBRTC_PORT),

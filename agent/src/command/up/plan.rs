@@ -12,6 +12,7 @@ use mtxfleet_wire::{NodeId, Role};
 use super::joining::Invitation;
 use super::layout::Layout;
 use super::machine::{HEALTH_PORT, Machine, NODE_HLS_PORT, NODE_WEBRTC_PORT, NodePorts};
+use super::machine::{NODE_WHIP_PORT, for_publishers};
 use super::migration::{self, Migration};
 use super::previous::Previous;
 use super::{ROLES, Up, download, floating, services};
@@ -46,16 +47,20 @@ impl Plan {
             .map(Previous::find)
             .transpose()?
             .flatten();
-        let migration = flags
+        let mut migration = flags
             .file
             .as_deref()
-            .map(|file| Migration::read(file, flags.recordings.clone(), previous.as_ref()))
+            .map(|file| Migration::read(file, flags, previous.as_ref()))
             .transpose()?;
 
         let mut machine = match is_new {
             true => describe_new(flags, invitation.as_ref(), migration.as_ref()).await?,
             false => describe_existing(flags, &layout, invitation.as_ref(), migration.as_ref())?,
         };
+        if let Some(migration) = &mut migration {
+            migration.source.applications.pin_to(machine.name.as_str());
+        }
+
         let address = current_address(flags, &machine, &layout)?;
         let former_address = (address != machine.advertise)
             .then(|| std::mem::replace(&mut machine.advertise, address));
@@ -214,18 +219,29 @@ fn check_ports(machine: &Machine, replaces_server: bool) -> anyhow::Result<()> {
         public.hls,
         public.webrtc,
         public.webrtc_tcp,
+        public.api,
+        public.playback,
     ]
     .into_iter()
     .flatten()
     {
         check(machine.public(listener), false, replaces_server)?;
     }
-    for listener in [public.webrtc_udp].into_iter().flatten() {
+    for listener in [
+        public.webrtc_udp,
+        public.rtp,
+        public.srt,
+        public.webrtc_udp.map(for_publishers),
+    ]
+    .into_iter()
+    .flatten()
+    {
         check(machine.public(listener), true, replaces_server)?;
     }
 
     for ports in ROLES.map(NodePorts::of) {
         check(machine.internal(ports.gossip), true, false)?;
+        check(machine.internal(ports.srt), true, false)?;
         for port in [
             ports.rtsp,
             ports.rtsps,
@@ -235,6 +251,7 @@ fn check_ports(machine: &Machine, replaces_server: bool) -> anyhow::Result<()> {
             HEALTH_PORT,
             NODE_HLS_PORT,
             NODE_WEBRTC_PORT,
+            NODE_WHIP_PORT,
         ] {
             check(machine.internal(port), false, false)?;
         }

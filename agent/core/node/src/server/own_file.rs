@@ -32,7 +32,8 @@ pub(super) fn notes(settings: &NodeSettings, file: &OwnFile) -> Vec<String> {
         );
     }
 
-    if role == Role::Ingestion && !file.on_demand.is_empty() {
+    // The agent starts on-demand paths only if it writes the file.
+    if role == Role::Ingestion && !file.on_demand.is_empty() && file.status.own_settings.is_none() {
         let named: Vec<&str> = file
             .on_demand
             .iter()

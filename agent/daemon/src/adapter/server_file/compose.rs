@@ -19,6 +19,8 @@ use mtxfleet_tls::Identity;
 use mtxfleet_wire::Role;
 use url::Url;
 
+use super::paths;
+
 /// The number of bytes that MediaMTX reserves in each packet for the SRTP authentication tag when
 /// TLS is enabled.
 ///
@@ -58,6 +60,8 @@ pub fn compose(config: &Config) -> anyhow::Result<Composed> {
             .to_owned()
     }));
 
+    warnings.extend(paths::add(&mut document, config));
+
     let mut own = Document::default();
     if let Some(file) = &config.mediamtx.rendered.own_settings {
         let shown = file.display();
@@ -79,6 +83,7 @@ pub fn compose(config: &Config) -> anyhow::Result<Composed> {
         }
     }
 
+    paths::adapt_hooks(&mut document, config, &own);
     document.add_recording_overrides(&config.recording);
     Ok(Composed {
         document,
@@ -204,6 +209,27 @@ pub fn base_document(config: &Config) -> anyhow::Result<Document> {
         protocols: rendered.protocols,
     };
 
+    let origins = config
+        .access
+        .as_ref()
+        .and_then(|access| access.origins.clone())
+        .or_else(|| config.cluster.strict.then(Vec::new));
+    let believes_all = !config
+        .access
+        .as_ref()
+        .is_some_and(depends_on_client_address);
+    let hls = rendered.hls.map(|address| Hls {
+        trusts_all_proxies: believes_all,
+        ..Hls::new(address)
+    });
+    let server = DistributionServer {
+        common: common.clone(),
+        hls,
+        webrtc: rendered.webrtc.clone(),
+        origins,
+        ..DistributionServer::new(fleet, config.node.id.as_str(), config.resolver.listen)
+    };
+
     let document = match config.node.role {
         Role::Ingestion => {
             let default = Recording::default();
@@ -229,37 +255,22 @@ pub fn base_document(config: &Config) -> anyhow::Result<Document> {
                 .with(config.recording.defaults),
             );
 
-            IngestionServer { common, recording }.document()
+            let mut document = IngestionServer { common, recording }.document()?;
+
+            for (protocol, is_on) in [
+                ("hls", server.hls.is_some()),
+                ("webrtc", server.webrtc.is_some()),
+            ] {
+                if is_on && config.is_ingestion_for_browsers() {
+                    document.copy_settings(&server.document()?, protocol);
+                }
+            }
+            Ok(document)
         }
         Role::Distribution => {
-            let server =
-                DistributionServer::new(fleet, config.node.id.as_str(), config.resolver.listen);
             let trusts =
                 has_tls.then(|| Identity::of(&config.cluster.key.server_seed()).fingerprint());
-            let origins = config
-                .access
-                .as_ref()
-                .and_then(|access| access.origins.clone());
-            let origins = origins.or_else(|| config.cluster.strict.then(Vec::new));
-            let believes_all = !config
-                .access
-                .as_ref()
-                .is_some_and(depends_on_client_address);
-            let hls = rendered.hls.map(|address| Hls {
-                trusts_all_proxies: believes_all,
-                ..Hls::new(address)
-            });
-            let webrtc = rendered.webrtc.clone();
-
-            DistributionServer {
-                common,
-                hls,
-                webrtc,
-                trusts,
-                origins,
-                ..server
-            }
-            .document()
+            DistributionServer { trusts, ..server }.document()
         }
     };
 

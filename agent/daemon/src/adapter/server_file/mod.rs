@@ -10,6 +10,7 @@
 //!   drain.
 
 mod compose;
+pub mod paths;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

@@ -304,7 +304,7 @@ impl Session {
 
     /// Returns the RTSP session ID if a session exists, which it does from the first successful
     /// SETUP until TEARDOWN.
-    fn session_id(&self) -> Option<&str> {
+    pub(super) fn session_id(&self) -> Option<&str> {
         self.sink
             .channels
             .iter()

@@ -84,6 +84,7 @@ pub(crate) fn publishing(
     successor: Successor,
 ) -> Arc<Publishing> {
     Publishing::new(PublishSettings {
+        udp_port: None,
         tickets: Arc::default(),
         sessions: Sessions::default(),
         nodes,

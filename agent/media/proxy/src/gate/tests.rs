@@ -64,6 +64,7 @@ async fn connected() -> (Arc<Gate>, DuplexStream) {
         successor: successor.clone(),
     });
     let gate = Gate {
+        udp_port: None,
         viewers: Viewers::new(Owners::unknown(Arc::clone(&nodes))),
         nodes,
         shared,

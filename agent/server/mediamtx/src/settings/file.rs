@@ -119,7 +119,8 @@ pub(super) fn server_file(section: &Section<'_>) -> ServerFile {
         hls: address(
             "hls",
             "0.0.0.0:8888",
-            "The address for HLS, on distribution nodes.",
+            "The address for HLS. An ingestion node serves only its own streams, and ignores \
+             this key and `webrtc` if it has a `[cloud]` section.",
         ),
         webrtc: webrtc(section),
         protocols: Protocols {
@@ -151,7 +152,8 @@ fn webrtc(section: &Section<'_>) -> Option<WebRtc> {
     let address = section
         .key(
             "webrtc",
-            "The address for WebRTC signalling, on distribution nodes.",
+            "The address for WebRTC signalling: WHEP on distribution nodes, and WHIP on \
+             ingestion nodes.",
         )
         .optional("0.0.0.0:8889", socket);
     let udp = section

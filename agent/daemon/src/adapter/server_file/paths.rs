@@ -1,0 +1,179 @@
+//! Turns the `[paths]` of the fleet settings into this node's paths and hooks.
+
+use std::collections::BTreeSet;
+
+use mediamtx_config::Document;
+use mtxfleet_config::Config;
+use mtxfleet_control::hooks::{RUNNER_PATH, TOKEN_VARIABLE, token};
+use mtxfleet_paths::{CATCH_ALL, Fields, Paths, hooks, is_catch_all, is_pulled, keys, on_node};
+use mtxfleet_wire::Role;
+
+/// Adds the paths that are not pulled like cameras. Returns a warning if the node does not allow
+/// some of their values.
+pub(super) fn add(document: &mut Document, config: &Config) -> Option<String> {
+    let applications = &config.applications;
+    let paths = &applications.paths;
+
+    if config.node.role == Role::Ingestion {
+        let mut names: Vec<&str> = paths
+            .paths
+            .keys()
+            .filter(|name| !applications.cameras.contains(*name))
+            .map(String::as_str)
+            .collect();
+        match paths.catch_all() {
+            // MediaMTX needs a matching path to list and expire recordings, so the catch-all stays.
+            None if !applications.unlisted_paths => {
+                document.set_fleet_paths([(CATCH_ALL.to_owned(), without_stream())])
+            }
+            None if !paths.defaults.is_empty() => names.push(CATCH_ALL),
+            _ => {}
+        }
+
+        document.set_fleet_paths(names.into_iter().filter_map(|name| {
+            let fields = Some(paths.effective(name)).filter(|fields| !is_pulled(name, fields))?;
+            let fields = on_node(fields, config.node.id.as_str())
+                .and_then(|fields| allowed(fields, config))
+                .unwrap_or_else(without_stream);
+            Some((
+                if is_catch_all(name) { CATCH_ALL } else { name }.to_owned(),
+                fields,
+            ))
+        }));
+    }
+
+    let refused: BTreeSet<&str> = paths
+        .values()
+        .filter(|(key, value)| !keys::is_allowed(key, value, &applications.allowed_values))
+        .map(|(key, _)| key.as_str())
+        .collect();
+    (!refused.is_empty()).then(|| {
+        format!(
+            "some values of {} in the fleet settings have no effect here; add them to \
+         applications.allowed_values in agent.toml",
+            Vec::from_iter(refused).join(", ")
+        )
+    })
+}
+
+/// Returns the settings of a path that refuses publishers.
+fn without_stream() -> Fields {
+    [
+        ("source", "redirect"),
+        ("sourceRedirect", "/not-configured"),
+    ]
+    .into_iter()
+    .map(|(key, value)| (key.to_owned(), value.into()))
+    .collect()
+}
+
+/// Drops the values that this node does not allow. Returns `None` if one of them is the source.
+fn allowed(fields: Fields, config: &Config) -> Option<Fields> {
+    let had_source = fields.contains_key("source");
+    let mut fields = keys::for_mediamtx(fields);
+    fields.retain(|key, value| keys::is_allowed(key, value, &config.applications.allowed_values));
+    (fields.contains_key("source") == had_source).then_some(fields)
+}
+
+/// Adapts the settings of a pulled camera to this node.
+pub fn for_camera(fields: Fields, config: &Config) -> Fields {
+    let mut fields = allowed(fields, config).unwrap_or_default();
+    for (key, value) in fields
+        .iter_mut()
+        .filter(|(key, _)| key.starts_with("runOn"))
+    {
+        if let Some(command) = command_line("hook", config)
+            .zip(value.as_str())
+            .and_then(|(wrapper, command)| hooks::adapt(&wrapper, key, command))
+        {
+            *value = command.into();
+        }
+    }
+    fields
+}
+
+pub(super) fn adapt_hooks(document: &mut Document, config: &Config, overrides: &Document) {
+    let Some((wrapper, runner)) =
+        command_line("hook", config).zip(command_line("client-hooks", config))
+    else {
+        return;
+    };
+    document.replace_texts(&|key, command| hooks::adapt(&wrapper, key, command));
+
+    if in_effect(config, overrides)
+        .values()
+        .any(|(key, value)| hooks::OF_CLIENTS.contains(&key.as_str()) && keys::is_on(value))
+    {
+        // MediaMTX starts the runner, so that hooks run as its user and not as the agent's.
+        let mut path = without_stream();
+        path.insert(
+            "runOnInit".to_owned(),
+            format!(
+                "env {TOKEN_VARIABLE}={} {runner}",
+                token(&config.cluster.key)
+            )
+            .into(),
+        );
+        path.insert("runOnInitRestart".to_owned(), true.into());
+        document.set_fleet_paths([(RUNNER_PATH.to_owned(), path)]);
+    }
+}
+
+/// Returns `None` if MediaMTX runs the hooks unchanged.
+fn command_line(command: &str, config: &Config) -> Option<String> {
+    config
+        .mediamtx
+        .rendered
+        .file
+        .as_ref()
+        .filter(|_| config.applications.fleet_hooks)?;
+    let program = std::env::current_exe().ok()?.display().to_string();
+    // On Linux, a connection to a wildcard address reaches this machine.
+    Some(format!(
+        "'{}' {command} --agent {}",
+        program.trim_end_matches(" (deleted)"),
+        config.http.listen
+    ))
+}
+
+/// Returns the paths on this node, from the fleet settings and the overrides. The defaults also
+/// hold the hooks for connections.
+pub fn in_effect(config: &Config, overrides: &Document) -> Paths {
+    let local = |fields: &Fields| {
+        on_node(fields.clone(), config.node.id.as_str())
+            .and_then(|fields| allowed(fields, config))
+            .unwrap_or_default()
+    };
+    let fleet = &config.applications.paths;
+    let own = overrides.settings();
+
+    let mut paths = Paths {
+        defaults: own.map("pathDefaults").to_json(),
+        paths: fleet
+            .paths
+            .iter()
+            .map(|(name, fields)| (name.clone(), local(fields)))
+            .collect(),
+    };
+    paths.defaults.extend(local(&fleet.defaults));
+    paths.defaults.extend(
+        own.entries()
+            .filter(|(key, _)| key.starts_with("runOn"))
+            .map(|(key, value)| (key.to_owned(), value.to_json())),
+    );
+    for camera in config.applications.cameras.iter() {
+        paths
+            .paths
+            .entry(camera.clone())
+            .or_default()
+            .insert("sourceOnDemand".to_owned(), false.into());
+    }
+    for (name, _) in own.map("paths").entries() {
+        paths
+            .paths
+            .entry(name.to_owned())
+            .or_default()
+            .extend(own.map("paths").map(name).to_json());
+    }
+    paths
+}

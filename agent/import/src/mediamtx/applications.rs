@@ -1,0 +1,171 @@
+//! Carries over paths, hooks and the control API when the fleet takes a server's place.
+
+use mediamtx_config::Map;
+use mtxfleet_paths::keys::{self, lists};
+use mtxfleet_paths::{Fields, NODE_KEY, Paths, needs_node};
+
+use super::listeners::{Listeners, origins};
+use super::paths::Path;
+use super::{Options, is_local};
+use crate::{Source, UserEntry};
+
+/// The fleet sets these keys itself, or stores them in `[recording]`.
+const OF_RECORDINGS: &str = "name playback recordPath recordFormat recordPartDuration recordSegmentDuration \
+     recordDeleteAfter";
+/// These keys are stored in a `[[camera]]`.
+const OF_CAMERAS: &str = "source sourceFingerprint sourceProtocol rtspTransport";
+
+#[derive(Debug, Default)]
+pub struct Applications {
+    pub paths: Paths,
+    pub api_users: Vec<UserEntry>,
+    /// The networks that may use the API of the migrated machine without credentials.
+    pub anonymous_api: Vec<String>,
+    pub origins: Vec<String>,
+    /// Top-level MediaMTX settings for every node.
+    pub overrides: Fields,
+}
+
+impl Applications {
+    /// Names the node for the paths that can run only on the migrated machine.
+    pub fn pin_to(&mut self, node: &str) {
+        self.paths
+            .paths
+            .values_mut()
+            .filter_map(|fields| fields.get_mut(NODE_KEY))
+            .for_each(|pin| *pin = node.into());
+    }
+
+    /// Returns the commands, files and local sources that the nodes must allow.
+    pub fn allowed_values(&self) -> Vec<String> {
+        let restricted = self
+            .paths
+            .values()
+            .filter(|(key, value)| keys::is_restricted(key, value));
+        Vec::from_iter(
+            restricted
+                .filter_map(|(_, value)| value.as_str().map(str::to_owned))
+                .collect::<std::collections::BTreeSet<_>>(),
+        )
+    }
+}
+
+pub(super) fn import(
+    root: &Map,
+    old: &[Path<'_>],
+    listeners: &Listeners,
+    options: Options,
+    source: &mut Source,
+) {
+    let has_rpi_camera = old
+        .iter()
+        .any(|path| path.text("source") == Some("rpiCamera"));
+    let defaults = Path::defaults(root);
+    let mut paths = Paths {
+        defaults: supported_fields(&defaults, has_rpi_camera, &mut source.skipped),
+        ..Paths::default()
+    };
+    paths.defaults.retain(|key, value| {
+        keys::is_on(value) || key == "overridePublisher" || key.starts_with("rpiCamera")
+    });
+    paths
+        .defaults
+        .insert("record".to_owned(), defaults.is_recorded(options).into());
+
+    let mut pinned = Vec::new();
+    for path in old {
+        let mut fields = supported_fields(path, has_rpi_camera, &mut source.skipped);
+        fields.retain(|key, _| !(path.is_camera(options) && lists(OF_CAMERAS, key)));
+        if path.text("source") == Some("redirect") || path.is_camera(options) && fields.is_empty() {
+            continue;
+        }
+
+        let effective = paths
+            .defaults
+            .clone()
+            .into_iter()
+            .chain(fields.clone())
+            .collect();
+        if !path.is_camera(options)
+            && (needs_node(&effective)
+                || options.pins_local_sources && path.text("source").is_some_and(is_local))
+        {
+            fields.insert(NODE_KEY.to_owned(), "".into());
+            pinned.push(path.name);
+        }
+        paths.paths.insert(path.name.to_owned(), fields);
+    }
+
+    if !pinned.is_empty() {
+        source.notes.push(format!(
+            "These paths run only on this machine, and stop while it is down: {}.",
+            crate::abbreviate(&pinned)
+        ));
+    }
+    if paths
+        .values()
+        .any(|(key, value)| key.starts_with("runOn") && keys::is_restricted(key, value))
+    {
+        source.notes.push(
+            "Hooks run as MediaMTX's user on the machine that has the stream. Install their \
+             programs on every machine, and use absolute paths and addresses that work there."
+                .to_owned(),
+        );
+    }
+    if paths.catch_all().is_none() {
+        source
+            .settings
+            .push(("applications.unlisted_paths", false.into()));
+    }
+
+    let players = origins(root, [("hls", listeners.hls), ("webrtc", listeners.webrtc)]);
+    if !players.is_empty() {
+        source
+            .settings
+            .push(("access.origins", players.into_iter().collect()));
+    }
+    // The two ports share one list. The API's must not get wider.
+    source.applications.origins = origins(
+        root,
+        [
+            ("api", listeners.api),
+            (
+                "playback",
+                listeners.playback.filter(|_| listeners.api.is_none()),
+            ),
+        ],
+    )
+    .into_iter()
+    .map(str::to_owned)
+    .collect();
+    source.applications.paths = paths;
+
+    for pair in [
+        [("hls", listeners.hls), ("webrtc", listeners.webrtc)],
+        [("api", listeners.api), ("playback", listeners.playback)],
+    ] {
+        if pair.iter().all(|(_, listener)| listener.is_some())
+            && origins(root, [pair[0]]) != origins(root, [pair[1]])
+        {
+            source.notes.push(format!(
+                "{}AllowOrigins and {}AllowOrigins differ, but the fleet has one list for both.",
+                pair[0].0, pair[1].0
+            ));
+        }
+    }
+}
+
+fn supported_fields(path: &Path<'_>, has_rpi_camera: bool, skipped: &mut Vec<String>) -> Fields {
+    let mut fields = path.own.to_json();
+    fields.retain(|key, value| {
+        let is_unused = value.is_null()
+            || lists(OF_RECORDINGS, key)
+            || lists(keys::CREDENTIALS, key)
+            || key.starts_with("rpiCamera") && !has_rpi_camera;
+        !is_unused
+            && keys::check_supported(key, value)
+                .map_err(|why| skipped.push(format!("{}: {why}.", path.name)))
+                .is_ok()
+    });
+    keys::with_current_names(keys::for_mediamtx(fields))
+}

@@ -1,0 +1,161 @@
+//! Says what happens to each top-level key of a `mediamtx.yml`. A key that is not listed here is
+//! reported.
+
+use mediamtx_config::{Map, Yaml};
+use mtxfleet_paths::keys::lists;
+
+use super::retention::duration;
+use super::{Options, is_set, list, text};
+use crate::Source;
+
+/// Other modules read these keys.
+const CONVERTED: &str = "paths pathDefaults record recordPath recordFormat recordPartDuration recordSegmentDuration \
+     recordDeleteAfter authMethod authInternalUsers authHTTPAddress externalAuthenticationURL \
+     authHTTPExclude authJWTJWKS authJWTClaimKey authJWTExclude authJWTIssuer authJWTAudience \
+     api apiAddress apiAllowOrigin apiAllowOrigins playback playbackAddress playbackAllowOrigin \
+     playbackAllowOrigins rtsp rtspDisable protocols rtspTransports rtspAddress rtpAddress \
+     rtcpAddress rtmp rtmpDisable rtmpAddress hls hlsDisable hlsAddress hlsAllowOrigin \
+     hlsAllowOrigins webrtc webrtcDisable webrtcAddress webrtcAllowOrigin webrtcAllowOrigins \
+     webrtcLocalUDPAddress webrtcLocalTCPAddress webrtcAdditionalHosts webrtcICEUDPMuxAddress \
+     webrtcICETCPMuxAddress webrtcICEHostNAT1To1IPs srt srtAddress moq";
+
+/// These keys go into the overrides of every node.
+const COPIED: &str = "logLevel logStructured sysLogPrefix dumpPackets readTimeout writeTimeout udpReadBufferSize \
+     rtspUDPReadBufferSize runOnConnect runOnConnectRestart runOnDisconnect hlsVariant \
+     hlsSegmentCount hlsSegmentDuration hlsPartDuration hlsSegmentMaxSize hlsMuxerCloseAfter \
+     hlsCDNSecret webrtcIPsFromInterfaces webrtcIPsFromInterfacesList webrtcICEServers2 \
+     webrtcICEServers webrtcSTUNGatherTimeout webrtcHandshakeTimeout webrtcTrackGatherTimeout";
+
+/// These keys only refine a feature that is reported as a whole.
+const DETAILS: &str = "logFile apiServerKey apiServerCert metricsAddress metricsEncryption metricsServerKey \
+     metricsServerCert metricsAllowOrigin metricsAllowOrigins metricsTrustedProxies pprofAddress \
+     pprofEncryption pprofServerKey pprofServerCert pprofAllowOrigin pprofAllowOrigins \
+     pprofTrustedProxies playbackServerKey playbackServerCert rtspsAddress multicastIPRange \
+     multicastRTPPort multicastRTCPPort srtpAddress srtcpAddress multicastSRTPPort \
+     multicastSRTCPPort serverKey serverCert rtspServerKey rtspServerCert rtmpsAddress \
+     rtmpServerKey rtmpServerCert hlsServerKey hlsServerCert webrtcServerKey webrtcServerCert \
+     moqHTTP2Address moqHTTP3Address moqQUICAddress moqServerKey moqServerCert moqAllowOrigins \
+     moqTrustedProxies moqHTTPS2Address moqHTTPS3Address";
+
+/// Tells whether a value behaves differently in the fleet.
+type Differs = fn(&Yaml) -> bool;
+
+const REPORTED: [(&str, Differs, &str); 11] = [
+    (
+        "encryption rtspEncryption rtmpEncryption hlsEncryption webrtcEncryption apiEncryption \
+         playbackEncryption",
+        is_set,
+        "The fleet starts without these TLS certificates, and accepts unencrypted clients. See \
+         the manual's page on TLS.",
+    ),
+    (
+        "apiTrustedProxies playbackTrustedProxies rtspTrustedProxies rtmpTrustedProxies \
+         hlsTrustedProxies webrtcTrustedProxies",
+        is_set,
+        "A client behind these proxies has the proxy's address. Check any access rule that \
+         depends on addresses.",
+    ),
+    (
+        "authHTTPFingerprint authJWTJWKSFingerprint",
+        is_set,
+        "Add the server's certificate to each machine's trust store.",
+    ),
+    (
+        "authJWTInHTTPQuery",
+        |value| !is_set(value),
+        "The fleet accepts a token in the query.",
+    ),
+    (
+        "authMethods rtspAuthMethods",
+        |value| has_other_than(value, "basic"),
+        "Digest authentication is not supported. Clients must use Basic authentication.",
+    ),
+    (
+        "metrics pprof",
+        is_set,
+        "Use the agent's metrics on port 8780 instead.",
+    ),
+    (
+        "logDestinations",
+        |value| has_other_than(value, "stdout"),
+        "MediaMTX logs to the journal, or to the directory of `mtxfleet up`.",
+    ),
+    (
+        "writeQueueSize readBufferCount",
+        |value| number(value) > Some(2048),
+        "The queue always holds 2048 packets.",
+    ),
+    (
+        "udpMaxPayloadSize",
+        |value| number(value) < Some(1452),
+        "Packets have up to 1452 bytes.",
+    ),
+    (
+        "hlsAlwaysRemux",
+        is_set,
+        "HLS starts with a stream's first viewer, who waits a few seconds longer.",
+    ),
+    ("hlsDirectory", is_set, "HLS segments stay in memory."),
+];
+
+pub(super) fn all() -> impl Iterator<Item = &'static str> {
+    [CONVERTED, COPIED, DETAILS]
+        .into_iter()
+        .chain(REPORTED.map(|(keys, ..)| keys))
+        .flat_map(|keys| keys.split(' '))
+}
+
+pub(super) fn import(root: &Map, options: Options, source: &mut Source) {
+    let mut report = |matches: &dyn Fn(&str, &Yaml) -> bool, message: &str| {
+        let keys: Vec<&str> = root
+            .entries()
+            .filter(|(key, value)| matches(key, value))
+            .map(|(key, _)| key)
+            .collect();
+        source
+            .skipped
+            .extend((!keys.is_empty()).then(|| format!("{}: {message}", keys.join(", "))));
+    };
+    for (keys, differs, message) in REPORTED {
+        report(&|key, value| lists(keys, key) && differs(value), message);
+    }
+    report(
+        &|key, _| all().all(|known| known != key),
+        "MediaMTX 1.20 has no such setting.",
+    );
+
+    if options.takes_ports {
+        source.applications.overrides = root
+            .entries()
+            .filter(|(key, value)| is_copied(key, value))
+            .map(|(key, value)| (key.to_owned(), value.to_json()))
+            .collect();
+    } else {
+        report(
+            &is_copied,
+            "To keep these settings, put them in the file set in mediamtx.overrides.",
+        );
+    }
+}
+
+fn is_copied(key: &str, value: &Yaml) -> bool {
+    match key {
+        // The fleet needs at least its own 25 s, for streams that are moving.
+        "readTimeout" => text(Some(value))
+            .and_then(duration)
+            .is_some_and(|time| time.as_secs() > 25),
+        "webrtcIPsFromInterfaces" => *value == Yaml::Bool(false),
+        key => lists(COPIED, key) && is_set(value),
+    }
+}
+
+fn has_other_than(value: &Yaml, usual: &str) -> bool {
+    list(Some(value), "")
+        .unwrap_or_default()
+        .iter()
+        .any(|item| text(Some(item)) != Some(usual))
+}
+
+fn number(value: &Yaml) -> Option<u64> {
+    text(Some(value))?.parse().ok()
+}

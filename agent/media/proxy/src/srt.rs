@@ -1,0 +1,269 @@
+//! Forwards SRT publishers to an ingestion node, and SRT viewers to a distribution node.
+//!
+//! A caller names its stream only in its second handshake packet, the conclusion
+//! (draft-sharabayko-srt, section 4.3.1). The proxy therefore answers the first packet, the
+//! induction, itself. It then asks the chosen node for a cookie, puts that into the conclusion, and
+//! forwards everything else unchanged.
+
+use std::hash::{BuildHasher as _, RandomState};
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mtxfleet_connections::node::Node;
+use mtxfleet_connections::udp::shared_socket;
+use mtxfleet_connections::{Admission, ClientKind, Slot};
+use mtxfleet_wire::{Role, rendezvous_score};
+use serde::{Deserialize, Serialize};
+use tokio::net::UdpSocket;
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use crate::connections::Connections;
+use crate::drain::Stage;
+
+const HANDSHAKE_BYTES: usize = 64;
+const DESTINATION: Range<usize> = 12..16;
+/// The version, the encryption field and the extension field.
+const VERSION: Range<usize> = 16..24;
+const KIND: Range<usize> = 36..40;
+const SOURCE: Range<usize> = 40..44;
+const COOKIE: Range<usize> = 44..48;
+const INDUCTION: [u8; 4] = [0, 0, 0, 1];
+const CONCLUSION: [u8; 4] = [0xff; 4];
+const STREAM_ID_EXTENSION: u16 = 5;
+const MAX_PACKET_BYTES: usize = 2048;
+/// Both sides send a keepalive every second.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+const NODE_TIMEOUT: Duration = Duration::from_millis(500);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SrtPorts {
+    pub listen: SocketAddr,
+    pub ingestion: u16,
+    pub distribution: u16,
+}
+
+impl SrtPorts {
+    /// The floating address gets a socket of its own, because a wildcard socket would answer from
+    /// the machine's address.
+    pub(crate) fn bind(self, floating: Option<IpAddr>) -> io::Result<Vec<UdpSocket>> {
+        let floating = floating
+            .filter(|_| self.listen.ip().is_unspecified())
+            .map(|ip| SocketAddr::new(ip, self.listen.port()));
+        floating
+            .into_iter()
+            .chain([self.listen])
+            .map(|address| {
+                shared_socket(address, None)
+                    .map_err(|error| io::Error::new(error.kind(), format!("{address}: {error}")))
+            })
+            .collect()
+    }
+}
+
+pub(crate) struct Srt {
+    ports: SrtPorts,
+    nodes: watch::Receiver<Arc<Vec<Node>>>,
+    admission: Admission,
+    connections: Connections,
+    stage: watch::Receiver<Stage>,
+    cookies: RandomState,
+}
+
+impl Srt {
+    pub(crate) fn new(
+        ports: SrtPorts,
+        nodes: watch::Receiver<Arc<Vec<Node>>>,
+        admission: Admission,
+        connections: Connections,
+        stage: watch::Receiver<Stage>,
+    ) -> Self {
+        Self {
+            ports,
+            nodes,
+            admission,
+            connections,
+            stage,
+            cookies: RandomState::new(),
+        }
+    }
+
+    /// Accepts callers. The cookie proves a caller's address before anything is stored or
+    /// forwarded.
+    pub(crate) async fn accept(self: Arc<Self>, listener: UdpSocket) {
+        let mut buffer = [0; MAX_PACKET_BYTES];
+        loop {
+            let Ok((length, caller)) = listener.recv_from(&mut buffer).await else {
+                continue;
+            };
+            let packet = &mut buffer[..length];
+            let cookie = (self.cookies.hash_one(caller) as u32).to_be_bytes();
+            if !self.stage.borrow().accepts_connections() {
+                continue;
+            }
+
+            if is_handshake(packet, INDUCTION) {
+                packet.copy_within(SOURCE, DESTINATION.start);
+                packet[VERSION].copy_from_slice(&[0, 0, 0, 5, 0, 0, 0x4a, 0x17]);
+                packet[COOKIE].copy_from_slice(&cookie);
+                _ = listener.send_to(&packet[..HANDSHAKE_BYTES], caller).await;
+            } else if is_handshake(packet, CONCLUSION)
+                && packet[COOKIE] == cookie
+                && let Ok(socket) = listener
+                    .local_addr()
+                    .and_then(|local| shared_socket(local, Some(caller)))
+            {
+                self.admit(socket, packet.to_vec());
+            }
+        }
+    }
+
+    fn admit(self: &Arc<Self>, caller: UdpSocket, conclusion: Vec<u8>) {
+        let (publishes, stream) = parse_stream_id(&stream_id(&conclusion).unwrap_or_default());
+        let Some(slot) = self.admission.admit(if publishes {
+            ClientKind::Camera
+        } else {
+            ClientKind::Viewer
+        }) else {
+            return;
+        };
+        let srt = Arc::clone(self);
+
+        self.connections.spawn(async move {
+            let serving = async {
+                let (node, cookie) = srt.connect(publishes, &stream, &conclusion).await?;
+                forward(&caller, &node, cookie, conclusion, &slot).await
+            };
+            if let Err(error) = slot.supervise(serving).await {
+                tracing::info!(?stream, %error, "an SRT session has ended");
+            }
+        });
+    }
+
+    /// Returns a socket to the first node that answers an induction, with that node's cookie.
+    async fn connect(
+        &self,
+        publishes: bool,
+        stream: &str,
+        conclusion: &[u8],
+    ) -> io::Result<(UdpSocket, Vec<u8>)> {
+        let (role, port) = if publishes {
+            (Role::Ingestion, self.ports.ingestion)
+        } else {
+            (Role::Distribution, self.ports.distribution)
+        };
+        let mut nodes: Vec<Node> = self
+            .nodes
+            .borrow()
+            .iter()
+            .filter(|node| node.role == role && node.is_open)
+            .cloned()
+            .collect();
+        nodes.sort_by_cached_key(|node| {
+            (
+                node.is_alive,
+                rendezvous_score(stream, node.id.as_str(), node.weight).to_bits(),
+            )
+        });
+
+        let mut induction = conclusion[..HANDSHAKE_BYTES].to_vec();
+        induction[DESTINATION].fill(0);
+        induction[VERSION].copy_from_slice(&[0, 0, 0, 4, 0, 0, 0, 2]);
+        induction[KIND].copy_from_slice(&INDUCTION);
+        induction[COOKIE].fill(0);
+
+        for ip in nodes.iter().rev().map(|node| node.rtsp.ip()) {
+            let any = if ip.is_ipv4() {
+                IpAddr::from(Ipv4Addr::UNSPECIFIED)
+            } else {
+                Ipv6Addr::UNSPECIFIED.into()
+            };
+            let socket = UdpSocket::bind((any, 0)).await?;
+            let mut answer = [0; HANDSHAKE_BYTES];
+            let exchange = async {
+                socket.connect((ip, port)).await?;
+                socket.send(&induction).await?;
+                socket.recv(&mut answer).await
+            };
+            if let Ok(Ok(HANDSHAKE_BYTES)) = timeout(NODE_TIMEOUT, exchange).await {
+                return Ok((socket, answer[COOKIE].to_vec()));
+            }
+        }
+        Err(io::Error::other(format!(
+            "no {role} node answers on UDP port {port}"
+        )))
+    }
+}
+
+async fn forward(
+    caller: &UdpSocket,
+    node: &UdpSocket,
+    cookie: Vec<u8>,
+    mut packet: Vec<u8>,
+    slot: &Slot,
+) -> io::Result<()> {
+    let to_node = async {
+        loop {
+            if is_handshake(&packet, CONCLUSION) {
+                packet[COOKIE].copy_from_slice(&cookie);
+            }
+            node.send(&packet).await?;
+            packet.resize(MAX_PACKET_BYTES, 0);
+            let length = timeout(IDLE_TIMEOUT, caller.recv(&mut packet)).await??;
+            packet.truncate(length);
+        }
+    };
+    let to_caller = async {
+        let mut buffer = [0; MAX_PACKET_BYTES];
+        loop {
+            let length = timeout(IDLE_TIMEOUT, node.recv(&mut buffer)).await??;
+            if is_handshake(&buffer[..length], CONCLUSION) {
+                slot.authenticated();
+            }
+            caller.send(&buffer[..length]).await?;
+        }
+    };
+    tokio::select! { result = to_node => result, result = to_caller => result }
+}
+
+fn is_handshake(packet: &[u8], kind: [u8; 4]) -> bool {
+    packet.len() >= HANDSHAKE_BYTES && packet.starts_with(&[0x80, 0]) && packet[KIND] == kind
+}
+
+/// The ID is stored in 32-bit words whose bytes are reversed.
+fn stream_id(conclusion: &[u8]) -> Option<String> {
+    let mut extensions = conclusion.get(HANDSHAKE_BYTES..)?;
+    loop {
+        let (&[a, b, c, d], rest) = extensions.split_first_chunk()?;
+        let (content, rest) = rest.split_at_checked(4 * usize::from(u16::from_be_bytes([c, d])))?;
+        if u16::from_be_bytes([a, b]) == STREAM_ID_EXTENSION {
+            return String::from_utf8(
+                content
+                    .chunks(4)
+                    .flat_map(|word| word.iter().rev())
+                    .copied()
+                    .take_while(|byte| *byte != 0)
+                    .collect(),
+            )
+            .ok();
+        }
+        extensions = rest;
+    }
+}
+
+/// Returns whether the caller publishes, and its stream, from either of MediaMTX's two formats.
+fn parse_stream_id(id: &str) -> (bool, String) {
+    let (action, stream) = match id.strip_prefix("#!::") {
+        Some(pairs) => ["m=", "r="]
+            .map(|key| pairs.split(',').find_map(|pair| pair.strip_prefix(key)))
+            .into(),
+        None => (id.split(':').next(), id.split(':').nth(1)),
+    };
+    (
+        action == Some("publish"),
+        stream.unwrap_or_default().to_owned(),
+    )
+}

@@ -1,0 +1,98 @@
+//! Makes a fleet look like one MediaMTX to applications.
+//!
+//! | Job | Modules |
+//! |---|---|
+//! | Ports, access and routes | `server`, `v3`, `playback`, `reply` |
+//! | Requests between agents | `peers` |
+//! | Reading and changing paths | `configured`, `edit`, `writer` |
+//! | Lists for the whole fleet | `streams`, `sessions`, `recordings` |
+//! | Behaviour of paths | `demand`, `hooks` |
+#![expect(missing_debug_implementations, reason = "the parts hold secrets")]
+
+mod configured;
+mod demand;
+mod edit;
+pub mod hooks;
+mod peers;
+mod playback;
+mod recordings;
+mod reply;
+mod server;
+mod sessions;
+mod streams;
+mod v3;
+mod writer;
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use mtxfleet_api::host::Host;
+use mtxfleet_config::Config;
+use mtxfleet_fleet_settings::Version;
+use mtxfleet_mediamtx::{MediaMtx, Warmer};
+use mtxfleet_paths::Paths;
+use mtxfleet_sys::agent_credentials::AgentCredentials;
+use mtxfleet_wire::StreamName;
+use tokio::sync::{broadcast, mpsc, watch};
+
+/// What this crate needs from the agent.
+pub struct Parts {
+    pub host: Host,
+    pub config: watch::Receiver<Arc<Config>>,
+    pub credentials: AgentCredentials,
+    pub mediamtx: Arc<MediaMtx>,
+    /// Returns the paths that are in effect on this node.
+    pub local_paths: fn(&Config) -> anyhow::Result<Paths>,
+    /// Adds versions to this node's history of the fleet settings.
+    pub versions: mpsc::Sender<(&'static str, Vec<Arc<Version>>)>,
+}
+
+struct Control {
+    parts: Parts,
+    client: reqwest::Client,
+    configured: configured::Cache,
+    writes: mpsc::Sender<writer::Queued>,
+    balancers: sessions::Balancers,
+    streams: streams::Cache,
+    demand: demand::Demand,
+}
+
+/// Starts all tasks. `missing` reports the streams that a distribution node's viewers are waiting
+/// for.
+///
+/// # Errors
+/// Fails if the HTTP client cannot be created.
+pub fn start(
+    parts: Parts,
+    warmer: Warmer,
+    missing: Option<broadcast::Receiver<StreamName>>,
+) -> anyhow::Result<()> {
+    let (writes, queue) = mpsc::channel(writer::MAX_BATCH);
+    let control = Arc::new(Control {
+        client: parts.credentials.client().build()?,
+        parts,
+        writes,
+        configured: Default::default(),
+        balancers: Default::default(),
+        streams: Default::default(),
+        demand: demand::Demand::new(warmer),
+    });
+
+    server::start(&control);
+    tokio::spawn(Arc::clone(&control).write_batches(queue));
+    tokio::spawn(control.follow_demand(missing));
+    Ok(())
+}
+
+impl Control {
+    fn config(&self) -> Arc<Config> {
+        Arc::clone(&self.parts.config.borrow())
+    }
+
+    fn local_paths(&self) -> Result<Paths, reply::Error> {
+        (self.parts.local_paths)(&self.config()).map_err(reply::Error::unavailable)
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,169 @@
+//! The ports of the control API and the playback server, and who may use them.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::{Body, Bytes};
+use axum::extract::{Request, State};
+use axum::http::request::Parts;
+use axum::http::{HeaderValue, Method, StatusCode, header};
+use axum::middleware::{Next, from_fn_with_state};
+use axum::response::{IntoResponse as _, Response};
+use axum::routing::{get, post};
+use axum::{Json, Router};
+use mtxfleet_api::host::Host;
+use mtxfleet_wire::CLIENT_LIST_PATH;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use tokio::net::TcpListener;
+
+use crate::reply::Error;
+use crate::{Control, hooks, peers, playback};
+
+pub(crate) type Shared = State<Arc<Control>>;
+type Answer = Result<Json<Value>, Error>;
+
+const MAX_BODY_BYTES: usize = 4 << 20;
+const BODY_TIMEOUT: Duration = Duration::from_secs(10);
+const BIND_RETRY_DELAY: Duration = Duration::from_millis(250);
+
+pub(crate) fn start(control: &Arc<Control>) {
+    let on_agent = Router::new()
+        .route(peers::PATH, post(from_agent))
+        .route(CLIENT_LIST_PATH, post(from_balancer))
+        .route(hooks::STREAM_PATH, get(hooks::of_stream))
+        .route(hooks::CLIENTS_PATH, get(hooks::of_clients))
+        .fallback(|control, request| api(control, request, false));
+    control
+        .parts
+        .host
+        .mount(on_agent.with_state(Arc::clone(control)));
+
+    let applications = &control.config().applications;
+    for (address, router) in [
+        (
+            applications.api_listen,
+            Router::new().fallback(|control, request| api(control, request, true)),
+        ),
+        (
+            applications.playback_listen,
+            Router::new()
+                .route("/list", get(playback::list))
+                .route("/get", get(playback::get)),
+        ),
+    ] {
+        let Some(address) = address else { continue };
+        let router = router
+            .layer(from_fn_with_state(Arc::clone(control), allow_origins))
+            .with_state(Arc::clone(control));
+        let host = control.parts.host.clone();
+        tokio::spawn(async move { host.serve(bind(address).await, router).await });
+    }
+}
+
+/// Waits for the port, which the server that this fleet replaces may still have.
+async fn bind(address: SocketAddr) -> TcpListener {
+    let mut is_reported = false;
+    loop {
+        match TcpListener::bind(address).await {
+            Ok(listener) => return listener,
+            Err(error) if !std::mem::replace(&mut is_reported, true) => {
+                tracing::warn!(%address, %error, "cannot listen for applications, will retry")
+            }
+            Err(_) => tokio::time::sleep(BIND_RETRY_DELAY).await,
+        }
+    }
+}
+
+async fn api(State(control): Shared, request: Request, may_be_anonymous: bool) -> Answer {
+    let (head, body) = request.into_parts();
+    let applications = &control.config().applications;
+    let is_trusted = may_be_anonymous
+        && Host::client_address(&head).is_some_and(|address| {
+            applications
+                .anonymous_api
+                .iter()
+                .any(|network| network.contains(address))
+        });
+    if !is_trusted
+        && !control
+            .parts
+            .host
+            .allows_api(&applications.api_access, &head)
+            .await
+    {
+        return Err(Error::unauthorized());
+    }
+
+    control.v3(&head, &read(body).await?).await.map(Json)
+}
+
+async fn from_agent(State(control): Shared, head: Parts, body: Body) -> Answer {
+    if !control.parts.host.is_agent(&head) {
+        return Err(Error::unauthorized());
+    }
+    control.answer(parse(body).await?).await.map(Json)
+}
+
+async fn from_balancer(State(control): Shared, head: Parts, body: Body) -> Answer {
+    if !control.parts.host.is_worker(&head) {
+        return Err(Error::unauthorized());
+    }
+    Ok(Json(control.balancers.update(parse(body).await?).into()))
+}
+
+async fn parse<T: DeserializeOwned>(body: Body) -> Result<T, Error> {
+    serde_json::from_slice(&read(body).await?).map_err(Error::bad)
+}
+
+async fn read(body: Body) -> Result<Bytes, Error> {
+    tokio::time::timeout(BODY_TIMEOUT, axum::body::to_bytes(body, MAX_BODY_BYTES))
+        .await
+        .map_err(Error::bad)?
+        .map_err(Error::bad)
+}
+
+async fn allow_origins(State(control): Shared, request: Request, next: Next) -> Response {
+    let origins = &control.config().applications.origins;
+    let named = request
+        .headers()
+        .get(header::ORIGIN)
+        .filter(|origin| origins.iter().any(|allowed| allowed == *origin))
+        .cloned();
+    let origin = named.or_else(|| {
+        origins
+            .iter()
+            .any(|allowed| allowed == "*")
+            .then(|| HeaderValue::from_static("*"))
+    });
+
+    let response = match *request.method() {
+        Method::OPTIONS => (
+            StatusCode::NO_CONTENT,
+            [
+                (
+                    header::ACCESS_CONTROL_ALLOW_METHODS,
+                    "OPTIONS, GET, POST, PATCH, DELETE",
+                ),
+                (
+                    header::ACCESS_CONTROL_ALLOW_HEADERS,
+                    "Authorization, Content-Type",
+                ),
+            ],
+        )
+            .into_response(),
+        _ => next.run(request).await,
+    };
+    let headers = origin.map(|origin| {
+        [
+            (header::ACCESS_CONTROL_ALLOW_ORIGIN, origin),
+            (
+                header::ACCESS_CONTROL_ALLOW_CREDENTIALS,
+                HeaderValue::from_static("true"),
+            ),
+            (header::VARY, HeaderValue::from_static("Origin")),
+        ]
+    });
+    (headers, response).into_response()
+}

@@ -1,0 +1,182 @@
+//! The routes of MediaMTX's control API (`internal/api/api.go`, v1.20.1).
+
+use axum::http::request::Parts;
+use mtxfleet_paths::Fields;
+use mtxfleet_wire::Role;
+use percent_encoding::percent_decode_str;
+use serde_json::json;
+
+use crate::Control;
+use crate::edit::{Edit, Verb};
+use crate::peers::Call;
+use crate::reply::{Error, Query, Reply, elements, ok, text};
+use crate::sessions::Kind;
+
+impl Control {
+    pub(crate) async fn v3(&self, request: &Parts, body: &[u8]) -> Reply {
+        let path = percent_decode_str(request.uri.path()).decode_utf8_lossy();
+        let route = path
+            .strip_prefix("/v3/")
+            .ok_or_else(|| Error::not_found("not found"))?;
+        let query = Query::parse(request.uri.query());
+        let method = request.method.as_str();
+        if let Some(route) = route.strip_prefix("config/") {
+            return self.configuration(method, split(route), &query, body).await;
+        }
+
+        match (method, split(route)) {
+            ("GET", ["info", "", ""]) => {
+                self.ask_any(Role::Ingestion, &Call::Get("/v3/info".to_owned()))
+                    .await
+            }
+            ("GET", ["paths", "list", ""]) => self.list_streams(&query).await,
+            ("GET", ["paths", "get", name]) => self.stream(name).await,
+            ("GET", ["paths", "forward", verb @ ("list" | "get")]) => {
+                let call = Call::Get(format!(
+                    "/v3/paths/forward/{verb}?{}",
+                    request.uri.query().unwrap_or_default()
+                ));
+                let answers = self
+                    .ask_all(Some(Role::Ingestion), &call)
+                    .await?
+                    .into_iter()
+                    .filter(|(_, answer)| !answer.is_null());
+                let owner = answers.max_by_key(|(node, _)| {
+                    self.claim(node, query.get("path").unwrap_or_default())
+                });
+                owner
+                    .map(|(_, answer)| answer)
+                    .ok_or_else(|| Error::not_found("path not found"))
+            }
+            ("GET", ["hlsmuxers", verb @ ("list" | "get"), name]) => {
+                let answers = self
+                    .ask_all(
+                        Some(Role::Distribution),
+                        &Call::List("hlsmuxers".to_owned()),
+                    )
+                    .await?;
+                let mut muxers: Vec<_> = answers
+                    .into_iter()
+                    .flat_map(|(_, list)| elements(list))
+                    .collect();
+                muxers.sort_by_key(|muxer| text(muxer, "path").to_owned());
+                muxers.dedup_by(|a, b| a["path"] == b["path"]);
+                if verb == "list" {
+                    return query.page(muxers, |muxer| muxer);
+                }
+                muxers
+                    .into_iter()
+                    .find(|muxer| muxer["path"] == name)
+                    .ok_or_else(|| Error::not_found("muxer not found"))
+            }
+            ("GET", ["recordings", "list", ""]) => self.list_recordings(&query).await,
+            ("GET", ["recordings", "get", name]) => self.recording(name).await,
+            ("DELETE", ["recordings", "deletesegment", ""]) => self.delete_segment(&query).await,
+            ("POST", ["auth", "jwks", "refresh"]) => Err(Error::unsupported(
+                "the fleet fetches new keys automatically, and drops removed keys within 5 minutes",
+            )),
+            (_, [list, verb, id]) => match (method, Kind::of_list(list), verb) {
+                ("GET", Some(kind), "list") => {
+                    query.page(self.listed(kind, list).await?, |item| item)
+                }
+                ("GET", Some(kind), "get") => {
+                    uuid::Uuid::parse_str(id).map_err(Error::bad)?;
+                    self.listed(kind, list)
+                        .await?
+                        .into_iter()
+                        .find(|item| item["id"] == id)
+                        .ok_or_else(|| kind.not_found())
+                }
+                ("POST", Some(kind), "kick") => self.kick(kind, id).await,
+                _ => Err(Error::not_found("not found")),
+            },
+        }
+    }
+
+    async fn configuration(
+        &self,
+        method: &str,
+        route: [&str; 3],
+        query: &Query,
+        body: &[u8],
+    ) -> Reply {
+        let fields = || serde_json::from_slice::<Fields>(body).map_err(Error::bad);
+        let (verb, name) = match (method, route) {
+            ("GET", ["global", "get", ""]) => return self.global().await,
+            ("PATCH", ["global", "patch", ""]) => {
+                let current = self.global().await?;
+                return match fields()?
+                    .into_iter()
+                    .find(|(key, value)| current[key] != *value)
+                {
+                    Some((key, _)) => Err(Error::unsupported(format!(
+                        "{key} cannot be changed through the API of a fleet; use `mtxfleet \
+                         settings edit`, agent.toml or mediamtx.overrides"
+                    ))),
+                    None => Ok(ok()),
+                };
+            }
+            ("GET", ["pathdefaults", "get", ""]) => {
+                return Ok(self
+                    .configured()?
+                    .show(&*self.built_in_defaults().await?, "")
+                    .into());
+            }
+            ("GET", ["paths", verb @ ("list" | "get"), name]) => {
+                let defaults = self.built_in_defaults().await?;
+                let configured = self.configured()?;
+                return match verb {
+                    "list" => query.page(configured.paths.paths.keys().collect(), |name| {
+                        configured.show(&defaults, name).into()
+                    }),
+                    _ if configured.paths.paths.contains_key(name) => {
+                        Ok(configured.show(&defaults, name).into())
+                    }
+                    _ => Err(Error::not_found("path configuration not found")),
+                };
+            }
+            ("PATCH", ["pathdefaults", "patch", ""]) => (Verb::Patch, None),
+            ("POST", ["paths", "add", name]) => (Verb::Add, Some(name)),
+            ("PATCH", ["paths", "patch", name]) => (Verb::Patch, Some(name)),
+            ("POST", ["paths", "replace", name]) => (Verb::Replace, Some(name)),
+            ("DELETE", ["paths", "delete", name]) => (Verb::Delete, Some(name)),
+            _ => return Err(Error::not_found("not found")),
+        };
+
+        let fields = if verb == Verb::Delete {
+            Fields::new()
+        } else {
+            fields()?
+        };
+        let edit = Edit {
+            verb,
+            name: name.map(str::to_owned),
+            fields,
+            node: self.nearest_ingestion_node(),
+        };
+        let defaults = self.built_in_defaults().await?;
+        self.write(edit.checked(
+            &*self.configured()?,
+            &defaults,
+            &self.config().applications.allowed_values,
+        )?)
+        .await
+    }
+
+    /// Returns the settings of one node, without the fleet's internal users.
+    async fn global(&self) -> Reply {
+        let call = Call::Get("/v3/config/global/get".to_owned());
+        let mut settings = match self.ask_any(Role::Distribution, &call).await {
+            Err(_) => self.ask_any(Role::Ingestion, &call).await?,
+            Ok(settings) => settings,
+        };
+        settings["authInternalUsers"] = json!([]);
+        Ok(settings)
+    }
+}
+
+/// Splits a route into the list, the verb and the name, which may contain slashes.
+fn split(route: &str) -> [&str; 3] {
+    let mut parts = route.splitn(3, '/');
+    [(); 3].map(|()| parts.next().unwrap_or_default())
+}

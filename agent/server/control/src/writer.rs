@@ -1,0 +1,333 @@
+//! Orders the writes of the control API, so that none is lost.
+//!
+//! Every agent forwards its writes to the responding node with the lowest name. That node applies
+//! them in batches, and answers once the other nodes have stored the new version. Only the larger
+//! side of a partition accepts writes.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use futures::future::join_all;
+use mediamtx_config::Document;
+use mtxfleet_api::fleet_settings::{SettingsRefusal, exchange};
+use mtxfleet_mediamtx::file::{Refusal, accepts};
+use mtxfleet_paths::{Fields, NODE_KEY, Paths, is_pattern, is_pulled, keys};
+use mtxfleet_wire::{Liveness, MemberView, NodeId, NodeState, Role, SettingsCommand, SettingsId};
+use serde_json::Value;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, sleep, timeout};
+use toml_edit::DocumentMut;
+
+use crate::Control;
+use crate::edit::{Edit, Verb};
+use crate::peers::{Call, is_in};
+use crate::reply::{Error, Reply, ok};
+
+pub(crate) const MAX_BATCH: usize = 256;
+const MAX_ATTEMPTS: usize = 5;
+/// How long a batch waits for more writes.
+const BATCH_DELAY: Duration = Duration::from_millis(10);
+/// A write that follows another within this time is part of a bulk change, and does not wait for
+/// MediaMTX to load it.
+const BULK_INTERVAL: Duration = Duration::from_secs(1);
+const LOAD_TIMEOUT: Duration = Duration::from_secs(4);
+
+pub(crate) type Queued = (Edit, oneshot::Sender<Reply>);
+
+impl Control {
+    pub(crate) async fn write(&self, edit: Edit) -> Reply {
+        let nodes = self.live(None);
+        if let Some(older) = nodes.iter().find(|member| {
+            !member
+                .facts
+                .as_ref()
+                .is_some_and(|facts| facts.has_control_api)
+        }) {
+            return Err(Error::unavailable(format!(
+                "upgrade mtxfleet on {} before you change paths through the API",
+                older.node
+            )));
+        }
+        self.check_majority(&nodes.iter().collect::<Vec<_>>())?;
+        let writer = nodes
+            .iter()
+            .min_by_key(|member| is_in(member, NodeState::Offline))
+            .ok_or_else(|| Error::unavailable("the agent is starting"))?;
+        self.ask(writer, &Call::Write(edit)).await
+    }
+
+    pub(crate) async fn enqueue(&self, edit: Edit) -> Reply {
+        let (reply, replied) = oneshot::channel();
+        self.writes
+            .send((edit, reply))
+            .await
+            .map_err(Error::unavailable)?;
+        replied.await.map_err(Error::unavailable)?
+    }
+
+    fn check_majority(&self, reached: &[&MemberView]) -> Result<(), Error> {
+        let now = self.parts.host.now();
+        // A node that was drained and then stopped has left the fleet.
+        let voters = now.fleet.members.iter().filter(|member| {
+            member.liveness == Liveness::Alive || !is_in(member, NodeState::Offline)
+        });
+        let voters: BTreeSet<&NodeId> = voters.map(|member| &member.node).collect();
+
+        let has_first = reached
+            .iter()
+            .any(|member| voters.first() == Some(&&member.node));
+        if 2 * reached.len() + usize::from(has_first) > voters.len() {
+            return Ok(());
+        }
+        Err(Error::unavailable(format!(
+            "only {} of {} nodes are reachable, so the change might be lost; try again later",
+            reached.len(),
+            voters.len()
+        )))
+    }
+
+    pub(crate) async fn write_batches(self: Arc<Self>, mut queue: mpsc::Receiver<Queued>) {
+        let mut last: Option<Instant> = None;
+        while let Some(first) = queue.recv().await {
+            let is_bulk = last.is_some_and(|last| last.elapsed() < BULK_INTERVAL);
+            sleep(BATCH_DELAY).await;
+            let more = std::iter::from_fn(|| queue.try_recv().ok()).take(MAX_BATCH);
+            let (edits, senders): (Vec<Edit>, Vec<_>) = [first].into_iter().chain(more).unzip();
+
+            let replies = match self.commit(&edits).await {
+                Ok(replies) => replies,
+                // One invalid edit must not fail the others.
+                Err(error)
+                    if error.status != StatusCode::SERVICE_UNAVAILABLE && edits.len() > 1 =>
+                {
+                    let mut replies = Vec::new();
+                    for edit in edits.chunks(1) {
+                        replies.extend(
+                            self.commit(edit)
+                                .await
+                                .unwrap_or_else(|error| vec![Err(error)]),
+                        );
+                    }
+                    replies
+                }
+                Err(error) => vec![Err(error); edits.len()],
+            };
+
+            if let ([edit], [Ok(_)], false) = (&edits[..], &replies[..], is_bulk) {
+                _ = timeout(LOAD_TIMEOUT, self.wait_until_loaded(edit)).await;
+            }
+            last = Some(Instant::now());
+            senders
+                .into_iter()
+                .zip(replies)
+                .for_each(|(sender, reply)| _ = sender.send(reply));
+        }
+    }
+
+    /// Makes one version of the settings from the edits, and repeats that if a concurrent change
+    /// wins.
+    async fn commit(&self, edits: &[Edit]) -> Result<Vec<Reply>, Error> {
+        let mut lost = Vec::new();
+        for _ in 0..MAX_ATTEMPTS {
+            let current = self.configured()?;
+            let mut paths = current.paths.clone();
+            let mut settings: DocumentMut = current.text.parse().map_err(Error::unavailable)?;
+            let mut replies = Vec::new();
+            for edit in edits {
+                let applied = edit.apply(&mut paths);
+                if applied.is_ok() {
+                    edit.store(&paths, &mut settings).map_err(Error::bad)?;
+                }
+                replies.push(applied.map(|()| ok()));
+            }
+            if replies.iter().all(Result::is_err) && lost.is_empty() {
+                return Ok(replies);
+            }
+            self.validate(edits, &paths).await?;
+
+            let names: Vec<&str> = edits
+                .iter()
+                .map(|edit| edit.name.as_deref().unwrap_or("the path defaults"))
+                .collect();
+            let command = SettingsCommand {
+                from: current.version.clone(),
+                text: settings.to_string(),
+                by: "the control API".to_owned(),
+                why: format!("changed {}", mtxfleet_import::abbreviate(&names)),
+                settles: lost.clone(),
+            };
+            let (reply, replied) = oneshot::channel();
+            self.parts
+                .host
+                .settings()
+                .changes
+                .send((command, reply))
+                .await
+                .map_err(Error::unavailable)?;
+
+            match replied.await.map_err(Error::unavailable)? {
+                Ok(made) if self.spread(&made.version).await? => return Ok(replies),
+                Ok(made) => lost.push(made.version),
+                Err(SettingsRefusal::Outdated(_)) => {}
+                Err(SettingsRefusal::Invalid(why)) => return Err(Error::unsupported(why)),
+            }
+        }
+        Err(Error::unavailable(
+            "the fleet settings keep changing; try again",
+        ))
+    }
+
+    /// Lets MediaMTX check the paths that the edits affect. It exits before it starts any of them.
+    async fn validate(&self, edits: &[Edit], paths: &Paths) -> Result<(), Error> {
+        let is_affected = |name: &&String| {
+            edits
+                .iter()
+                .any(|edit| edit.name.as_ref().is_none_or(|edited| edited == *name))
+        };
+        let for_mediamtx = |name: &str| {
+            let mut fields = keys::for_mediamtx(paths.effective(name));
+            fields.remove(NODE_KEY);
+            Value::from(fields)
+        };
+        let affected: Fields = paths
+            .paths
+            .keys()
+            .filter(is_affected)
+            .map(|name| (name.clone(), for_mediamtx(name)))
+            .collect();
+
+        let has_other_inventory = self
+            .parts
+            .host
+            .settings()
+            .own
+            .borrow()
+            .iter()
+            .any(|key| key == "cameras.file" || key == "cameras.redis");
+        if has_other_inventory
+            && affected
+                .keys()
+                .any(|name| is_pulled(name, &paths.effective(name)))
+        {
+            return Err(Error::unsupported(
+                "this fleet takes its cameras from cameras.file or Redis; add the source there",
+            ));
+        }
+
+        let file = Document::from_json(&Fields::from_iter([
+            ("pathDefaults".to_owned(), for_mediamtx("")),
+            ("paths".to_owned(), affected.into()),
+        ]));
+        accepts(&self.config().mediamtx.rendered.program, &file.to_string())
+            .await
+            .map_err(|refusal| match refusal {
+                Refusal::Refused(why) => Error::bad(why),
+                other => Error::unavailable(other),
+            })
+    }
+
+    /// Has the other nodes store a version. Returns false if one of them knows a version that wins
+    /// over it.
+    async fn spread(&self, version: &SettingsId) -> Result<bool, Error> {
+        let nodes = self.live(None);
+        let call = Call::Adopt {
+            from: self.config().node.id.clone(),
+            version: version.clone(),
+        };
+        let answers = join_all(nodes.iter().map(|member| self.ask(member, &call))).await;
+
+        let mut reached = Vec::new();
+        for (member, answer) in nodes.iter().zip(answers) {
+            match answer {
+                Ok(Value::Bool(false)) => {
+                    return self.fetch_versions(&member.node).await.map(|()| false);
+                }
+                Ok(_) => reached.push(member),
+                Err(error) => tracing::warn!(
+                    error = error.text,
+                    "a node will get the changed paths later"
+                ),
+            }
+        }
+        self.check_majority(&reached).map(|()| true)
+    }
+
+    pub(crate) async fn adopt(&self, from: &NodeId, version: &SettingsId) -> Result<bool, Error> {
+        let history = &self.parts.host.settings().history;
+        if !history.borrow().has(version) {
+            self.fetch_versions(from).await?;
+        }
+        Ok(history
+            .borrow()
+            .lineage()
+            .any(|ancestor| ancestor.id == *version))
+    }
+
+    async fn fetch_versions(&self, from: &NodeId) -> Result<(), Error> {
+        let now = self.parts.host.now();
+        let facts = now
+            .fleet
+            .members
+            .iter()
+            .find(|member| member.node == *from)
+            .and_then(|member| member.facts.as_ref())
+            .ok_or_else(|| Error::unavailable(format!("node {from} is not known yet")))?;
+        let mut history = self.parts.host.settings().history.clone();
+        let known = history.borrow().ids();
+        let keys: Vec<_> = self.config().cluster.accepted_keys().copied().collect();
+
+        let versions = exchange::fetch_missing(
+            &self.client,
+            &self.parts.credentials,
+            &keys,
+            &facts.agent_url(),
+            known,
+        )
+        .await
+        .map_err(Error::unavailable)?;
+        let Some(newest) = versions.first().cloned() else {
+            return Ok(());
+        };
+        self.parts
+            .versions
+            .send(("the control API", versions))
+            .await
+            .map_err(Error::unavailable)?;
+
+        let merged = history.wait_for(|history| {
+            history.has(&newest.id)
+                || history
+                    .newest()
+                    .is_some_and(|own| own.number > newest.number)
+        });
+        timeout(LOAD_TIMEOUT, merged)
+            .await
+            .map_err(Error::unavailable)?
+            .map(drop)
+            .map_err(Error::unavailable)
+    }
+
+    /// An application may start a publisher as soon as it has added its path.
+    async fn wait_until_loaded(&self, edit: &Edit) {
+        let is_published =
+            edit.verb != Verb::Delete && mtxfleet_paths::source(&edit.fields) == "publisher";
+        let Some(name) = edit
+            .name
+            .as_ref()
+            .filter(|name| is_published && edit.verb != Verb::Patch && !is_pattern(name))
+        else {
+            return;
+        };
+
+        let call = Call::Get(format!("/v3/config/paths/get/{name}"));
+        while !self
+            .ask_all(Some(Role::Ingestion), &call)
+            .await
+            .is_ok_and(|answers| answers.iter().all(|(_, path)| !path.is_null()))
+        {
+            sleep(5 * BATCH_DELAY).await;
+        }
+    }
+}

@@ -1,0 +1,166 @@
+"""Sends the same requests to MediaMTX and to a fleet, and compares the replies and the hook calls."""
+
+import os
+import random
+import re
+import subprocess
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+from machine import FFMPEG, MTXFLEET, Case, Machine, main, plays, request, wait_for
+
+LOGIN = "app:secret"
+USERS = [
+    {"user": "any", "permissions": [{"action": action} for action in ("publish", "read", "playback")]},
+    {"user": "any", "ips": ["127.0.0.1"], "permissions": [{"action": "api"}]},
+    {"user": "app", "pass": "secret", "permissions": [{"action": "api"}]},
+]
+HOOKS = ("runOnReady", "runOnNotReady", "runOnOnline", "runOnOffline", "runOnRead", "runOnUnread")
+# The fleet chooses where and how it records.
+OWN_KEYS = ("recordPath", "recordPartDuration")
+
+
+def api(host, route, method="GET", body=None):
+    return request(f"http://{host}:9997/v3/{route}", method, body, LOGIN)
+
+
+def comparable(value):
+    if isinstance(value, dict):
+        return {key: comparable(item) for key, item in value.items() if key not in (*OWN_KEYS, "error")}
+    return [comparable(item) for item in value] if isinstance(value, (list, tuple)) else value
+
+
+class Fleet(Case):
+    def server(self, host, **settings):
+        return self.mediamtx(host, api=True, apiAddress=f"{host}:9997", authInternalUsers=USERS, **settings)
+
+    def fleet(self, count=2, **settings):
+        first = Machine(self, 1)
+        first.up(self.server(first.host, **settings).file)
+        self.machines = [first, *(Machine(self, number).join(first) for number in range(2, count + 1))]
+        return [machine.host for machine in self.machines]
+
+    def move(self, stream):
+        first = self.machines[0]
+        owner = wait_for(f"an owner of {stream}", lambda: first.owner(stream))
+        first.run("drain", owner, "--wait")
+        first.run("undrain", owner)
+
+
+class Applications(Fleet):
+    def test_replies_equal_those_of_mediamtx(self):
+        self.server(single := f"{self.network}.100", paths={})
+        hosts = self.fleet(paths={})
+        seeded = random.Random(os.environ.get("PROPTEST_RNG_SEED", "1"))
+        source = f"rtsp://{self.network}.200:8554/camera"
+        bodies = [{}, {"record": True}, {"source": source, "sourceOnDemand": True}, {"sourceOnDemandCloseAfter": "90s"}, {"source": "nonsense"}, {"colour": 1}, {"record": 7}, {"overridePublisher": False}]
+        verbs = [("add", "POST"), ("add", "POST"), ("patch", "PATCH"), ("replace", "POST"), ("delete", "DELETE")]
+
+        for step in range(45):
+            if step in (15, 30):
+                self.machines[0].run(*(("drain", "m1", "--wait") if step == 15 else ("undrain", "m1")))
+            name, (verb, method) = seeded.choice(("a", "b", "site/c", "~^d.+$")), seeded.choice(verbs)
+            write = f"config/paths/{verb}/{name}", method, seeded.choice(bodies)
+            reads = f"config/paths/get/{name}", f"config/paths/list?itemsPerPage=2&page={step % 2}", "paths/list"
+            for call in write, *zip(reads):
+                got = api(seeded.choice(hosts), *call)
+                wanted = api(single, *call)
+                self.maxDiff = None
+                self.assertEqual(comparable(got), comparable(wanted), (write, call, got))
+                # MediaMTX answers before it applies a change.
+                time.sleep(0.1 * (call is write))
+
+        with ThreadPoolExecutor(8) as pool:
+            added = pool.map(lambda n: api(hosts[n % 2], f"config/paths/add/many{n}", "POST", {})[0], range(40))
+        self.assertEqual(set(added), {200})
+        for host in hosts:
+            self.assertEqual(sum("many" in item["name"] for item in api(host, "config/paths/list")[1]["items"]), 40)
+
+        self.assertEqual([request(f"http://{host}:9997/v3/info")[0] for host in hosts], [200, 401])
+        self.assertEqual(request(f"http://{hosts[0]}:8780/v3/info")[0], 401)
+        for body in {"runOnInit": "true"}, {"recordPath": "other/%path/%s"}, {"maxReaders": 1}:
+            self.assertEqual(api(hosts[0], "config/paths/add/x", "POST", body)[0], 422, body)
+
+        self.publish(f"rtsp://{hosts[0]}:8554/unlisted").wait(30)
+        self.assertEqual(api(hosts[1], "config/paths/add/listed", "POST", {})[0], 200)
+        self.publish(f"rtsp://{hosts[0]}:8554/listed")
+        wait_for("the listed stream", lambda: plays(f"rtsp://{hosts[1]}:8554/listed"))
+
+        self.machines[0].process.kill()
+        wait_for("the first machine to stop", lambda: api(hosts[0], "info")[0] == 0)
+        self.assertEqual(api(hosts[1], "config/paths/add/minority", "POST", {})[0], 503)
+
+    def test_a_drain_changes_neither_sessions_nor_hooks(self):
+        def settings(log):
+            log.touch()
+            return {"pathDefaults": {hook: f"sh -c 'echo {hook} $MTX_PATH >>{log}'" for hook in HOOKS}}
+
+        def observe(host, log, disturb):
+            camera = self.publish(url := f"rtsp://{host}:8554/show")
+            wait_for("the stream", lambda: api(host, "paths/get/show")[1].get("ready"))
+            viewer = self.spawn(*FFMPEG, "-rtsp_transport", "tcp", "-i", url, "-c", "copy", "-f", "null", "-")
+            wait_for("runOnRead", lambda: "runOnRead " in log.read_text())
+            path = wait_for("the reader", lambda: (path := api(host, "paths/get/show")[1])["readers"] and path)
+
+            disturb()
+            sessions = api(host, "rtspsessions/list")[1]["items"]
+            self.assertCountEqual([item["id"] for item in sessions], [path["source"]["id"], path["readers"][0]["id"]])
+            during = sorted(log.read_text().splitlines())
+
+            for process, reference in (viewer, path["readers"][0]), (camera, path["source"]):
+                self.assertEqual(api(host, f"rtspsessions/kick/{reference['id']}", "POST")[0], 200)
+                process.wait(20)
+            wait_for("the last hooks", lambda: len(log.read_text().splitlines()) >= len(HOOKS))
+            return during, sorted(log.read_text().splitlines()), sorted(path), [sorted(item) for item in sessions]
+
+        logs = [self.directory / name for name in ("single.hooks", "fleet.hooks")]
+        self.server(single := f"{self.network}.100", **settings(logs[0]))
+        hosts = self.fleet(**settings(logs[1]))
+        self.assertEqual(observe(hosts[1], logs[1], lambda: self.move("show")), observe(single, logs[0], lambda: None))
+
+    def test_pulled_and_on_demand_paths_move_with_their_commands(self):
+        source, running = self.camera(), self.directory / "running"
+        command = f"sh -c 'echo started >>{running}; exec sleep 300'"
+        paths = {"~^live/(.+)$": {"source": source.replace("camera", "$G1"), "sourceOnDemand": True, "runOnAvailable": command}}
+        hosts = self.fleet(paths=paths, playback=True, playbackAddress=f"{self.network}.1:9996")
+        self.assertEqual(api(hosts[1], "config/paths/add/yard", "POST", {"source": source, "record": True})[0], 200)
+        self.assertFalse(running.exists())
+
+        viewers = [self.watch(f"rtsp://{hosts[1]}:8554/{name}") for name in ("yard", "live/camera")]
+        self.move("live/camera")
+        self.assertEqual(running.read_text(), "started\n" * 2)
+        self.move("yard")
+        for viewer in viewers:
+            self.assert_every_frame(viewer)
+
+        self.assertEqual([item["name"] for item in api(hosts[0], "recordings/list")[1]["items"]], ["yard"])
+        status, entries = request(f"http://{hosts[1]}:9996/list?path=yard")
+        self.assertEqual(status, 200, entries)
+        self.assertTrue(plays(entries[0]["url"]))
+
+    def test_udp_clients_keep_every_frame_and_srt_works(self):
+        first = Machine(self, 1).up()
+        self.machines = [first, second := Machine(self, 2).join(first)]
+        self.publish(first.url("camera", "udp"), "udp")
+        viewer = self.watch(second.url("viewer", "udp"), "udp")
+        self.move("udp")
+        self.assert_every_frame(viewer)
+
+        self.publish(f"srt://{first.host}:8890?pkt_size=1316&streamid=publish:srt:{first.logins['camera']}")
+        wait_for("SRT", lambda: plays(f"srt://{second.host}:8890?streamid=read:srt:{first.logins['viewer']}"))
+        self.assertFalse(plays(f"srt://{second.host}:8890?streamid=read:srt"))
+
+    def test_the_import_knows_every_key_of_mediamtx(self):
+        self.server(single := f"{self.network}.100")
+        lines = [f"{key}:" for key in [*api(single, "config/global/get")[1], "colour"]]
+        command = MTXFLEET, "import", "-", "--dry-run", "--agent", f"http://{single}:1"
+        report = subprocess.check_output(command, input="\n".join(lines), text=True, timeout=60)
+        self.assertEqual(re.findall(r"- (.*): MediaMTX 1.20 has no such setting", report), ["colour"])
+
+        defaults = api(single, "config/pathdefaults/get")[1]
+        self.fleet(1, pathDefaults=defaults)
+        self.assertNotIn("Not imported", self.machines[0].process.output())
+
+
+if __name__ == "__main__":
+    main()
