@@ -49,14 +49,17 @@ impl EligibleNodes {
             .retain(|node, (fitness, _)| seen.get(node) == Some(fitness));
 
         let was_empty = self.in_use.is_empty();
-        // An agent that has had time to find other nodes, and is still alone, has no reason to
-        // wait.
+        // While no node pulls cameras, waiting helps only if the agent has just started or a node's
+        // state is unclear.
         let first_update = *self.first_update.get_or_insert(now);
-        let is_alone = seen.len() == 1 && now.since(first_update) >= settle;
+        let is_clear = was_empty
+            && now.since(first_update) >= settle
+            && seen.values().all(|fitness| *fitness != Fitness::Uncertain);
+
         for (node, fitness) in seen {
             let (_, since) = *self.since.entry(node.clone()).or_insert((*fitness, now));
             match fitness {
-                Fitness::Fit if is_alone || now.since(since) >= settle => {
+                Fitness::Fit if is_clear || now.since(since) >= settle => {
                     _ = self.in_use.insert(node.clone())
                 }
                 Fitness::Uncertain if now.since(since) >= UNHEALTHY_GRACE => {

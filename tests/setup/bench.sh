@@ -9,7 +9,7 @@ shift
 names=("$@")
 if [ ${#names[@]} -eq 0 ]; then
     mapfile -t names < <(sed -n 's/^        "\(.*\)" => .*/\1/p' benches/src/main.rs)
-    names+=(recordings fleet_cost)
+    names+=(recordings fleet_cost control_api)
 fi
 
 # The benchmarks in `waiting` count frames or wait for timers and use about half of two cores, so the rows of that array
@@ -23,13 +23,13 @@ trap 'rm -r "$results"' EXIT
 
 # run NICENESS NAMES: runs the requested benchmarks among NAMES, one after another.
 run() {
-    local name began command
+    local name began command script
     for name in $2; do
         [[ " ${names[*]} " == *" $name "* ]] || continue
         began=$SECONDS
         command=("$target/release/mtxfleet-bench" "$name")
-        if [ -e "tests/differential/${name}_bench.py" ]; then
-            command=(env MEDIAMTX_BIN="$("$target/release/mtxfleet-find-server")" python3 -B "tests/differential/${name}_bench.py" "$target/release")
+        if script=$(compgen -G "tests/*/${name}_bench.py"); then
+            command=(env MEDIAMTX_BIN="$("$target/release/mtxfleet-find-server")" python3 -B "$script" "$target/release")
         fi
         nice -n "$1" "${command[@]}" 2>&1 >"$results/$name.json" | sed -u "s/^/$name: /" >&2 ||
             echo "$name" >>"$results/failed"

@@ -3,11 +3,12 @@
 import os
 import random
 import re
+import signal
 import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-from machine import FFMPEG, MTXFLEET, Case, Machine, main, plays, request, wait_for
+from machine import FFMPEG, MTXFLEET, Case, Machine, hashes, main, plays, request, wait_for
 
 LOGIN = "app:secret"
 USERS = [
@@ -53,14 +54,16 @@ class Applications(Fleet):
         hosts = self.fleet(paths={})
         seeded = random.Random(os.environ.get("PROPTEST_RNG_SEED", "1"))
         source = f"rtsp://{self.network}.200:8554/camera"
-        bodies = [{}, {"record": True}, {"source": source, "sourceOnDemand": True}, {"sourceOnDemandCloseAfter": "90s"}, {"source": "nonsense"}, {"colour": 1}, {"record": 7}, {"overridePublisher": False}]
+        bodies = [{}, {"record": True}, {"source": source, "sourceOnDemand": True}, {"sourceOnDemandCloseAfter": "90s"}, {"source": "ftp://a/b"}, {"colour": 1}, {"record": 7}, {"overridePublisher": False}]
         verbs = [("add", "POST"), ("add", "POST"), ("patch", "PATCH"), ("replace", "POST"), ("delete", "DELETE")]
 
         for step in range(45):
             if step in (15, 30):
                 self.machines[0].run(*(("drain", "m1", "--wait") if step == 15 else ("undrain", "m1")))
             name, (verb, method) = seeded.choice(("a", "b", "site/c", "~^d.+$")), seeded.choice(verbs)
-            write = f"config/paths/{verb}/{name}", method, seeded.choice(bodies)
+            # MediaMTX keeps the invalid source of a patch that it has refused.
+            body = seeded.choice([body for body in bodies if verb != "patch" or "ftp" not in str(body)])
+            write = f"config/paths/{verb}/{name}", method, body
             reads = f"config/paths/get/{name}", f"config/paths/list?itemsPerPage=2&page={step % 2}", "paths/list"
             for call in write, *zip(reads):
                 got = api(seeded.choice(hosts), *call)
@@ -117,6 +120,18 @@ class Applications(Fleet):
         self.server(single := f"{self.network}.100", **settings(logs[0]))
         hosts = self.fleet(**settings(logs[1]))
         self.assertEqual(observe(hosts[1], logs[1], lambda: self.move("show")), observe(single, logs[0], lambda: None))
+
+    def test_a_crash_starts_an_on_demand_stream_elsewhere_without_ending_it(self):
+        source, log = self.camera(), self.directory / "hooks"
+        (script := self.directory / "hook.sh").write_text(f"echo $1 $PPID >>{log}")
+        hooks = {hook: f"sh {script} {hook}" for hook in ("runOnAvailable", "runOnUnavailable")}
+        hosts = self.fleet(paths={"yard": {"source": source, "sourceOnDemand": True, **hooks}})
+        viewer = self.watch(f"rtsp://{hosts[0]}:8554/yard")
+
+        os.kill(int(log.read_text().split()[1]), signal.SIGKILL)
+        wanted = len(hashes(viewer.output())) + 40
+        wait_for("video after the crash", lambda: len(hashes(viewer.output())) > wanted)
+        self.assertEqual(log.read_text().split()[::2], ["runOnAvailable"] * 2)
 
     def test_pulled_and_on_demand_paths_move_with_their_commands(self):
         source, running = self.camera(), self.directory / "running"

@@ -143,6 +143,15 @@ class Machine:
         (self.home / "bin/mediamtx").symlink_to(MEDIAMTX)
         self.environment = {"HOME": str(self.home), "PATH": f"{self.home}/bin:/usr/bin:/bin", "MTXFLEET_ASKS_THIS_MACHINE_ONLY": "true"}
         self.process, self.logins = None, {}
+        # The balancer needs the sockets in its directory to stop its processes.
+        case.addCleanup(wait_for, f"the processes of {self.name} to exit", lambda: not self.has_processes())
+
+    def has_processes(self):
+        for command_line in Path("/proc").glob("[0-9]*/cmdline"):
+            with contextlib.suppress(OSError):
+                if bytes(self.files) in command_line.read_bytes():
+                    return True
+        return False
 
     def try_up(self, *arguments):
         """Returns the output once the machine is up or the command has failed."""

@@ -42,17 +42,13 @@ const LIVE_KEYS: [(&[&str], ApplyFn); 12] = [
             "applications.external_api_auth",
             "applications.plain_http_auth",
             "applications.unlisted_paths",
-            "paths",
         ],
         |live, new| {
-            let applications = &mut live.applications;
-            applications
+            live.applications
                 .api_access
                 .clone_from(&new.applications.api_access);
-            applications.plain_http_auth = new.applications.plain_http_auth;
-            applications.unlisted_paths = new.applications.unlisted_paths;
-            applications.paths.clone_from(&new.applications.paths);
-            applications.cameras.clone_from(&new.applications.cameras);
+            live.applications.plain_http_auth = new.applications.plain_http_auth;
+            live.applications.unlisted_paths = new.applications.unlisted_paths;
         },
     ),
     (&["access"], |live, new| live.access.clone_from(&new.access)),
@@ -76,8 +72,18 @@ const LIVE_KEYS: [(&[&str], ApplyFn); 12] = [
         },
     ),
     (
-        &["camera", "cameras.release_delay", "cameras.rebalance_delay"],
+        &[
+            "camera",
+            "cameras.release_delay",
+            "cameras.rebalance_delay",
+            "path_defaults",
+            "paths",
+        ],
         |live, new| {
+            live.applications.paths.clone_from(&new.applications.paths);
+            live.applications
+                .cameras
+                .clone_from(&new.applications.cameras);
             live.drain.release_after = new.drain.release_after;
             // Keep the camera settings when the last camera is removed, so that the node still
             // releases that camera.

@@ -267,6 +267,9 @@ impl Cameras {
     /// Decides which cameras this node pulls, updates MediaMTX and announces the changes.
     pub(super) fn reconcile(&mut self, view: View<'_>, drain: &OwnDrain, out: &mut Outbox) {
         let Some(settings) = view.settings.cameras else {
+            // This starts the settling time, so that a fleet's first camera need not wait for it.
+            self.eligible_nodes
+                .update(view.now.mono, Duration::MAX, &BTreeMap::new());
             return;
         };
         self.place(view, settings);

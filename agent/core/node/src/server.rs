@@ -245,10 +245,12 @@ impl Server {
     /// Whether MediaMTX is configured to connect to this path's source only while the path has
     /// readers.
     pub fn is_on_demand(&self, path: &str) -> bool {
-        self.own_file
-            .on_demand
-            .iter()
-            .any(|on_demand| on_demand == path)
+        // MediaMTX sorts its paths, so an exact name is found without trying every other one.
+        let names = &self.own_file.on_demand;
+        names
+            .binary_search_by(|name| name.as_str().cmp(path))
+            .is_ok()
+            || names.iter().any(|name| mtxfleet_paths::matches(name, path))
     }
 
     pub fn flows(&self) -> bool {
@@ -284,7 +286,7 @@ impl Server {
     }
 
     fn camera(&self, path: &PathSample) -> Option<ObservedCamera> {
-        if path.source.is_empty() {
+        if ["", "redirect"].contains(&path.source.as_str()) {
             return None;
         }
         let source = if path.is_pulled() {

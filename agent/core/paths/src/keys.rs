@@ -100,6 +100,15 @@ pub fn is_on(value: &Value) -> bool {
         || value.as_array().is_some_and(Vec::is_empty))
 }
 
+pub fn is_valid_source(source: &str) -> bool {
+    const LOCAL_SCHEMES: &str = "udp udp+mpegts unix+mpegts udp+rtp unix+rtp";
+    is_network_source(source)
+        || lists("publisher rpiCamera", source)
+        || source
+            .split_once("://")
+            .is_some_and(|(scheme, _)| lists(LOCAL_SCHEMES, scheme))
+}
+
 /// Whether any node can connect to this source.
 pub fn is_network_source(source: &str) -> bool {
     source

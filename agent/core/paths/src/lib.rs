@@ -132,6 +132,15 @@ pub fn is_catch_all(name: &str) -> bool {
     [CATCH_ALL, "all", "~^.*$"].contains(&name)
 }
 
+/// Whether the path of this name applies to the stream, unless another path takes precedence.
+pub fn matches(name: &str, stream: &str) -> bool {
+    name == stream
+        || is_catch_all(name)
+        || name.strip_prefix('~').is_some_and(|pattern| {
+            Regex::new(pattern).is_ok_and(|pattern| pattern.is_match(stream))
+        })
+}
+
 pub fn is_pattern(name: &str) -> bool {
     name.starts_with('~') || is_catch_all(name)
 }

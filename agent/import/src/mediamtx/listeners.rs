@@ -101,6 +101,7 @@ impl Listeners {
             webrtc_hosts: hosts
                 .iter()
                 .filter_map(|host| text(Some(host)))
+                .filter(|host| !["0.0.0.0", "::"].contains(host))
                 .map(str::to_owned)
                 .collect(),
         })

@@ -60,7 +60,8 @@ impl App {
 
 pub(super) type AppState = State<Arc<App>>;
 
-pub(super) fn router(app: Arc<App>) -> Router {
+pub(super) fn router(app: impl Into<Arc<App>>) -> Router {
+    let app = app.into();
     let api = api()
         .router(&app.auth)
         .nest("/mtxfleet/cameras", super::camera_pages::router())

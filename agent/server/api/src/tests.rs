@@ -153,6 +153,7 @@ fn app(
     );
     let budget = Budget::new(Limits::default().response_budget);
     routes::App {
+        mounted: Default::default(),
         balancers: Default::default(),
         snapshot,
         requests,

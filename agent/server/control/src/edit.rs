@@ -78,11 +78,7 @@ impl Edit {
                     Error::bad(why)
                 }
             })?;
-            if key == "source"
-                && !value.as_str().is_some_and(|source| {
-                    source.contains("://") || ["publisher", "rpiCamera"].contains(&source)
-                })
-            {
+            if key == "source" && !value.as_str().is_some_and(keys::is_valid_source) {
                 return Err(Error::bad("invalid source"));
             }
             if !keys::is_allowed(key, value, allowed) {

@@ -59,12 +59,35 @@ impl Control {
         &self,
         name: Option<StreamName>,
     ) -> Result<Vec<Value>, Error> {
-        let mut paths = match name {
-            Some(name) => vec![self.read_mediamtx(format!("/v3/paths/get/{name}")).await?],
-            None => self.local_list("paths").await?,
-        };
+        let mut paths = Vec::new();
+        match name.map(|name| vec![name]).or_else(|| self.few_streams()) {
+            Some(names) => {
+                for name in names {
+                    paths.push(self.read_mediamtx(format!("/v3/paths/get/{name}")).await?);
+                }
+            }
+            None => paths = self.local_list("paths").await?,
+        }
         paths.retain(|path| path["ready"] == true);
         Ok(paths)
+    }
+
+    /// Returns this node's streams if reading them one by one is faster than listing many idle
+    /// paths.
+    fn few_streams(&self) -> Option<Vec<StreamName>> {
+        const PATHS_PER_REQUEST: usize = 50;
+        let now = self.parts.host.now();
+        let own = now
+            .streams
+            .iter()
+            .filter(|(node, _)| *node == now.node.node)
+            .flat_map(|(_, reports)| reports.iter());
+        let names: Vec<_> = own
+            .filter(|report| report.ready)
+            .map(|report| report.name.clone())
+            .collect();
+        (self.config().applications.paths.paths.len() > PATHS_PER_REQUEST * (names.len() + 1))
+            .then_some(names)
     }
 
     /// Returns the number of a node's claim to own a stream. The highest one wins.
@@ -166,10 +189,12 @@ fn idle(name: &str, paths: &Paths) -> Value {
         .find(|(start, _)| mtxfleet_paths::source(&fields).starts_with(start))
         .map(|(_, kind)| json!({ "type": kind, "id": "" }));
 
+    // MediaMTX calls a path online as soon as it has a source, even one that is not connected.
+    let online = source.as_ref().map(|_| "0001-01-01T00:00:00Z");
     json!({
         "name": name, "source": source, "tracks": [], "tracks2": [], "readers": [],
-        "ready": false, "available": false, "online": false,
-        "readyTime": null, "availableTime": null, "onlineTime": null,
+        "ready": false, "available": false, "online": online.is_some(),
+        "readyTime": null, "availableTime": null, "onlineTime": online,
         "inboundBytes": 0, "outboundBytes": 0, "inboundFramesInError": 0,
         "bytesReceived": 0, "bytesSent": 0,
     })

@@ -138,3 +138,19 @@ impl Machine {
         )])
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn released_files_are_read() {
+        let samples = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/data/released/up");
+        let read = |name| std::fs::read_to_string(samples.join(name)).expect("a sample");
+
+        let machine: Machine = serde_json::from_str(&read(FILE)).expect("valid");
+        assert_eq!(machine.listeners.api.map(|api| api.port), Some(9997));
+        let paths = mtxfleet_paths::Paths::parse(&read("paths.toml")).expect("valid");
+        assert_eq!(Vec::from_iter(paths.pulled()), ["yard"]);
+    }
+}

@@ -18,6 +18,13 @@ impl Cameras {
         more: impl IntoIterator<Item = &'a StreamName>,
     ) -> IngestionSide {
         let mut cameras = view.server.cameras();
+        // An on-demand path stays configured, but it is a camera only while it runs.
+        cameras.retain(|camera| {
+            camera.available
+                || self.manages(&camera.stream)
+                || !view.server.is_on_demand(camera.stream.as_str())
+        });
+
         for camera in &mut cameras {
             camera.is_held = self.held.contains(view.now.mono, &camera.stream);
             for pull in &mut camera.pulls {

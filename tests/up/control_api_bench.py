@@ -1,5 +1,6 @@
 """Times the control API of three machines next to that of one MediaMTX."""
 
+import json
 import os
 import statistics
 import time
@@ -18,7 +19,7 @@ def seconds(function, *arguments):
 
 
 class Speed(Fleet):
-    def measure(self, label, hosts, source):
+    def measure(self, hosts, source):
         def add(number, **body):
             reply = api(hosts[number % len(hosts)], f"config/paths/add/p{number}", "POST", {"source": source, **body})
             self.assertEqual(reply[0], 200, reply)
@@ -38,16 +39,17 @@ class Speed(Fleet):
         time.sleep(5)
         # The pause lets the fleet's cached list expire.
         lists = [time.sleep(0.6) or seconds(listing, host) for host in (hosts * 9)[:9]]
-        print(f"{label}: first frame {first:.2f} s, adding {adding:.1f} s, list {statistics.median(lists) * 1000:.0f} ms", flush=True)
         self.assert_every_frame(viewer)
         viewer.kill()
+        return {"first_frame_s": round(first, 2), "adding_s": round(adding, 1), "list_ms": round(statistics.median(lists) * 1000)}
 
     def test_speed(self):
         source = self.camera()
         server = self.server(single := f"{self.network}.100", paths={})
-        self.measure("MediaMTX", [single], source)
+        alone = self.measure([single], source)
         server.kill()
-        self.measure("Fleet", self.fleet(3, paths={}), source)
+        fleet = self.measure(self.fleet(3, paths={}), source)
+        print(json.dumps({"benchmark": "control_api", "paths": PATHS, "mediamtx": alone, "fleet": fleet}))
 
 
 if __name__ == "__main__":
