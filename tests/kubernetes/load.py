@@ -55,7 +55,7 @@ class Rtsp:
     """An RTSP connection with interleaved RTP."""
 
     def __init__(self, url, reader, writer):
-        self.url = f"rtsp://{url.hostname}:{url.port}{url.path}"
+        self.url = url._replace(netloc=f"{url.hostname}:{url.port}").geturl()
         self.reader, self.writer, self.sequence, self.headers = reader, writer, 0, {}
         if url.username:
             credentials = base64.b64encode(f"{url.username}:{url.password}".encode()).decode()

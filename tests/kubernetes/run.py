@@ -211,7 +211,7 @@ class Test:
         if self.cluster.pods("redis"):
             return
         # A test machine is usually overloaded, which must not add replicas, so the CPU limit is off.
-        policy = {"headroom": 0, "up_window": "4s", "down_window": "10s", "cpu_limit": 0}
+        policy = {"max": 3, "headroom": 0, "up_window": "4s", "down_window": "10s", "cpu_limit": 0}
         # The workers fit on two nodes, and the extra load of `autoscale` needs a third.
         readers = (2 * self.options.cameras + self.options.workers) * 2 // 5
         policies = {
