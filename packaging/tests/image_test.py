@@ -408,6 +408,22 @@ class Containers(OnMachines):
         self.check_relay_container(host, init)
         note("ran", "container image, and a Compose node of each role")
 
+    def test_one_container_is_a_whole_machine(self) -> None:
+        if reason := containers.why_not():
+            skip("container image and compose file", reason)
+        host = self.ends.enter_context(containers.host(self.folder, image.parent.parent))
+        host.build(bare, Path(os.environ["PACKAGE"]), Path(os.environ["MEDIAMTX_BIN"]))
+        options = "--detach --name up --network host --user mtxfleet --env HOME=/var/lib/mtxfleet --volume up:/var/lib/mtxfleet"
+        host.run("podman", "run", *options.split(), "localhost/mtxfleet", "tini", "--", "mtxfleet", "up")
+        wait_for("the machine to be up", lambda: "Ctrl-C" in host.run("podman", "logs", "up"))
+
+        self.began(host.run("podman", "logs", "up"))
+        self.camera(host)
+        self.watch(host)
+        self.assertIn("1 machine", host.run("podman", "exec", "up", "mtxfleet", "status"))
+        host.run("podman", "stop", "--time=150", "up")
+        self.assertEqual(host.run("podman", "wait", "up").strip(), "0")
+
     def check_relay_container(self, host: containers.Host, init: tuple[str, ...]) -> None:
         """Checks that a viewer of a distribution node stays connected while the agent's container restarts."""
         host.compose("down", "--volumes")

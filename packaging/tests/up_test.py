@@ -181,6 +181,9 @@ class Up(unittest.TestCase):
         wait_for("the boot", lambda: machine.tries("systemctl show mtxfleet-drain-at-shutdown | grep SubState=exited"))
         wait_for("the operator's drain to last", lambda: machine.tries("mtxfleet status | grep 'all  *offline'"))
 
+        machine.run("dpkg --remove mtxfleet && systemctl enable --now mediamtx-before-mtxfleet", within=180)
+        machine.run("sleep 3; systemctl is-active mediamtx-before-mtxfleet")
+
 
 if __name__ == "__main__":
     unittest.main(verbosity=2)

@@ -52,7 +52,7 @@ SCENARIOS = {
         "operate/backup.md",
     ],
     "autoscaling": ["deploy/separate-roles.md", "operate/autoscaling.md"],
-    "production": ["start/production.md"],
+    "production": ["start/production.md", "connect/applications.md"],
     "migrate": ["start/migrate.md"],
     "local-cloud": ["operate/local-cloud.md"],
     "simulate": ["ref/simulate.md"],

@@ -82,7 +82,39 @@ const TESTED_ELSEWHERE: &[(&str, &str, &str)] = &[
         "packaging/tests/image_test.py",
         "dpkg --install /root/mtxfleet.deb",
     ),
-    ("apt install haproxy", "packer/provision.sh", "haproxy"),
+    (
+        "apt install keepalived",
+        "packaging/tests/machines.py",
+        "keepalived",
+    ),
+    ("mtxfleet up ", "packaging/tests/up_test.py", "--address"),
+    (
+        "ssh m1 mtxfleet invite",
+        "packaging/tests/up_test.py",
+        "mtxfleet up --join -",
+    ),
+    (
+        "apt remove mtxfleet",
+        "packaging/tests/up_test.py",
+        "dpkg --remove mtxfleet",
+    ),
+    (
+        "systemctl enable --now mediamtx-before",
+        "packaging/tests/up_test.py",
+        "",
+    ),
+    (
+        "mtxfleet drain --machine",
+        "tests/up/operating.py",
+        "--machine",
+    ),
+    ("install -m 755 mediamtx", "tests/up/operating.py", "apply"),
+    ("mtxfleet apply", "tests/up/operating.py", "apply"),
+    (
+        "ffmpeg -v error -nostdin -re ",
+        "tests/up/machine.py",
+        "testsrc2",
+    ),
     (
         "apt purge mtxfleet",
         "packaging/tests/image_test.py",

@@ -161,6 +161,7 @@ fn node_depends_on_no_adapter_or_io_crate() {
             "mtxfleet-csv",
             "mtxfleet-drain",
             "mtxfleet-leader",
+            "mtxfleet-paths",
             "mtxfleet-wire"
         ]
     );

@@ -41,7 +41,11 @@ class Speed(Fleet):
         lists = [time.sleep(0.6) or seconds(listing, host) for host in (hosts * 9)[:9]]
         self.assert_every_frame(viewer)
         viewer.kill()
-        return {"first_frame_s": round(first, 2), "adding_s": round(adding, 1), "list_ms": round(statistics.median(lists) * 1000)}
+        return {
+            "first_frame_s": round(first, 2),
+            "adding_s": round(adding, 1),
+            "list_ms": round(statistics.median(lists) * 1000),
+        }
 
     def test_speed(self):
         source = self.camera()

@@ -57,7 +57,19 @@ def transport_options(url, transport):
 
 
 def plays(url, transport="tcp"):
-    command = (*FFMPEG, *transport_options(url, transport), "-analyzeduration", "500000", "-i", url, "-frames:v", "1", "-f", "null", "-")
+    command = (
+        *FFMPEG,
+        *transport_options(url, transport),
+        "-analyzeduration",
+        "500000",
+        "-i",
+        url,
+        "-frames:v",
+        "1",
+        "-f",
+        "null",
+        "-",
+    )
     with contextlib.suppress(subprocess.TimeoutExpired):
         return subprocess.run(command, capture_output=True, timeout=30, check=False).returncode == 0
     return False
@@ -81,7 +93,9 @@ class Case(unittest.TestCase):
     def spawn(self, *command, **options):
         log = self.directory / f"{Path(command[0]).name}-{next(self.numbers)}.log"
         with log.open("wb") as output:
-            process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, cwd=self.directory, **options)
+            process = subprocess.Popen(
+                command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, cwd=self.directory, **options
+            )
         self.addCleanup(process.wait, 30)
         self.addCleanup(process.kill)
         process.output = lambda: log.read_text(errors="replace")
@@ -112,7 +126,9 @@ class Case(unittest.TestCase):
             source = ("-f", "lavfi", "-i", "testsrc2=size=160x90:rate=10:duration=600")
             subprocess.run((*FFMPEG, *source, "-preset", "ultrafast", "-g", "10", self.video), check=True)
         kind = {"rtsp": "rtsp", "rtmp": "flv", "srt": "mpegts"}[url.partition(":")[0]]
-        return self.spawn(*FFMPEG, "-re", "-i", self.video, "-c", "copy", "-f", kind, *transport_options(url, transport), url)
+        return self.spawn(
+            *FFMPEG, "-re", "-i", self.video, "-c", "copy", "-f", kind, *transport_options(url, transport), url
+        )
 
     def camera(self):
         """Starts an IP camera and returns its URL."""
@@ -141,7 +157,11 @@ class Machine:
         self.files = self.home / "fleet"
         (self.home / "bin").mkdir(parents=True)
         (self.home / "bin/mediamtx").symlink_to(MEDIAMTX)
-        self.environment = {"HOME": str(self.home), "PATH": f"{self.home}/bin:/usr/bin:/bin", "MTXFLEET_ASKS_THIS_MACHINE_ONLY": "true"}
+        self.environment = {
+            "HOME": str(self.home),
+            "PATH": f"{self.home}/bin:/usr/bin:/bin",
+            "MTXFLEET_ASKS_THIS_MACHINE_ONLY": "true",
+        }
         self.process, self.logins = None, {}
         # The balancer needs the sockets in its directory to stop its processes.
         case.addCleanup(wait_for, f"the processes of {self.name} to exit", lambda: not self.has_processes())
@@ -177,7 +197,15 @@ class Machine:
         self.case.assertEqual(self.process.wait(150), 0, self.process.output())
 
     def run(self, *arguments, status=0):
-        done = subprocess.run((MTXFLEET, *arguments), env=self.environment, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=240, check=False)
+        done = subprocess.run(
+            (MTXFLEET, *arguments),
+            env=self.environment,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            timeout=240,
+            check=False,
+        )
         self.case.assertEqual(done.returncode, status, done.stdout + done.stderr)
         return done.stdout + done.stderr
 
@@ -186,7 +214,9 @@ class Machine:
 
     def owner(self, stream):
         views = request(f"http://{self.host}:8780/v1/streams")[1]
-        return next((view["node"] for view in views if view["name"] == stream and view["owned"] and view["flowing"]), None)
+        return next(
+            (view["node"] for view in views if view["name"] == stream and view["owned"] and view["flowing"]), None
+        )
 
 
 def main():

@@ -29,11 +29,15 @@ class Operating(Case):
         self.assertEqual(len(first.run("streams").partition("\n\n")[0].splitlines()), 4)
 
         output = second.run("drain", "--machine", "m1", "--within", "40s")
-        self.assertEqual(re.findall(r"(?m)^(.*) is out of service after", output), ["m1", "m1-distribution", "balancer m1"])
+        self.assertEqual(
+            re.findall(r"(?m)^(.*) is out of service after", output), ["m1", "m1-distribution", "balancer m1"]
+        )
         wait_for("the status", lambda: re.search(r"m1 +all +offline", second.run("status")))
         first.run("undrain", "--machine")
         uptime = re.search(r"(?m)^yard .* (\d+)([sm])$", second.run("streams"))
-        self.assertGreaterEqual(int(uptime[1]) * {"s": 1, "m": 60}[uptime[2]], min(60, time.monotonic() - live_since - 3))
+        self.assertGreaterEqual(
+            int(uptime[1]) * {"s": 1, "m": 60}[uptime[2]], min(60, time.monotonic() - live_since - 3)
+        )
 
         self.upgrade_mediamtx(second)
         first.interrupt()

@@ -20,7 +20,14 @@ class Replacing(Case):
     def test_old_urls_work_on_every_machine(self):
         first = Machine(self, 1)
         office = {"user": "any", "ips": [f"{self.network}.77"], "permissions": [{"action": "read"}]}
-        old = self.mediamtx(first.host, rtspAddress=f"{first.host}:8555", hls=True, hlsAddress=f"{first.host}:8080", authInternalUsers=[ANNA, office], paths={"yard": {"source": self.camera(), "rtspTransport": "tcp", "record": True}})
+        old = self.mediamtx(
+            first.host,
+            rtspAddress=f"{first.host}:8555",
+            hls=True,
+            hlsAddress=f"{first.host}:8080",
+            authInternalUsers=[ANNA, office],
+            paths={"yard": {"source": self.camera(), "rtspTransport": "tcp", "record": True}},
+        )
         first.logins["anna"] = "anna:annas-password"
         wait_for("a recording", lambda: list(self.directory.glob("recordings/yard/*")))
 
@@ -75,7 +82,10 @@ class Replacing(Case):
         archive = release / f"mediamtx_v1.20.1_linux_{'arm64' if platform.machine() == 'aarch64' else 'amd64'}.tar.gz"
         with tarfile.open(archive, "w:gz", compresslevel=0, dereference=True) as files:
             files.add(MEDIAMTX, "mediamtx")
-        mirror = ("--mediamtx-releases", self.serve(functools.partial(http.server.SimpleHTTPRequestHandler, directory=self.directory)))
+        mirror = (
+            "--mediamtx-releases",
+            self.serve(functools.partial(http.server.SimpleHTTPRequestHandler, directory=self.directory)),
+        )
 
         self.assertIn("pass --yes", machine.try_up(*mirror))
         self.assertIn("404", machine.try_up("--yes", *mirror))
@@ -83,7 +93,9 @@ class Replacing(Case):
         self.assertIn("so it was not installed", machine.try_up("--yes", *mirror))
         self.assertEqual(list((machine.files / "bin").iterdir()), [])
 
-        (release / "checksums.sha256").write_text(f"{hashlib.sha256(archive.read_bytes()).hexdigest()} *{archive.name}\n")
+        (release / "checksums.sha256").write_text(
+            f"{hashlib.sha256(archive.read_bytes()).hexdigest()} *{archive.name}\n"
+        )
         machine.up(*mirror).interrupt()
 
 

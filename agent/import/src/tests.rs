@@ -227,7 +227,7 @@ fn spreadsheet_is_read_however_it_was_saved() {
 
 #[test]
 fn every_wrong_row_is_reported_with_its_line_and_without_its_password() {
-    let file = "Cameras\n\nname,url,user,password,record\nBack Door,rtsp://10.0.0.9/1,u,s3cret,\na,http://10.0.0.9/2,u,s3cret,\n\
+    let file = "Cameras\n\nname,url,user,password,record\nBack Door,rtsp://10.0.0.9/1,u,s3cret,\na,ftp://10.0.0.9/2,u,s3cret,\n\
                 b,rtsp://10.0.0.9/3,u,s3cret,maybe\nc,rtsp://10.0.0.9/4,,s3cret,\nd,rtsp://u:other@10.0.0.9/5,u,s3cret,\ne,,,,\n\
                 f,rtsp://10.0.0.9/6,u,s3,cret,no\ng,rtsp://10.0.0.9/7,,,\ng,rtsp://10.0.0.9/8,,,\nh,rtsp://10.0.0.9/9,u\n";
     let errors = import("", file).expect_err("invalid");

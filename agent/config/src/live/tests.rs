@@ -162,7 +162,7 @@ fn every_fleet_key_applies_without_a_restart() {
 fn key_tables_name_only_existing_keys() {
     let keys: Vec<String> = crate::reference()
         .keys()
-        .chain(["camera".to_owned()])
+        .chain(["camera", "paths", "path_defaults"].map(str::to_owned))
         .collect();
     let taken = LIVE_KEYS.iter().flat_map(|(names, _)| *names);
     for name in taken.chain(&MANUAL_RESTART_KEYS).chain(&crate::FLEET_KEYS) {

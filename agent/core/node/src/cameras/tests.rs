@@ -614,7 +614,7 @@ fn invalid_entry_keeps_its_path_and_does_not_block_others() {
         .iter()
         .map(|name| {
             let scheme = if *name == broken.as_str() {
-                "http"
+                "ftp"
             } else {
                 "rtsp"
             };

@@ -20,7 +20,7 @@ fn camera(more: &str) -> String {
 #[test]
 fn all_errors_are_reported_with_lines_and_without_passwords() {
     let text = "[[camera]]\nname = \"cam1\"\nurl = \"rtsp://root:hunter2@10.0.0.1/s\"\n\
-                [[camera]]\nname = \"cam1\"\nurl = \"http://hunter2/\"\nuser = \"u\"\n\
+                [[camera]]\nname = \"cam1\"\nurl = \"ftp://hunter2/\"\nuser = \"u\"\n\
                 [[camera]]\nname = \"all_others\"\nurl = \"rtsp://10.0.0.1/s\"\nurll = \"x\"\n\
                 [[camera]]\nname = \"cam4\"\n\
                 [[camera]]\nname = \"a//b\"\nurl = \"rtsp://10.0.0.1/s\"\npassword = \"hunter2\"\ntransport = \"quic\"\n";
@@ -56,7 +56,7 @@ fn invalid_entry_is_skipped_and_others_load() {
     let taken = |inventory: &Inventory| inventory.cameras.keys().cloned().collect::<BTreeSet<_>>();
     let good = entry("a", "") + &entry("b", "");
 
-    let urls = parse(&(good.clone() + "[[camera]]\nname = \"c\"\nurl = \"http://x/\"\n")).unwrap();
+    let urls = parse(&(good.clone() + "[[camera]]\nname = \"c\"\nurl = \"ftp://x/\"\n")).unwrap();
     assert_eq!(
         (taken(&urls), &urls.invalid, urls.has_nameless),
         (names(&["a", "b"]), &names(&["c"]), false)

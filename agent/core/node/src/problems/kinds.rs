@@ -458,7 +458,8 @@ kinds! {
         "mtxfleet decisions";
     /// A quota or an admission policy refuses a pod, no Kubernetes node can run it, its image
     /// cannot be pulled, or one of its containers keeps failing.
-    /// Impact: The Deployment cannot grow or finish a rollout. Running pods continue to serve video.
+    /// Impact: The Deployment cannot grow or finish a rollout. Running pods continue to serve
+    /// video.
     /// Diagnosis: `mtxfleet status` quotes the condition of the Deployment or pod. The namespace's
     /// events have more details.
     /// $ kubectl get events --field-selector type=Warning

@@ -36,8 +36,9 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const STREAMS: usize = 40;
 
 /// The backends that contain a distribution node.
-pub const DISTRIBUTION_BACKENDS: [&str; 4] = [
+pub const DISTRIBUTION_BACKENDS: [&str; 5] = [
     "distribution_hls",
+    "distribution_pages",
     "distribution_players",
     "distribution_rtsp",
     "distribution_whep",
