@@ -54,7 +54,7 @@ async fn is_ready(health: SocketAddr) -> bool {
         stream.write_all(b"GET /readyz HTTP/1.0\r\n\r\n").await?;
         stream.read_to_string(&mut response).await.map(|_| response)
     };
-    matches!(tokio::time::timeout(TIMEOUT, request).await, Ok(Ok(response)) if response.starts_with("HTTP/1.1 200"))
+    matches!(tokio::time::timeout(TIMEOUT, request).await, Ok(Ok(response)) if response.starts_with("HTTP/1.0 200"))
 }
 
 async fn run(cluster: &TestCluster, command: &[&str]) -> Result<(bool, String)> {
