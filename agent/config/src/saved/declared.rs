@@ -240,6 +240,10 @@ fn parse(text: &str) -> Option<Entries> {
 fn entries(table: Table) -> Entries {
     fn collect(path: Vec<String>, value: Value, entries: &mut Entries) {
         match value {
+            // A MediaMTX path is one entry, and exists even if it has no keys.
+            value if path.len() == 2 && path[0] == "paths" => {
+                _ = entries.insert(EntryKey { path, name: None }, value)
+            }
             Value::Table(table) if !table.is_empty() => {
                 table
                     .into_iter()

@@ -163,3 +163,12 @@ fn renamed_key_is_one_entry_under_both_names() {
         Ok(String::new())
     );
 }
+
+#[test]
+fn path_without_keys_is_kept() {
+    let declared = Declared(super::parse("access.open = false").expect("TOML"));
+    let replicated = declared
+        .subtract("access.open = false\n[paths.show]\n", "")
+        .expect("accepted");
+    assert!(declared.apply(&replicated).contains("[paths.show]"));
+}
