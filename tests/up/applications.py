@@ -140,7 +140,7 @@ class Applications(Fleet):
         os.kill(int(log.read_text().split()[1]), signal.SIGKILL)
         wanted = len(hashes(viewer.output())) + 40
         wait_for("video after the crash", lambda: len(hashes(viewer.output())) > wanted)
-        # The server restarts at once, so a reader may start the stream there while another node starts it too.
+        # The server restarts immediately, so a reader may start the stream there while another node starts it too.
         self.assertIn(log.read_text().split()[::2], (["runOnAvailable"] * 2, ["runOnAvailable"] * 3))
 
     def test_pulled_and_on_demand_paths_move_with_their_commands(self):

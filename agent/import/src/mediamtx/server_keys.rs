@@ -37,7 +37,7 @@ const DETAILS: &str = "logFile apiServerKey apiServerCert metricsAddress metrics
      moqHTTP2Address moqHTTP3Address moqQUICAddress moqServerKey moqServerCert moqAllowOrigins \
      moqTrustedProxies moqHTTPS2Address moqHTTPS3Address";
 
-/// Tells whether a value behaves differently in the fleet.
+/// Returns whether a value behaves differently in the fleet.
 type Differs = fn(&Yaml) -> bool;
 
 const REPORTED: [(&str, Differs, &str); 11] = [

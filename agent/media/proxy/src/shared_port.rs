@@ -1,4 +1,4 @@
-//! Tells cameras from viewers on an RTSP port that serves both.
+//! Distinguishes cameras from viewers on an RTSP port that serves both.
 //!
 //! Both start with OPTIONS. The proxy answers it itself, so that neither kind of client depends on
 //! the nodes of the other role.
