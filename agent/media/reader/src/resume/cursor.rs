@@ -12,6 +12,8 @@ pub(super) struct RecordingCursor {
     steps: Steps,
     /// True once a keyframe has been seen, so that a fresh decoder can start.
     decodable: bool,
+    /// The delivered frame that the last recorded frame repeated.
+    repeated: Option<DeliveredFrame>,
 }
 
 impl<T> Splice<T> {
@@ -28,6 +30,7 @@ impl<T> Splice<T> {
                 entry,
                 steps: Steps::default(),
                 decodable: false,
+                repeated: None,
             });
         }
     }
@@ -59,13 +62,22 @@ impl<T> Splice<T> {
             other.hash == known.hash && other.time.abs_diff(known.time) <= self.rounding as u64
         };
 
-        if unit.lead
-            || self
-                .tail
+        let delivered = || {
+            self.tail
                 .iter()
                 .chain(filling.ahead.iter().map(|ahead| &ahead.known))
-                .any(same)
-        {
+                .copied()
+        };
+        // The recording may lag behind the delivered frames. If the camera stamps frames for each
+        // connection separately, they match only by content and order.
+        let successor = delivered()
+            .skip_while(|frame| Some(*frame) != cursor.repeated)
+            .nth(1);
+        cursor.repeated = delivered()
+            .find(same)
+            .or(successor.filter(|frame| frame.hash == known.hash));
+
+        if unit.lead || cursor.repeated.is_some() {
             cursor.decodable |= unit.keyframe;
             if filling.fresh_decoder && cursor.decodable {
                 self.out.push_back(Out::Recorded {

@@ -159,12 +159,17 @@ impl<T> Splice<T> {
     }
 
     /// A fallback for [`Self::live_offset`] that needs less evidence and prevents duplicate frames.
-    ///
-    /// It finds an offset if two conditions hold. The content of the last delivered frame is
-    /// unique. The held-back live frames begin by repeating delivered frames, up to that last one.
     fn repeats(&self) -> Option<i64> {
+        let live = self.waiting().nth(self.last_repeated()?)?;
+        Some(self.tail.back()?.time - (live.time + self.shift))
+    }
+
+    /// Finds the last delivered frame among the held ones by content alone. Its content must be
+    /// unique, and all held frames before it must be repeats too.
+    fn last_repeated(&self) -> Option<usize> {
         let last = self.tail.back()?;
         let at = self.waiting().position(|live| live.hash == last.hash)?;
+
         let times = |hashes: &mut dyn Iterator<Item = u64>| {
             hashes.filter(|hash| *hash == last.hash).count()
         };
@@ -174,9 +179,7 @@ impl<T> Splice<T> {
             .waiting()
             .take(at)
             .all(|live| self.hashes.contains(&live.hash));
-        let time = self.waiting().nth(at)?.time + self.shift;
-
-        (came_once && all_came).then(|| last.time - time)
+        (came_once && all_came).then_some(at)
     }
 
     /// Finds a timestamp offset between recorded and live frames even though it contradicts their
@@ -252,6 +255,9 @@ impl<T> Splice<T> {
         let last_given = last_given
             .filter_map(|(behind, known)| Some((behind, place(known.hash, known.time)?)))
             .min();
+        let last_given = last_given
+            .map(|(behind, at)| self.extend_by_content(behind, at))
+            .or_else(|| Some((0, self.last_repeated()?)));
         let untouched = filling.frames == 0 && meeting.is_none_or(|(at, _)| at == 0);
         let met_first = meeting
             .and_then(|(at, _)| filling.ahead.get(at))
@@ -318,6 +324,21 @@ impl<T> Splice<T> {
         self.shift = shift;
         self.release();
         self.join();
+    }
+
+    /// The live frame `at` equals the delivered frame that `behind` others followed. Returns the
+    /// last such pair. If the camera stamps frames for each connection separately, the later pairs
+    /// match only by content.
+    fn extend_by_content(&self, behind: usize, at: usize) -> (usize, usize) {
+        let pairs = self
+            .tail
+            .iter()
+            .skip(self.tail.len() - behind)
+            .zip(self.waiting().skip(at + 1));
+        let equal = pairs
+            .take_while(|(known, live)| known.hash == live.hash)
+            .count();
+        (behind - equal, at + equal)
     }
 
     /// Updates the repair counters after a recording has filled `gap`.

@@ -171,6 +171,34 @@ fn gap_is_filled_exactly_and_live_resumes() {
 }
 
 #[test]
+fn frames_that_the_next_connection_stamps_differently_are_not_repeated() {
+    let mut splice = after(100);
+    splice.gap(gap(99, 90, DiscontinuityKind::UnprovenSwitch));
+
+    let jitter = |n| if (98..100).contains(&n) { 1_000 } else { 0 };
+    (90..110).for_each(|n| splice.live(live(n, 500_000 + jitter(n))));
+
+    assert_eq!(drained(&mut splice), frames(100..110));
+}
+
+#[test]
+fn lagging_recording_with_other_timestamps_repeats_no_frame() {
+    let mut splice = after(100);
+    splice.lost_legs();
+
+    take(&mut splice, 90..97, false);
+    for n in 97..100 {
+        splice.recorded(Recorded {
+            ticks: recorded(n).ticks + 200,
+            ..recorded(n)
+        });
+    }
+    (100..103).for_each(|n| splice.recorded(recorded(n)));
+
+    assert_eq!(drained(&mut splice), frames(100..103));
+}
+
+#[test]
 fn live_frames_missing_from_the_recording_are_delivered() {
     // The recording stops at frame 120 and restarts at frame 165.
     let mut splice = after(100);
