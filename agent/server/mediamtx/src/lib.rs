@@ -108,9 +108,7 @@ pub struct MediaMtx {
     commands: Mutex<Client>,
     /// Held while camera paths or the configuration file are being changed.
     pub configuring: Mutex<()>,
-    /// Held after a change to the configuration file, for as long as MediaMTX would ignore another
-    /// change.
-    pub reload_cooldown: Arc<Mutex<()>>,
+
     pub file_status: watch::Sender<FileStatus>,
     /// The retentions that the configuration file leaves to the agent.
     pub expiry: watch::Sender<Option<mediamtx_config::Expiry>>,
@@ -171,7 +169,7 @@ impl MediaMtx {
             }),
             commands: Mutex::new(client()?),
             configuring: Mutex::default(),
-            reload_cooldown: Arc::default(),
+
             file_status: watch::Sender::default(),
             expiry: watch::Sender::default(),
             dropped_paths: watch::Sender::default(),

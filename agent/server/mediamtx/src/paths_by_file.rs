@@ -7,7 +7,6 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
@@ -18,7 +17,7 @@ use mtxfleet_wire::StreamName;
 use super::client::Client;
 use super::pulls::{MARK, MARK_KEY, camera_path, parse_mark};
 use super::{MediaMtx, ServerProblem, listing};
-use crate::file::{RELOAD_COOLDOWN, accepts, replace_and_reload};
+use crate::file::{accepts, replace_and_reload};
 
 /// The cost above which rewriting MediaMTX's file is faster than using its API.
 ///
@@ -177,7 +176,6 @@ impl PathsByFile {
     ) -> anyhow::Result<Marks> {
         // Validate first, because MediaMTX exits if its file is invalid.
         accepts(&self.program, text).await?;
-        let cooldown = Arc::clone(&mediamtx.reload_cooldown).lock_owned().await;
         let file = self.file.clone();
         let text = text.to_owned();
 
@@ -186,10 +184,6 @@ impl PathsByFile {
         tokio::task::spawn_blocking(move || replace_and_reload(&file, &text))
             .await?
             .context("cannot write MediaMTX's configuration file")?;
-        tokio::spawn(async move {
-            tokio::time::sleep(RELOAD_COOLDOWN).await;
-            drop(cooldown);
-        });
 
         let has_read = async {
             loop {

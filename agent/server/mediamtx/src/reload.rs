@@ -1,7 +1,6 @@
 //! Replaces MediaMTX's configuration file at a time when MediaMTX will notice it, and waits for the
 //! reload.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::Method;
@@ -16,8 +15,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const FIRST_POLL_TIMEOUT: Duration = Duration::from_millis(250);
 
 impl MediaMtx {
-    /// Runs `write`, which replaces the file, and waits until MediaMTX's global settings show that
-    /// it has reloaded. If they stay the same, this waits for [`RELOAD_COOLDOWN`].
+    /// Runs `write`, which calls [`crate::file::replace_and_reload`], and waits until MediaMTX's
+    /// global settings show that it has reloaded. If they stay the same, this waits for
+    /// [`RELOAD_COOLDOWN`].
     ///
     /// # Errors
     /// Fails if `write` fails.
@@ -25,16 +25,11 @@ impl MediaMtx {
         &self,
         write: impl FnOnce() -> anyhow::Result<T> + Send + 'static,
     ) -> anyhow::Result<T> {
-        let cooldown = Arc::clone(&self.reload_cooldown).lock_owned().await;
         let before = tokio::time::timeout(FIRST_POLL_TIMEOUT, self.global_settings())
             .await
             .ok()
             .flatten();
         let written = tokio::task::spawn_blocking(write).await??;
-        tokio::spawn(async move {
-            tokio::time::sleep(RELOAD_COOLDOWN).await;
-            drop(cooldown);
-        });
 
         let has_reloaded = async {
             loop {

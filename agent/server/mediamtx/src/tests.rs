@@ -718,18 +718,12 @@ async fn clients_are_unknown_while_their_list_is_missing() {
 }
 
 #[tokio::test]
-async fn reload_ends_when_the_global_settings_change_but_the_next_write_waits_for_the_cooldown() {
+async fn reload_ends_when_the_global_settings_change() {
     let server = MockServer::start([json("{}"), json("{}")]).await;
     let mediamtx = MediaMtx::new(settings(server.address)).unwrap();
-    let first = mediamtx.reload_with(|| Ok(Clock::wall())).await.unwrap();
+    mediamtx.reload_with(|| Ok(())).await.unwrap();
     assert!(
         server.requests().len() <= 3,
         "the third response differs from the first"
-    );
-
-    let second = mediamtx.reload_with(|| Ok(Clock::wall())).await.unwrap();
-    assert!(
-        second.since(first) >= Duration::from_secs(1),
-        "MediaMTX would ignore this write"
     );
 }

@@ -7,6 +7,8 @@ use std::path::{Path, PathBuf};
 
 use mediamtx_config::Document;
 
+use super::RELOAD_COOLDOWN;
+
 /// The suffix for the backup of a file that existed before the agent wrote its own.
 const BACKUP_SUFFIX: &str = ".before-mtxfleet";
 
@@ -52,11 +54,21 @@ pub fn back_up(file: &Path) -> io::Result<Option<PathBuf>> {
 /// The mode for a new file that contains passwords. Only the owner and the group can read it.
 pub const SECRET_MODE: u32 = 0o640;
 
-/// Writes the file so that MediaMTX reloads it, even if the content is the same.
+/// Writes the file so that MediaMTX reloads it, even if the content is the same. It blocks until
+/// the file is [`RELOAD_COOLDOWN`] old, because an earlier process may have written it.
 ///
 /// # Errors
 /// The same as for [`replace`].
+#[expect(
+    clippy::disallowed_methods,
+    reason = "callers run it on a thread that may block"
+)]
 pub fn replace_and_reload(file: &Path, text: &str) -> io::Result<()> {
+    let age = std::fs::metadata(file)
+        .and_then(|file| file.modified())
+        .map(|written| written.elapsed().unwrap_or_default());
+    std::thread::sleep(RELOAD_COOLDOWN.saturating_sub(age.unwrap_or(RELOAD_COOLDOWN)));
+
     if !replace(file, text, SECRET_MODE)? {
         replace(file, &format!("{text}\n"), SECRET_MODE)?;
     }
@@ -253,5 +265,18 @@ mod tests {
         std::fs::create_dir(directory.path().join("mediamtx.yml.new")).unwrap();
         assert!(replace(&file, "new", SECRET_MODE).is_err());
         assert_eq!(std::fs::read_to_string(&file).unwrap(), "old");
+    }
+
+    #[test]
+    fn reload_waits_for_the_cooldown_of_another_process() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("mediamtx.yml");
+        let written = || std::fs::metadata(&file).unwrap().modified().unwrap();
+        std::fs::write(&file, "a").unwrap();
+        let first = written();
+
+        replace_and_reload(&file, "b").unwrap();
+
+        assert!(written().duration_since(first).unwrap().as_secs() >= 1);
     }
 }
