@@ -91,12 +91,16 @@ impl Aws {
             .targets(self.target(group));
         let answer = match call.send().await {
             Ok(answer) => answer,
-            Err(error) => match self.failed("elasticloadbalancing:DescribeTargetHealth", error) {
-                CloudError::Failed(why) if why.contains("InvalidTarget") => {
-                    return Ok(Registration::Absent);
-                }
-                error => return Err(error),
-            },
+            Err(error)
+                if error
+                    .as_service_error()
+                    .is_some_and(|error| error.is_invalid_target_exception()) =>
+            {
+                return Ok(Registration::Absent);
+            }
+            Err(error) => {
+                return Err(self.failed("elasticloadbalancing:DescribeTargetHealth", error));
+            }
         };
 
         let health = answer

@@ -25,6 +25,7 @@ pub mod health;
 pub mod inventory;
 pub mod load_balancer;
 mod machine;
+mod now;
 mod outbox;
 pub mod problems;
 pub mod publishing;
@@ -53,6 +54,7 @@ use event::{Event, Via};
 use health::Health;
 use health::availability::{Availabilities, Record};
 use machine::OwnMachine;
+pub use now::Now;
 use outbox::Outbox;
 use problems::ProblemTracker;
 use publishing::{Parts, Publishing};
@@ -62,13 +64,6 @@ pub use settings::NodeSettings;
 use sizing::Sizing;
 use sizing::cloud::Cloud;
 pub use view::View;
-
-/// The monotonic time and the wall-clock time at which an event arrived.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Now {
-    pub mono: Mono,
-    pub wall: UnixMillis,
-}
 
 #[derive(Debug)]
 pub struct Node {
