@@ -31,7 +31,7 @@ pub struct Drain {
     /// The name refers to a balancer. Needed only if a node has the same name.
     #[arg(long, requires = "node")]
     balancer: bool,
-    /// Drain the nodes and then the balancer of a machine, and wait until they are done.
+    /// Drain the nodes and the balancer of a machine, and wait until they are done.
     #[arg(long, conflicts_with = "balancer")]
     machine: bool,
     /// Drain even if too few nodes or no balancer would remain, or if Redis is unreachable.
@@ -165,6 +165,12 @@ pub(super) fn describe_preview(
     balancers: &[BalancerRecord],
 ) -> String {
     let mut text = format!("{} can be drained now:\n", view.node);
+    let is_held = |stream: &StreamName| {
+        balancers
+            .iter()
+            .any(|record| record.cameras.contains(stream))
+    };
+
     for leg in &preview.legs {
         let to: Vec<&str> = leg
             .candidates
@@ -172,7 +178,8 @@ pub(super) fn describe_preview(
             .map(|candidate| candidate.node.as_str())
             .collect();
         let how = match (leg.reason, to.is_empty()) {
-            (MoveReason::CameraLeaves, _) => {
+            _ if preview.pinned.contains(&leg.stream) => "would lose the stream".to_owned(),
+            (MoveReason::CameraLeaves, _) if !is_held(&leg.stream) => {
                 "would lose the stream until the camera has reconnected".to_owned()
             }
             (_, true) => {
@@ -191,13 +198,11 @@ pub(super) fn describe_preview(
         text += &format!("  {reader} {how}\n");
     }
 
-    let is_held = |stream: &StreamName| {
-        balancers
-            .iter()
-            .any(|record| record.cameras.contains(stream))
-    };
     for camera in &view.cameras {
         let how = match camera.source {
+            _ if preview.pinned.contains(&camera.stream) => {
+                "is pinned to this node, and would stop"
+            }
             CameraSource::Pulled => {
                 "would move to another node, which connects to the camera before this node \
                  disconnects"

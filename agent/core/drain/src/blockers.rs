@@ -63,6 +63,9 @@ pub enum Blocker {
     /// No other ingestion node has this camera yet.
     #[error("no other ingestion node has {stream} yet")]
     NoNextOwner { stream: StreamName },
+    /// The camera's source is tied to this machine.
+    #[error("{stream} is pinned to this node; a drain with --force stops it")]
+    Pinned { stream: StreamName },
     /// A balancer holds the camera, and no other node delivers it yet.
     #[error("keeping {stream} until another node accepts it from the load balancer")]
     HeldCameraNotAccepted { stream: StreamName },

@@ -109,6 +109,8 @@ pub struct ObservedCamera {
     pub sending: bool,
     /// Whether a balancer has stated that it holds this publishing camera.
     pub is_held: bool,
+    /// Whether the source is tied to this machine.
+    pub is_pinned: bool,
     /// The session ID, if the camera is a publisher.
     pub session: Option<String>,
     /// The connections of distribution nodes that pull this stream.

@@ -230,6 +230,17 @@ impl MoveBatch {
             return;
         };
 
+        if camera.is_pinned && camera.available && owner.is_none() {
+            let stream = stream.clone();
+            progress.released = drain.order.forced;
+            progress.live.last_alone = None;
+            return blockers.push(if progress.released {
+                Blocker::Releasing { stream }
+            } else {
+                Blocker::Pinned { stream }
+            });
+        }
+
         let is_silent =
             !camera.available || (!camera.sending && progress.live.owner_seen.is_none());
         let silent_since = is_silent.then(|| progress.live.silent_since.unwrap_or(seen.now));

@@ -310,6 +310,7 @@ impl Server {
             source,
             available: path.available,
             is_held: false,
+            is_pinned: self.own_file.pinned.contains(&path.name),
             sending: self
                 .sampled_at
                 .is_some_and(|at| self.traffic.flows(&path.name, at)),

@@ -476,6 +476,9 @@ pub struct DrainPreview {
     /// disconnected once, when the cameras change owner.
     #[serde(default)]
     pub readers_elsewhere: u32,
+    /// The streams that would stop, because their source is tied to this machine.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub pinned: Vec<StreamName>,
     /// How long viewers have to leave before they are disconnected, in seconds.
     pub viewer_window: f64,
 }

@@ -213,6 +213,11 @@ pub(super) async fn own_file(
         .filter(|path| path.is_on_demand())
         .map(|path| path.name.clone())
         .collect();
+    file.pinned = paths
+        .iter()
+        .filter(|path| path.is_pinned())
+        .map(|path| path.name.clone())
+        .collect();
     file.has_passwords_in_paths = paths.iter().any(ConfiguredPath::has_passwords);
     file.retentions = retentions(&paths);
     file.accepts = takes(&paths);
@@ -494,6 +499,16 @@ pub(super) struct ConfiguredPath {
 }
 
 impl ConfiguredPath {
+    /// The fleet settings give a permanent source to one node's file only if no other node can pull
+    /// it.
+    fn is_pinned(&self) -> bool {
+        match self.source.as_deref().unwrap_or("publisher") {
+            "publisher" | "redirect" => false,
+            "rpiCamera" => true,
+            _ => self.mark == mediamtx_config::FLEET_PATH_MARK && !self.source_on_demand,
+        }
+    }
+
     const fn is_on_demand(&self) -> bool {
         self.source_on_demand || !self.run_on_demand.is_empty()
     }

@@ -392,6 +392,7 @@ impl World {
                     available: camera.available,
                     sending: camera.available && camera.sending,
                     is_held: camera.is_held,
+                    is_pinned: false,
                     session: (camera.source == CameraSource::Pushed)
                         .then(|| format!("publisher {name} {}", camera.returns)),
                     pulls: camera

@@ -41,6 +41,13 @@ impl OwnDrain {
                 .ingestion
                 .as_ref()
                 .map_or(0, |side| readers_through(view, &side.cameras)),
+            pinned: seen
+                .ingestion
+                .iter()
+                .flat_map(|side| &side.cameras)
+                .filter(|camera| camera.is_pinned)
+                .map(|camera| camera.stream.clone())
+                .collect(),
             viewer_window: settings.viewer_window.as_secs_f64(),
         };
         Ok(DrainView {

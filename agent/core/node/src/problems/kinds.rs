@@ -144,7 +144,7 @@ kinds! {
     /// invalid configuration file.
     /// $ journalctl --unit mediamtx --since -10min
     /// Fix: Remove the cause and restart MediaMTX. The agent also [restarts
-    /// MediaMTX](health.md#unhealthy-nodes) automatically after 10 seconds.
+    /// MediaMTX](health.md#unhealthy-nodes) automatically, about 5 seconds after it has exited.
     /// $ systemctl restart mediamtx
     MEDIAMTX_AWAY = "mediamtx_away", Critical, 3,
         "MediaMTX is not responding.",

@@ -25,6 +25,8 @@ pub struct OwnFile {
     pub version: String,
     /// The paths, including regular expressions, whose source starts only when a client reads them.
     pub on_demand: Vec<String>,
+    /// The paths whose source is tied to this machine.
+    pub pinned: Vec<String>,
     /// Whether any path uses deprecated keys such as `publishPass` or `readUser`.
     pub has_passwords_in_paths: bool,
     /// Which kinds of streams the configured paths accept. `None` if unknown.
