@@ -38,8 +38,11 @@ const RESERVED_SETTINGS: [(&str, &str); 20] = [
         "*TrustedProxies",
         "set access.balancers in agent.toml instead",
     ),
-    ("writeQueueSize", "it must be the same on every node"),
-    ("readBufferCount", "it must be the same on every node"),
+    (
+        "writeQueueSize",
+        "a shorter queue would lose frames in a move",
+    ),
+    ("readBufferCount", "use writeQueueSize"),
     ("udpMaxPayloadSize", "it must be the same on every node"),
     (
         "*recordPath",
@@ -317,6 +320,11 @@ fn merge(rendered: &mut Map, own: &Map, inside: &str, warnings: &mut Vec<String>
         match (rendered.get(key), value) {
             (Some(there), value) if there == value => {}
             (Some(Yaml::Map(_)), Yaml::Null) => {}
+            (Some(Yaml::Number(least)), Yaml::Number(size))
+                if name == "writeQueueSize" && size.parse::<u32>().ok() > least.parse().ok() =>
+            {
+                rendered.set(key, value.clone())
+            }
             (Some(_), Yaml::Text(value)) if name == "readTimeout" && value == STOCK_TIMEOUT => {
                 warnings.push(format!(
                     "{name} is not overridden: some cameras send only one frame every 20 s"

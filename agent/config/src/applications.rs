@@ -15,7 +15,9 @@ use mtxfleet_paths::{Paths, is_pattern, keys};
 pub struct Applications {
     pub api_listen: Option<SocketAddr>,
     pub playback_listen: Option<SocketAddr>,
+    pub metrics_listen: Option<SocketAddr>,
     pub anonymous_api: Vec<Network>,
+    pub anonymous_metrics: Vec<Network>,
     pub origins: Vec<String>,
     pub allowed_values: Vec<String>,
     pub fleet_hooks: bool,
@@ -42,7 +44,9 @@ pub(super) fn applications(root: &Section<'_>, fleet_settings: &str) -> Applicat
 api_listen: section.key("api_listen", "An additional address for the control API. `http.listen` always serves it under `/v3`.").optional("0.0.0.0:9997", parsed),
 playback_listen: section.key("playback_listen", "The address for the playback server's `/list` and `/get`.").optional("0.0.0.0:9996", parsed),
 anonymous_api: section.key("anonymous_api", "Networks from which clients of `api_listen` need no credentials.").list(&["127.0.0.1"], str::parse),
-origins: section.key("origins", "Web origins whose pages may use `api_listen` and `playback_listen`. Use `*` for all.").list(&["https://app.example"], verbatim),
+metrics_listen: section.key("metrics_listen", "The address for MediaMTX's `/metrics`, for the whole fleet. Users of the control API may \
+     read them.").optional("0.0.0.0:9995", parsed),
+anonymous_metrics: section.key("anonymous_metrics", "Networks from which clients of `metrics_listen` need no credentials.").list(&["127.0.0.1"], str::parse), origins: section.key("origins", "Web origins whose pages may use `api_listen` and `playback_listen`. Use `*` for all.").list(&["https://app.example"], verbatim),
 allowed_values: section.key("allowed_values", "The exact hook commands, files and local sources that `[paths]` may use on this node. With \
      `*`, every client of the control API can run any command as MediaMTX's user.").list(&["/usr/local/bin/notify $MTX_PATH"], verbatim),
 fleet_hooks: section.key("fleet_hooks", "Make hooks describe the fleet instead of this server. Turn it off if MediaMTX cannot run \

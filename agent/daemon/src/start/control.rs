@@ -2,11 +2,8 @@
 
 use std::sync::Arc;
 
-use mediamtx_config::Document;
 use mtxfleet_api::HttpServer;
-use mtxfleet_config::Config;
 use mtxfleet_control::Parts;
-use mtxfleet_paths::Paths;
 use mtxfleet_sys::agent_credentials::AgentCredentials;
 
 use super::configuration::Configuration;
@@ -30,7 +27,7 @@ pub(super) fn start(
         host: server.host.clone(),
         credentials,
         mediamtx,
-        local_paths,
+        local_paths: paths::in_effect,
         config: wiring.watch(|config| Arc::new(config.clone())),
         versions: configuration.found.clone(),
     };
@@ -42,13 +39,4 @@ pub(super) fn start(
             .as_ref()
             .map(|resolver| resolver.missing_streams()),
     )
-}
-
-fn local_paths(config: &Config) -> anyhow::Result<Paths> {
-    let overrides = match &config.mediamtx.rendered.own_settings {
-        Some(file) => Document::parse(&mtxfleet_config_reader::file::read_text(file)?)
-            .map_err(anyhow::Error::msg)?,
-        None => Document::default(),
-    };
-    Ok(paths::in_effect(config, &overrides))
 }

@@ -21,6 +21,7 @@ pub struct Applications {
     pub api_users: Vec<UserEntry>,
     /// The networks that may use the API of the migrated machine without credentials.
     pub anonymous_api: Vec<String>,
+    pub anonymous_metrics: Vec<String>,
     pub origins: Vec<String>,
     /// Top-level MediaMTX settings for every node.
     pub overrides: Fields,

@@ -52,6 +52,10 @@ pub(super) fn report(
         "WHIP publishers send media to the port after that of WebRTC viewers, usually UDP 8190.",
     );
     note(
+        is_external && listeners.metrics.is_some(),
+        "A client with credentials needs the action api to read the metrics.",
+    );
+    note(
         listeners.api.is_some(),
         "As in a restart of MediaMTX, paths that were added through its API are lost. Add them \
          once more, and the fleet keeps them.",
@@ -120,10 +124,11 @@ fn report_listeners(root: &Map, listeners: &Listeners, skipped: &mut Vec<String>
         &[
             ("api_listen", listeners.api),
             ("playback_listen", listeners.playback),
+            ("metrics_listen", listeners.metrics),
         ],
-        "The ports of the control API and the playback server are not opened, and API users are \
-         not imported. Agents serve /v3 and /v1/playback on port 8780, and the node's own \
-         MediaMTX must use other ports than these.",
+        "The ports of the control API, the playback server and the metrics are not opened, and \
+         API users are not imported. Agents serve /v3 and /v1/playback on port 8780, and the \
+         node's own MediaMTX must use other ports than these.",
     );
 
     let port = listeners.rtsp.port;

@@ -34,6 +34,8 @@ pub struct Listeners {
     pub srt: Option<Listener>,
     pub api: Option<Listener>,
     pub playback: Option<Listener>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub metrics: Option<Listener>,
     /// The other addresses at which WebRTC clients reach the server.
     #[serde(default)]
     pub webrtc_hosts: Vec<String>,
@@ -51,7 +53,7 @@ impl Listeners {
         let listener = |protocol: &str, key: &str, default: &str| {
             let is_on = root
                 .get(protocol)
-                .map_or(!["api", "playback"].contains(&protocol), is_set)
+                .map_or(!["api", "playback", "metrics"].contains(&protocol), is_set)
                 && !root.get(&format!("{protocol}Disable")).is_some_and(is_set);
             let address = text(root.get(key)).unwrap_or(default);
             (is_on && !address.is_empty())
@@ -98,6 +100,7 @@ impl Listeners {
             srt: listener("srt", "srtAddress", ":8890")?,
             api: listener("api", "apiAddress", ":9997")?,
             playback: listener("playback", "playbackAddress", ":9996")?,
+            metrics: listener("metrics", "metricsAddress", ":9998")?,
             webrtc_hosts: hosts
                 .iter()
                 .filter_map(|host| text(Some(host)))
@@ -122,6 +125,7 @@ impl Listeners {
             &mut self.srt,
             &mut self.api,
             &mut self.playback,
+            &mut self.metrics,
         ];
         for listener in optional.into_iter().flatten().chain([&mut self.rtsp]) {
             listener.ip = listener

@@ -17,17 +17,18 @@ const CONVERTED: &str = "paths pathDefaults record recordPath recordFormat recor
      rtcpAddress rtmp rtmpDisable rtmpAddress hls hlsDisable hlsAddress hlsAllowOrigin \
      hlsAllowOrigins webrtc webrtcDisable webrtcAddress webrtcAllowOrigin webrtcAllowOrigins \
      webrtcLocalUDPAddress webrtcLocalTCPAddress webrtcAdditionalHosts webrtcICEUDPMuxAddress \
-     webrtcICETCPMuxAddress webrtcICEHostNAT1To1IPs srt srtAddress moq";
+     webrtcICETCPMuxAddress webrtcICEHostNAT1To1IPs srt srtAddress moq metrics metricsAddress";
 
 /// These keys go into the overrides of every node.
 const COPIED: &str = "logLevel logStructured sysLogPrefix dumpPackets readTimeout writeTimeout udpReadBufferSize \
      rtspUDPReadBufferSize runOnConnect runOnConnectRestart runOnDisconnect hlsVariant \
      hlsSegmentCount hlsSegmentDuration hlsPartDuration hlsSegmentMaxSize hlsMuxerCloseAfter \
      hlsCDNSecret webrtcIPsFromInterfaces webrtcIPsFromInterfacesList webrtcICEServers2 \
-     webrtcICEServers webrtcSTUNGatherTimeout webrtcHandshakeTimeout webrtcTrackGatherTimeout";
+     webrtcICEServers webrtcSTUNGatherTimeout webrtcHandshakeTimeout webrtcTrackGatherTimeout \
+     hlsAlwaysRemux hlsDirectory logDestinations writeQueueSize readBufferCount";
 
 /// These keys only refine a feature that is reported as a whole.
-const DETAILS: &str = "logFile apiServerKey apiServerCert metricsAddress metricsEncryption metricsServerKey \
+const DETAILS: &str = "logFile apiServerKey apiServerCert metricsServerKey \
      metricsServerCert metricsAllowOrigin metricsAllowOrigins metricsTrustedProxies pprofAddress \
      pprofEncryption pprofServerKey pprofServerCert pprofAllowOrigin pprofAllowOrigins \
      pprofTrustedProxies playbackServerKey playbackServerCert rtspsAddress multicastIPRange \
@@ -40,10 +41,10 @@ const DETAILS: &str = "logFile apiServerKey apiServerCert metricsAddress metrics
 /// Returns whether a value behaves differently in the fleet.
 type Differs = fn(&Yaml) -> bool;
 
-const REPORTED: [(&str, Differs, &str); 11] = [
+const REPORTED: [(&str, Differs, &str); 7] = [
     (
         "encryption rtspEncryption rtmpEncryption hlsEncryption webrtcEncryption apiEncryption \
-         playbackEncryption",
+         playbackEncryption metricsEncryption",
         is_set,
         "The fleet starts without these TLS certificates, and accepts unencrypted clients. See \
          the manual's page on TLS.",
@@ -71,31 +72,15 @@ const REPORTED: [(&str, Differs, &str); 11] = [
         "Digest authentication is not supported. Clients must use Basic authentication.",
     ),
     (
-        "metrics pprof",
+        "pprof",
         is_set,
-        "Use the agent's metrics on port 8780 instead.",
-    ),
-    (
-        "logDestinations",
-        |value| has_other_than(value, "stdout"),
-        "MediaMTX logs to the journal, or to the directory of `mtxfleet up`.",
-    ),
-    (
-        "writeQueueSize readBufferCount",
-        |value| number(value) > Some(2048),
-        "The queue always holds 2048 packets.",
+        "To profile one node, turn it on in that node's overrides.",
     ),
     (
         "udpMaxPayloadSize",
         |value| number(value) < Some(1452),
         "Packets have up to 1452 bytes.",
     ),
-    (
-        "hlsAlwaysRemux",
-        is_set,
-        "HLS starts with a stream's first viewer, who waits a few seconds longer.",
-    ),
-    ("hlsDirectory", is_set, "HLS segments stay in memory."),
 ];
 
 pub(super) fn all() -> impl Iterator<Item = &'static str> {
@@ -106,6 +91,10 @@ pub(super) fn all() -> impl Iterator<Item = &'static str> {
 }
 
 pub(super) fn import(root: &Map, options: Options, source: &mut Source) {
+    // The playback server uses a client's address only for access rules.
+    let ignores_addresses = source.users.iter().all(|user| user.networks.is_empty())
+        && source.settings.iter().all(|(key, _)| *key != "access.http");
+    let has_effect = |key: &str| key != "playbackTrustedProxies" || !ignores_addresses;
     let mut report = |matches: &dyn Fn(&str, &Yaml) -> bool, message: &str| {
         let keys: Vec<&str> = root
             .entries()
@@ -117,7 +106,10 @@ pub(super) fn import(root: &Map, options: Options, source: &mut Source) {
             .extend((!keys.is_empty()).then(|| format!("{}: {message}", keys.join(", "))));
     };
     for (keys, differs, message) in REPORTED {
-        report(&|key, value| lists(keys, key) && differs(value), message);
+        report(
+            &|key, value| lists(keys, key) && differs(value) && has_effect(key),
+            message,
+        );
     }
     report(
         &|key, _| all().all(|known| known != key),
@@ -130,11 +122,40 @@ pub(super) fn import(root: &Map, options: Options, source: &mut Source) {
             .filter(|(key, value)| is_copied(key, value))
             .map(|(key, value)| (key.to_owned(), value.to_json()))
             .collect();
+        move_files(source);
     } else {
         report(
             &is_copied,
             "To keep these settings, put them in the file set in mediamtx.overrides.",
         );
+    }
+}
+
+/// A node's MediaMTX can write only below its working directory, on any machine.
+fn move_files(source: &mut Source) {
+    let overrides = &mut source.applications.overrides;
+    let mut note = |what: &str| {
+        source.notes.push(format!(
+            "{what} in /var/lib/mediamtx on each machine, or in the directory of `mtxfleet up`."
+        ))
+    };
+
+    if let Some(directory) = overrides.get_mut("hlsDirectory") {
+        *directory = "hls".into();
+        note("HLS segments are written to the directory hls");
+    }
+    if let Some(destinations) = overrides
+        .get_mut("logDestinations")
+        .and_then(|list| list.as_array_mut())
+    {
+        destinations.retain(|destination| destination != "stdout");
+        destinations.push("stdout".into());
+        if destinations.contains(&"file".into()) {
+            note("The log file is mediamtx.log");
+        }
+    }
+    if let Some(size) = overrides.remove("readBufferCount") {
+        overrides.insert("writeQueueSize".to_owned(), size);
     }
 }
 
@@ -144,6 +165,8 @@ fn is_copied(key: &str, value: &Yaml) -> bool {
         "readTimeout" => text(Some(value))
             .and_then(duration)
             .is_some_and(|time| time.as_secs() > 25),
+        "writeQueueSize" | "readBufferCount" => number(value) > Some(2048),
+        "logDestinations" => has_other_than(value, "stdout"),
         "webrtcIPsFromInterfaces" => *value == Yaml::Bool(false),
         key => lists(COPIED, key) && is_set(value),
     }

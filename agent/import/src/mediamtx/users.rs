@@ -121,6 +121,31 @@ fn import_api_account(root: &Map, account: &Account<'_>, options: Options, sourc
     }
 }
 
+fn import_metrics_account(
+    root: &Map,
+    account: &Account<'_>,
+    options: Options,
+    source: &mut Source,
+) {
+    let may = |wanted| {
+        account
+            .permissions
+            .iter()
+            .any(|(action, _)| *action == wanted)
+    };
+    let is_behind_proxy = root.get("metricsTrustedProxies").is_some_and(is_set);
+    let anonymous = &mut source.applications.anonymous_metrics;
+
+    match (account.user, account.ips) {
+_ if !may("metrics") => {}
+("any", []) => anonymous.extend(["0.0.0.0/0", "::/0"].map(str::to_owned)),
+("any", ips) if !is_behind_proxy => anonymous.extend(ips.iter().filter_map(|ip| text(Some(ip))).map(str::to_owned)),
+(user, _) if user != "any" && may("api") && carries_api(root, options) => {}
+(user, _) => source.skipped.push(format!("The metrics permission of {user} is not imported. Use applications.anonymous_metrics or a \
+     user of the control API.")),
+}
+}
+
 fn import_accounts(
     root: &Map,
     accounts: Result<Vec<Account<'_>>, String>,
@@ -132,6 +157,9 @@ fn import_accounts(
         Err(problem) => return source.errors.push(format!("authInternalUsers: {problem}")),
     };
     for mut account in accounts {
+        if options.takes_ports && root.get("metrics").is_some_and(is_set) {
+            import_metrics_account(root, &account, options, source);
+        }
         if carries_api(root, options)
             && account
                 .permissions
@@ -263,7 +291,7 @@ fn local_api_account() -> Account<'static> {
         user: "any",
         pass: None,
         ips: &*LOOPBACK,
-        permissions: vec![("api", "")],
+        permissions: vec![("api", ""), ("metrics", "")],
     }
 }
 

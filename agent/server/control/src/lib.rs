@@ -5,17 +5,19 @@
 //! | Ports, access and routes | `server`, `v3`, `playback`, `reply` |
 //! | Requests between agents | `peers` |
 //! | Reading and changing paths | `configured`, `edit`, `writer` |
-//! | Lists for the whole fleet | `streams`, `sessions`, `recordings` |
-//! | Behaviour of paths | `demand`, `hooks` |
+//! | Lists for the whole fleet | `streams`, `sessions`, `recordings`, `metrics` |
+//! | Behaviour of paths | `demand`, `hooks`, `remux` |
 #![expect(missing_debug_implementations, reason = "the parts hold secrets")]
 
 mod configured;
 mod demand;
 mod edit;
 pub mod hooks;
+mod metrics;
 mod peers;
 mod playback;
 mod recordings;
+mod remux;
 mod reply;
 mod server;
 mod sessions;
@@ -25,6 +27,7 @@ mod writer;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use mediamtx_config::Document;
 use mtxfleet_api::host::Host;
 use mtxfleet_config::Config;
 use mtxfleet_fleet_settings::Version;
@@ -40,8 +43,8 @@ pub struct Parts {
     pub config: watch::Receiver<Arc<Config>>,
     pub credentials: AgentCredentials,
     pub mediamtx: Arc<MediaMtx>,
-    /// Returns the paths that are in effect on this node.
-    pub local_paths: fn(&Config) -> anyhow::Result<Paths>,
+    /// Returns the paths that are in effect on this node, given its overrides.
+    pub local_paths: fn(&Config, &Document) -> Paths,
     /// Adds versions to this node's history of the fleet settings.
     pub versions: mpsc::Sender<(&'static str, Vec<Arc<Version>>)>,
 }
@@ -79,6 +82,7 @@ pub fn start(
 
     server::start(&control);
     tokio::spawn(Arc::clone(&control).write_batches(queue));
+    remux::start(&control)?;
     tokio::spawn(control.follow_demand(missing));
     Ok(())
 }
@@ -89,7 +93,18 @@ impl Control {
     }
 
     fn local_paths(&self) -> Result<Paths, reply::Error> {
-        (self.parts.local_paths)(&self.config()).map_err(reply::Error::unavailable)
+        Ok((self.parts.local_paths)(
+            &self.config(),
+            &self.overrides().map_err(reply::Error::unavailable)?,
+        ))
+    }
+
+    fn overrides(&self) -> anyhow::Result<Document> {
+        match &self.config().mediamtx.rendered.own_settings {
+            Some(file) => Document::parse(&mtxfleet_config_reader::file::read_text(file)?)
+                .map_err(anyhow::Error::msg),
+            None => Ok(Document::default()),
+        }
     }
 }
 

@@ -47,6 +47,10 @@ pub(crate) fn start(control: &Arc<Control>) {
             Router::new().fallback(|control, request| api(control, request, true)),
         ),
         (
+            applications.metrics_listen,
+            Router::new().route("/metrics", get(metrics)),
+        ),
+        (
             applications.playback_listen,
             Router::new()
                 .route("/list", get(playback::list))
@@ -79,24 +83,40 @@ async fn bind(address: SocketAddr) -> TcpListener {
 async fn api(State(control): Shared, request: Request, may_be_anonymous: bool) -> Answer {
     let (head, body) = request.into_parts();
     let applications = &control.config().applications;
-    let is_trusted = may_be_anonymous
-        && Host::client_address(&head).is_some_and(|address| {
-            applications
-                .anonymous_api
-                .iter()
-                .any(|network| network.contains(address))
-        });
-    if !is_trusted
-        && !control
-            .parts
-            .host
-            .allows_api(&applications.api_access, &head)
-            .await
-    {
-        return Err(Error::unauthorized());
-    }
+    let anonymous = if may_be_anonymous {
+        &applications.anonymous_api[..]
+    } else {
+        &[]
+    };
+    admit(&control, &head, anonymous).await?;
 
     control.v3(&head, &read(body).await?).await.map(Json)
+}
+
+async fn metrics(State(control): Shared, head: Parts) -> Result<String, Error> {
+    admit(
+        &control,
+        &head,
+        &control.config().applications.anonymous_metrics,
+    )
+    .await?;
+    control.metrics().await
+}
+
+async fn admit(
+    control: &Control,
+    head: &Parts,
+    anonymous: &[mediamtx_config::Network],
+) -> Result<(), Error> {
+    let is_trusted = Host::client_address(head)
+        .is_some_and(|address| anonymous.iter().any(|network| network.contains(address)));
+    let is_allowed = is_trusted
+        || control
+            .parts
+            .host
+            .allows_api(&control.config().applications.api_access, head)
+            .await;
+    is_allowed.then_some(()).ok_or_else(Error::unauthorized)
 }
 
 async fn from_agent(State(control): Shared, head: Parts, body: Body) -> Answer {

@@ -30,7 +30,7 @@ const RTSP_COUNTERS: &str = "inboundBytes inboundRTPPackets inboundRTPPacketsLos
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Kind {
     pub protocol: Protocol,
-    list: &'static str,
+    pub list: &'static str,
     /// The type by which a path refers to the session.
     pub name: &'static str,
 }
@@ -103,6 +103,23 @@ impl Session {
 
     pub(crate) fn publishes(&self) -> bool {
         self.item["state"] == "publish"
+    }
+
+    /// Describes the connection of an RTSP session.
+    pub(crate) fn connection(&self) -> Value {
+        let mut connection =
+            json!({ "id": self.connection_id(), "session": self.item["id"], "tunnel": "none" });
+        for key in [
+            "created",
+            "remoteAddr",
+            "inboundBytes",
+            "outboundBytes",
+            "bytesReceived",
+            "bytesSent",
+        ] {
+            connection[key] = self.item[key].clone();
+        }
+        connection
     }
 
     pub(crate) fn connection_id(&self) -> &str {
@@ -252,6 +269,10 @@ impl Control {
         }
 
         for session in &mut sessions {
+            let own = text(&session.item, "query")
+                .split('&')
+                .filter(|pair| !pair.starts_with(mtxfleet_wire::GRANT_PARAMETER));
+            session.item["query"] = own.collect::<Vec<_>>().join("&").into();
             session.item["user"] = text(&session.item, "user").split(".ticket-").next().into();
         }
         sessions.sort_by_cached_key(|session| text(&session.item, "created").to_owned());
@@ -278,12 +299,15 @@ impl Control {
             .await?
             .into_iter()
             .filter(|session| session.kind == kind);
-        Ok(sessions.map(|session| {
-if list == kind.list { return session.item; }
-let mut connection = json!({ "id": session.connection_id(), "session": session.item["id"], "tunnel": "none" });
-for key in ["created", "remoteAddr", "inboundBytes", "outboundBytes", "bytesReceived", "bytesSent"] { connection[key] = session.item[key].clone(); }
-connection
-}).collect())
+        Ok(sessions
+            .map(|session| {
+                if list == kind.list {
+                    session.item
+                } else {
+                    session.connection()
+                }
+            })
+            .collect())
     }
 
     pub(crate) async fn kick(&self, kind: Kind, id: &str) -> Reply {
@@ -335,6 +359,14 @@ connection
 /// Adds a balancer's client. A camera replaces the sessions with which the balancer republishes it,
 /// and takes their counters.
 fn add_client(sessions: &mut Vec<Session>, balancer: &str, client: &ListedClient) {
+    // Two balancers list a client while it moves between them.
+    if sessions
+        .iter()
+        .any(|session| session.item["id"] == *client.id)
+    {
+        return;
+    }
+
     let is_republished = |session: &mut Session| {
         client.publishes
             && session.publishes()

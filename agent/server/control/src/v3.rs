@@ -49,18 +49,7 @@ impl Control {
                     .ok_or_else(|| Error::not_found("path not found"))
             }
             ("GET", ["hlsmuxers", verb @ ("list" | "get"), name]) => {
-                let answers = self
-                    .ask_all(
-                        Some(Role::Distribution),
-                        &Call::List("hlsmuxers".to_owned()),
-                    )
-                    .await?;
-                let mut muxers: Vec<_> = answers
-                    .into_iter()
-                    .flat_map(|(_, list)| elements(list))
-                    .collect();
-                muxers.sort_by_key(|muxer| text(muxer, "path").to_owned());
-                muxers.dedup_by(|a, b| a["path"] == b["path"]);
+                let muxers = self.hls_muxers().await?;
                 if verb == "list" {
                     return query.page(muxers, |muxer| muxer);
                 }
@@ -161,6 +150,22 @@ impl Control {
             &self.config().applications.allowed_values,
         )?)
         .await
+    }
+
+    pub(crate) async fn hls_muxers(&self) -> Result<Vec<serde_json::Value>, Error> {
+        let answers = self
+            .ask_all(
+                Some(Role::Distribution),
+                &Call::List("hlsmuxers".to_owned()),
+            )
+            .await?;
+        let mut muxers: Vec<_> = answers
+            .into_iter()
+            .flat_map(|(_, list)| elements(list))
+            .collect();
+        muxers.sort_by_key(|muxer| text(muxer, "path").to_owned());
+        muxers.dedup_by(|a, b| a["path"] == b["path"]);
+        Ok(muxers)
     }
 
     /// Returns the settings of one node, without the fleet's internal users.
