@@ -68,7 +68,7 @@ lint: ## Check formatting, run the linters and build the test binaries
 	cat "$(NOTES)"
 
 .PHONY: test
-test: TESTS_NEED = chromium chromium-driver:chromedriver nodejs:node prometheus:promtool packer
+test: TESTS_NEED = chromium chromium-driver:chromedriver nodejs:node prometheus:promtool packer keepalived nftables:nft iproute2:ip
 test: lint ## Run the checks required before a merge
 	@# Use a fixed seed and few cases, so that merges are repeatable and fast. `make soak` uses new seeds and many cases.
 	export PROPTEST_RNG_SEED="$${PROPTEST_RNG_SEED:-1}" PROPTEST_CASES="$${PROPTEST_CASES:-16}"
@@ -95,7 +95,7 @@ manual: build ## Run the guides on simulated machines, and update their command 
 
 .PHONY: soak
 soak: TESTS_NEED = chromium chromium-driver:chromedriver gstreamer1.0-tools:gst-launch-1.0 gstreamer1.0-plugins-good \
-	gstreamer1.0-plugins-bad gstreamer1.0-rtsp nftables:nft iproute2:ip prometheus npm
+	gstreamer1.0-plugins-bad gstreamer1.0-rtsp nftables:nft iproute2:ip prometheus npm keepalived
 soak: lint ## Run all tests with new seeds and many cases, plus the failure scenarios (slow)
 	@$(CLIPPY) tests/setup/soak.sh "$(TARGET)/debug" $(SOAK_ARGS)
 	tests/setup/notes.sh summary
@@ -172,7 +172,7 @@ image-test: deb build ## Test the package and the image on booted machines; need
 
 .PHONY: bench
 bench: ## Run all benchmarks and their baselines, and write target/bench.json (slow)
-	@tests/setup/install-missing.sh prometheus-node-exporter python3-venv
+	@tests/setup/install-missing.sh prometheus-node-exporter python3-venv keepalived iproute2:ip
 	$(CARGO) build --locked --release -p mtxfleet -p mtxfleet-tests -p mtxfleet-benches --bins
 	if wheel="$$(tests/setup/wheel.sh "$(abspath $(TARGET))/wheel" --release)"; then
 		export MTXFLEET_WHEEL="$$wheel"

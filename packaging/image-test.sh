@@ -20,5 +20,6 @@ else
 fi
 python3 packaging/tests/image_test.py "$@"
 if [ $# -eq 0 ]; then
+    tests/setup/install-missing.sh gstreamer1.0-tools:gst-launch-1.0 gstreamer1.0-plugins-{good,bad} gstreamer1.0-rtsp
     python3 packaging/tests/up_test.py
 fi

@@ -42,6 +42,9 @@ pub(crate) enum Command {
         /// The balancer's --health-bind address.
         address: std::net::SocketAddr,
     },
+    /// Move the connections of the floating address for the balancer, which lacks the privilege to
+    /// do so.
+    SocketMover(crate::command::socket_mover::SocketMover),
     /// Set this machine up as a node by writing its configuration, secrets and mediamtx.yml.
     Init(init::Init),
     /// Print an invitation with which another machine joins this fleet.
@@ -184,6 +187,7 @@ async fn run(command: Command) -> anyhow::Result<()> {
         Command::BeforeShutdown(command) => command.run().await,
         Command::AfterBoot(command) => command.run().await,
         Command::BalancerReady { address } => balancer::check_ready(address).await,
+        Command::SocketMover(mover) => mover.run().await,
         Command::Hook(hook) => hook.run().await,
         Command::ClientHooks(hooks) => hooks.run().await,
         Command::Init(init) => init.run(),

@@ -293,7 +293,7 @@ class Units(unittest.TestCase):
         for file in (ROOT / "packaging/systemd").glob("mtxfleet*.service"):
             unit = file.read_text()
             if "\nRestart=" in unit:
-                verbs = ["try-restart", "(stop|kill)"] + ["enable"] * ("[Install]" in unit)
+                verbs = ["try-restart", "(stop|kill)"] + ["enable"] * ("WantedBy=multi-user" in unit)
                 # `mtxfleet up` enables this one, and restarting it would move the floating address.
                 for verb in ["stop"] if file.stem == "mtxfleet-address" else verbs:
                     self.assertTrue(re.search(f" {verb} .*{file.name}", scripts), f"{verb} {file.name}")

@@ -25,13 +25,14 @@ CAMERA = "rtsp://10.77.0.254:8554/camera"
 TCP = ("-rtsp_transport", "tcp")
 TO_HASHES = ("-fps_mode", "passthrough", "-flush_packets", "1", "-f", "framemd5", "-")
 FRAME_RATE = 25
+PUBLISHED = ("tcp", "udp", "rtmp")
 OLD_SERVER = {
     "/etc/mediamtx/mediamtx.yml": f"""
 authInternalUsers:
   - {{user: anna, pass: secret, permissions: [{{action: read}}, {{action: publish}}]}}
 paths:
   yard: {{source: "{CAMERA}", record: yes, recordPath: /srv/%path/%Y-%m-%d_%H-%M-%S-%f}}
-  all_others:
+  all_others: {{record: yes, recordPath: /srv/%path/%Y-%m-%d_%H-%M-%S-%f}}
 """,
     "/etc/systemd/system/mediamtx.service": "[Service]\nExecStart=mediamtx /etc/mediamtx/mediamtx.yml\n[Install]\nWantedBy=multi-user.target\n",
 }
@@ -128,31 +129,70 @@ class Up(unittest.TestCase):
         floating = self.watch("floating", url(FLOATING))
         fleet[0].run(first_command, within=120)
 
-        moves = 0
-        for machine in fleet:
+        clients = self.start_steady_clients(fleet[0])
+        published = time.time()
+
+        # Rebooting the holder first makes the address move as often as possible.
+        moves, remaining = 0, list(fleet)
+        while remaining:
             self.wait_in_service(fleet)
-            moves += machine is self.holder(fleet)
+            holder = self.holder(fleet)
+            machine = holder if holder in remaining else remaining[0]
+            remaining.remove(machine)
+            moves += machine is holder
             machine.turn_off()
             machine.boot()
         self.wait_in_service(fleet)
-        print(fleet[0].run("mtxfleet status"), "Gaps at the floating address:", self.gaps(floating))
+        print(fleet[0].run("mtxfleet status"), f"The address moved {moves} times")
         self.assertEqual([len(self.gaps(viewer)) for viewer in viewers.values()], [2, 1, 1])
-        self.assertEqual(len(self.gaps(floating)), moves)
-        self.check_recording(fleet[0], began)
+        self.assertEqual(self.gaps(floating), [])
+        self.assertEqual([name for name, process in clients.items() if process.poll() is not None], [])
+        for file in sorted(self.directory.glob("*.h264")):
+            # The last frame may be incomplete.
+            self.check_frames(file, time.time() - published - 10, slice(-1))
+        for stream in PUBLISHED:
+            self.check_recording(fleet[0], stream, published)
+        self.check_recording(fleet[0], "yard", began)
 
         self.holder(fleet).stop()
         floating.wait_for_more(5 * FRAME_RATE)
         self.assertLessEqual(switch, 5)
 
-    def check_recording(self, machine, began):
+    def start_steady_clients(self, machine):
+        """Starts cameras and recorders at the floating address that would never reconnect."""
+        source = (*FFMPEG, "-re", "-i", self.video, "-c", "copy", "-f")
+        gstreamer = f"filesrc location={self.video} ! qtdemux ! h264parse ! rtspclientsink location="
+        cameras = {
+            "tcp": (*source, "rtsp", *TCP, url(FLOATING, "tcp")),
+            "udp": ("gst-launch-1.0", *(gstreamer + url(FLOATING, "udp")).split(), "protocols=udp"),
+            "rtmp": (*source, "flv", f"rtmp://{FLOATING}/rtmp?user=anna&pass=secret"),
+        }
+        clients = {name: self.start(name, *command) for name, command in cameras.items()}
+        wait_for("the cameras", lambda: set(PUBLISHED) <= set(machine.run("mtxfleet streams").split()))
+
+        for stream, (first, second) in zip(PUBLISHED, itertools.cycle([("tcp", "udp"), ("udp", "tcp")])):
+            address, file = url(FLOATING, stream), self.directory / stream
+            ffmpeg = f"-rtsp_transport {first} -i {address} -c copy -bsf dump_extra -flush_packets 1 {file}-ffmpeg.h264"
+            pipeline = f"rtspsrc protocols={second} location={address} ! rtph264depay ! h264parse ! "
+            pipeline += f"video/x-h264,stream-format=byte-stream ! filesink buffer-mode=2 location={file}-gst.h264"
+            clients[f"{stream}-ffmpeg"] = self.start(f"{stream}-ffmpeg", *FFMPEG, *ffmpeg.split())
+            clients[f"{stream}-gst"] = self.start(f"{stream}-gst", "gst-launch-1.0", *pipeline.split())
+        wait_for("the recorders", lambda: sum(file.stat().st_size > 0 for file in self.directory.glob("*.h264")) == 6)
+        return clients
+
+    def check_recording(self, machine, stream, began):
         seconds = int(time.time() - began) - 5
         start = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(began + 1))
-        machine.run(f"mtxfleet clip yard --start {start} --duration {seconds}s --output /root/clip.mp4")
-        frames = hashes(machines.run(*FFMPEG, "-i", str(machine.root / "root/clip.mp4"), *TO_HASHES))
-        first = self.sent.index(frames[0])
-        self.assertGreater(len(frames), (seconds - 2) * FRAME_RATE)
-        self.assertTrue(frames == self.sent[first : first + len(frames)], "frames are missing or repeated")
-        print(f"The recording has all {len(frames)} frames")
+        machine.run(f"mtxfleet clip {stream} --start {start} --duration {seconds}s --output /root/{stream}.mp4")
+        self.check_frames(machine.root / f"root/{stream}.mp4", seconds - 2, slice(None))
+
+    def check_frames(self, file, seconds, part):
+        frames = hashes(machines.run(*FFMPEG, "-i", str(file), *TO_HASHES))[part]
+        positions = {frame: number for number, frame in enumerate(self.sent)}
+        pairs = itertools.pairwise(positions.get(frame, -1) for frame in frames)
+        self.assertEqual([pair for pair in pairs if pair[1] != pair[0] + 1], [], file.name)
+        self.assertGreater(len(frames), seconds * FRAME_RATE, file.name)
+        print(f"{file.name} has all {len(frames)} frames")
 
     def test_failures_on_one_machine(self):
         machine = self.boot(1, OLD_SERVER)

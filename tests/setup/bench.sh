@@ -10,6 +10,9 @@ names=("$@")
 if [ ${#names[@]} -eq 0 ]; then
     mapfile -t names < <(sed -n 's/^        "\(.*\)" => .*/\1/p' benches/src/main.rs)
     names+=(recordings fleet_cost control_api)
+    if [ "$(id -u)" -eq 0 ]; then
+        names+=(relocation)
+    fi
 fi
 
 # The benchmarks in `waiting` count frames or wait for timers and use about half of two cores, so the rows of that array

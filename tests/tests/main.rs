@@ -55,6 +55,7 @@ mod soak {
     pub mod prometheus;
     pub mod relay;
     pub mod relay_clients;
+    pub mod relocation;
     pub mod renewal;
     pub mod replacement;
     pub mod resume;

@@ -1,5 +1,7 @@
 """Sends the same requests to MediaMTX and to a fleet, and compares the replies and the hook calls."""
 
+import http.server
+import json
 import os
 import random
 import re
@@ -13,7 +15,7 @@ from machine import FFMPEG, MTXFLEET, Case, Machine, hashes, main, plays, reques
 LOGIN = "app:secret"
 USERS = [
     {"user": "any", "permissions": [{"action": action} for action in ("publish", "read", "playback")]},
-    {"user": "any", "ips": ["127.0.0.1"], "permissions": [{"action": "api"}]},
+    {"user": "any", "ips": ["127.0.0.1"], "permissions": [{"action": "api"}, {"action": "metrics"}]},
     {"user": "app", "pass": "secret", "permissions": [{"action": "api"}]},
 ]
 HOOKS = ("runOnReady", "runOnNotReady", "runOnOnline", "runOnOffline", "runOnRead", "runOnUnread")
@@ -180,6 +182,70 @@ class Applications(Fleet):
         self.publish(f"srt://{first.host}:8890?pkt_size=1316&streamid=publish:srt:{first.logins['camera']}")
         wait_for("SRT", lambda: plays(f"srt://{second.host}:8890?streamid=read:srt:{first.logins['viewer']}"))
         self.assertFalse(plays(f"srt://{second.host}:8890?streamid=read:srt"))
+
+    def test_metrics_files_and_remuxing_carry_over(self):
+        def settings(host):
+            tuning = {"hlsDirectory": "old", "logDestinations": ["stdout", "file"], "writeQueueSize": 8192}
+            hls = {"hls": True, "hlsAddress": f"{host}:8888", "hlsAlwaysRemux": True}
+            return {"metrics": True, "metricsAddress": f"{host}:9998", **hls, **tuning}
+
+        def series(host):
+            lines = re.findall(r"^\w+\{.*\}", request(f"http://{host}:9998/metrics")[1].decode(), re.MULTILINE)
+            return {re.sub(r'(id|remoteAddr|readerType)="[^"]*"', r"\1", line) for line in lines}
+
+        self.server(single := f"{self.network}.100", **settings(single))
+        (host,) = self.fleet(1, **settings(f"{self.network}.1"))
+        machine = self.machines[0]
+        self.assertNotIn("Not imported", machine.process.output())
+        for each in single, host:
+            self.publish(f"rtsp://{each}:8554/cam")
+
+        wait_for("segments without a viewer", lambda: list(machine.files.glob("hls/cam/*")))
+        self.assertEqual(api(host, "paths/get/cam")[1]["readers"], [])
+        self.assertEqual(series(host), series(single))
+        self.assertIn("is publishing", (machine.files / "mediamtx.log").read_text())
+        self.assertIn("writeQueueSize: 8192", (machine.files / "mediamtx.yml").read_text())
+
+    def test_a_drain_names_a_pinned_source(self):
+        (host, _) = self.fleet(paths={"local": {"source": f"udp+mpegts://{self.network}.1:5004"}, "held": {}})
+        first = self.machines[0]
+        first.run("drain", "m2", "--wait")
+        self.publish(f"rtsp://{host}:8554/held")
+        self.spawn(*FFMPEG, "-re", "-i", self.video, "-c", "copy", "-f", "mpegts", f"udp://{host}:5004?pkt_size=1316")
+        viewers = [self.watch(f"rtsp://{host}:8554/{name}") for name in ("held", "local")]
+        first.run("undrain", "m2")
+
+        preview = first.run("drain", "m1", "--dry-run")
+        self.assertIn("camera local is pinned", preview)
+        self.assertRegex(preview, "of held .* would move")
+        summary = first.run("drain", "m1", "--force", "--wait")
+        self.assertIn("local was not moved", summary)
+        self.assertNotIn("timed out", summary)
+        self.assert_every_frame(viewers[0])
+        first.run("undrain", "m1")
+        wait_for("the pinned source", lambda: first.owner("local"))
+
+    def test_an_rtmp_publisher_is_authenticated_once(self):
+        asked = []
+
+        class Provider(http.server.BaseHTTPRequestHandler):
+            def do_POST(self):
+                client = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+                if client["action"] == "publish":
+                    asked.append((client["protocol"], client["query"], client["token"]))
+                self.send_response_only(401 if client["action"] == "publish" and len(asked) > 1 else 200)
+                self.end_headers()
+
+        rtmp = {"rtmp": True, "rtmpAddress": f"{self.network}.1:1935"}
+        (host, _) = self.fleet(authMethod="http", authHTTPAddress=self.serve(Provider), **rtmp)
+        self.publish(f"rtmp://{host}/live/cam?token=once")
+        viewer = self.watch(f"rtsp://{host}:8554/live/cam")
+        self.move("live/cam")
+
+        self.assertNotEqual(self.publish(f"rtmp://{host}/live/cam?token=once").wait(30), 0)
+        self.assert_every_frame(viewer)
+        self.assertEqual(asked, [("rtmp", "token=once", "once")] * 2)
+        self.assertEqual([item["query"] for item in api(host, "rtmpconns/list")[1]["items"]], ["token=once"])
 
     def test_the_import_knows_every_key_of_mediamtx(self):
         self.server(single := f"{self.network}.100")

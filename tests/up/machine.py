@@ -151,6 +151,8 @@ class Case(unittest.TestCase):
 
 
 class Machine:
+    prefix = ()
+
     def __init__(self, case, number):
         self.case, self.name, self.host = case, f"m{number}", f"{case.network}.{number}"
         self.home = case.directory / self.name
@@ -176,7 +178,7 @@ class Machine:
     def try_up(self, *arguments):
         """Returns the output once the machine is up or the command has failed."""
         options = ("--directory", self.files, "--advertise", self.host, "--name", self.name)
-        process = self.case.spawn(MTXFLEET, "up", *options, *arguments, env=self.environment)
+        process = self.case.spawn(*self.prefix, MTXFLEET, "up", *options, *arguments, env=self.environment)
         wait_for(f"{self.name} to start", lambda: "Ctrl-C" in process.output() or process.poll() is not None, 240)
         self.process = process
         return process.output()
@@ -198,7 +200,7 @@ class Machine:
 
     def run(self, *arguments, status=0):
         done = subprocess.run(
-            (MTXFLEET, *arguments),
+            (*self.prefix, MTXFLEET, *arguments),
             env=self.environment,
             stdin=subprocess.DEVNULL,
             capture_output=True,

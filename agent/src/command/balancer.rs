@@ -16,6 +16,7 @@ use mtxfleet_daemon::process::{init_default_logging, stop_signal};
 use mtxfleet_haproxy::{Config, Frontends};
 use mtxfleet_proxy::drain::DrainSettings;
 use mtxfleet_proxy::process::{RtspSettings, finish_stop};
+use mtxfleet_proxy::relocation::RelocationSettings;
 use mtxfleet_proxy::srt::SrtPorts;
 use mtxfleet_wire::decode_text;
 
@@ -42,9 +43,16 @@ pub struct Balancer {
     #[arg(long, value_name = "HOST")]
     advertise: Option<String>,
     /// IP address that keepalived moves between balancers. If this machine has it, a drain
-    /// disconnects all clients immediately, before the address moves.
+    /// immediately disconnects the clients that cannot follow the address.
     #[arg(long, value_name = "IP")]
     floating_address: Option<IpAddr>,
+    /// Address on which to take over the connections of the floating address. All balancers must
+    /// use the same port, and share their machines with nodes.
+    #[arg(long, value_name = "ADDRESS", requires = "floating_address")]
+    relocation_bind: Option<SocketAddr>,
+    /// The socket of `mtxfleet socket-mover`, which --relocation-bind needs.
+    #[arg(long, value_name = "PATH", default_value = super::socket_mover::SOCKET)]
+    socket_mover: PathBuf,
     /// Address to listen on for cameras that publish over RTSP.
     #[arg(long, required_unless_present = "distribution_bind")]
     ingestion_bind: Option<SocketAddr>,
@@ -346,6 +354,10 @@ impl Balancer {
                 .transpose()?,
             metrics: self.metrics,
             health: self.health_bind,
+            relocation: self.relocation_bind.map(|bind| RelocationSettings {
+                bind,
+                mover: self.socket_mover,
+            }),
             drain: DrainSettings {
                 delay: self.drain_delay,
                 rate: self.drain_rate.get(),

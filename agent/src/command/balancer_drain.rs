@@ -95,9 +95,18 @@ impl Balancer {
         };
         let view: BalancerView = self.agent.post("/v1/balancers/drain", &command).await?;
         if command.dry_run {
-            let connections = counted(view.status.connections, "RTSP connection");
+            let moved = view
+                .status
+                .relocation
+                .as_ref()
+                .map_or(0, |report| report.moved);
+            let connections = counted(
+                view.status.connections.saturating_sub(moved),
+                "RTSP connection",
+            );
             let text = format!(
-                "balancer {name} can be drained now: {connections} would have to reconnect\n"
+                "balancer {name} can be drained now: {connections} would have to reconnect\n{}",
+                describe_relocation(&view.status)
             );
             return print_result(json, &view, text);
         }
@@ -117,7 +126,9 @@ impl Balancer {
             json,
             &view,
             format!(
-                "balancer {name} is out of service after {seconds:.1} s: {clients} disconnected\n"
+                "balancer {name} is out of service after {seconds:.1} s: {clients} \
+                 disconnected\n{}",
+                describe_relocation(&view.status)
             ),
         )
     }
@@ -133,6 +144,16 @@ impl Balancer {
             ..command
         };
         self.agent.post("/v1/balancers/drain", &command).await
+    }
+
+    /// Whether a drain would move connections to another machine.
+    pub(super) async fn would_relocate(&self) -> bool {
+        let preview = self.check_drain(BalancerDrainCommand::default()).await;
+        preview.is_ok_and(|view| {
+            view.status
+                .relocation
+                .is_some_and(|report| report.moved > 0)
+        })
     }
 
     pub(super) async fn undrain(&self, json: bool) -> anyhow::Result<()> {
@@ -171,7 +192,9 @@ impl Balancer {
             };
             if !json && printed.is_none_or(is_due) {
                 printed = Some((accepts_connections, Instant::now()));
-                print_text(if accepts_connections {
+                print_text(if accepts_connections && view.status.relocation.is_some() {
+                    "  another balancer is preparing to take the connections\n".to_owned()
+                } else if accepts_connections {
                     "  the balancer now fails its readiness check; it keeps its ports open for a short time, so that \
                      an external load balancer can stop sending it new clients\n"
                         .to_owned()
@@ -202,4 +225,27 @@ impl Balancer {
                 })?;
         }
     }
+}
+
+fn describe_relocation(status: &BalancerStatus) -> String {
+    let Some(report) = &status.relocation else {
+        return String::new();
+    };
+    let clients = counted(report.moved, "client");
+    let (summary, fate) = match (&report.failure, &report.to) {
+        (Some(why), _) => {
+            return format!("  connections cannot follow the floating address: {why}\n");
+        }
+        (None, Some(to)) => (
+            format!("  {clients} followed the floating address to {to} and stayed connected\n"),
+            "was disconnected",
+        ),
+        (None, None) => (
+            format!("  {clients} would follow the floating address and stay connected\n"),
+            "would have to reconnect",
+        ),
+    };
+    report.reconnecting.iter().fold(summary, |text, client| {
+        text + &format!("  {client} {fate}\n")
+    })
 }

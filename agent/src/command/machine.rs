@@ -1,7 +1,8 @@
 //! Drains a whole machine and returns it to service, for `--machine` and for shutdowns.
 //!
 //! The nodes drain first, because their clients move without noticing. The balancer follows,
-//! because its clients must reconnect.
+//! because its clients must reconnect. A balancer whose clients can follow the floating address
+//! goes first, because each of its cameras needs a second ingestion node for that.
 
 pub mod shutdown;
 
@@ -138,10 +139,12 @@ impl Machine {
             return Ok(());
         }
 
+        self.relocate(&command, json).await?;
+
         let mut drains = Vec::new();
         for node in &self.nodes {
             drains.extend(
-                node.start_drain(&self.for_nodes(&command), json)
+                node.start_drain(&self.for_nodes(&command, started), json)
                     .await?
                     .map(|view| (node, view)),
             );
@@ -165,6 +168,22 @@ impl Machine {
             "Machine {0} is out of service until you run `mtxfleet undrain --machine {0}`.\n",
             self.name
         ))
+    }
+
+    /// Drains the balancer in up to half of the time, if its clients can follow the floating
+    /// address.
+    async fn relocate(&mut self, command: &DrainCommand, json: bool) -> anyhow::Result<()> {
+        if let Some((balancer, _)) = &self.balancer
+            && balancer.would_relocate().await
+        {
+            let command = BalancerDrainCommand {
+                within_seconds: command.within_seconds.map(|limit| limit / 2),
+                ..for_balancer(command, Instant::now())
+            };
+            balancer.drain(command, true, json).await?;
+            self.balancer = None;
+        }
+        Ok(())
     }
 
     /// Fails if a part would refuse the drain. In a dry run, it also prints what would happen.
@@ -235,16 +254,16 @@ impl Machine {
         Ok(())
     }
 
-    fn for_nodes(&self, command: &DrainCommand) -> DrainCommand {
+    fn for_nodes(&self, command: &DrainCommand, started: Instant) -> DrainCommand {
         let reserved = if self.balancer.is_some() {
             BALANCER_TIME
         } else {
             Duration::ZERO
         };
         DrainCommand {
-            within_seconds: command
-                .within()
-                .map(|limit| seconds(limit - reserved.min(limit / 4))),
+            within_seconds: command.within().map(|limit| {
+                seconds(limit - reserved.min(limit / 4)).saturating_sub(seconds(started.elapsed()))
+            }),
             ..command.clone()
         }
     }

@@ -41,6 +41,7 @@ pub mod run_mediamtx;
 pub mod settings;
 pub mod settings_change;
 pub mod simulate;
+pub mod socket_mover;
 pub mod status;
 pub mod streams;
 pub mod undrain;

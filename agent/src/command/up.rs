@@ -168,6 +168,10 @@ impl Up {
     }
 }
 
+pub(super) fn floating_address(directory: &std::path::Path) -> anyhow::Result<Option<IpAddr>> {
+    Ok(machine::Machine::load(directory)?.and_then(|machine| machine.address))
+}
+
 /// Starts the machine. After a failure, it leaves the machine as it was.
 async fn bring_up(plan: &mut Plan, supervisor: &mut impl Supervisor) -> anyhow::Result<()> {
     let new_files = NewFiles::watch(&plan.layout);

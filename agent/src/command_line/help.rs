@@ -48,10 +48,11 @@ const GROUPS: [(&str, &[&str]); 5] = [
 ];
 
 /// The commands that units, images and scripts run. Only the reference lists them.
-const HELPERS: [&str; 15] = [
+const HELPERS: [&str; 16] = [
     "before-shutdown",
     "after-boot",
     "balancer-ready",
+    "socket-mover",
     "agent",
     "auth-fallback",
     "run-mediamtx",

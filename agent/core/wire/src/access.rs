@@ -56,6 +56,9 @@ pub struct TicketView {
     /// Whether this node issues and accepts session grants (`POST /v1/grants`).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub grants: bool,
+    /// Whether it also does so for RTMP publishers.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub rtmp_grants: bool,
 }
 
 /// The start of every session grant. A grant is a password with which a balancer reconnects a
@@ -69,7 +72,7 @@ pub const GRANT_PARAMETER: &str = "mtxfleet-grant";
 /// that the authentication server is not asked twice.
 pub const REFUSED_PARAMETER: &str = "mtxfleet-refused";
 
-/// The body of `POST /v1/grants`. It describes an RTSP client of a balancer.
+/// The body of `POST /v1/grants`. It describes a client of a balancer.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct GrantRequest {
@@ -87,6 +90,9 @@ pub struct GrantRequest {
     pub address: String,
     /// The client's `User-Agent` header.
     pub user_agent: String,
+    /// Whether the client uses RTMP instead of RTSP.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_rtmp: bool,
 }
 
 impl std::fmt::Debug for GrantRequest {

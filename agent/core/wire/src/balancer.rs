@@ -80,6 +80,24 @@ pub struct BalancerStatus {
     /// Where clients reach the balancer.
     #[serde(default)]
     pub urls: BalancerUrls,
+    /// What a drain would do, or has done, with the clients of the floating address. Absent on
+    /// other machines.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub relocation: Option<RelocationReport>,
+}
+
+/// The clients that follow the floating address to another machine, and those that do not.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct RelocationReport {
+    /// The number of clients that stay connected.
+    pub moved: u32,
+    /// The balancer that has taken them.
+    pub to: Option<String>,
+    /// Descriptions of up to 10 RTSP clients and RTMP cameras that must reconnect.
+    pub reconnecting: Vec<String>,
+    /// Why no connection can move.
+    pub failure: Option<String>,
 }
 
 /// The base URLs of a balancer's ports. Each ends with a slash, and is absent if it is unknown.
@@ -114,6 +132,10 @@ pub struct BalancerReply {
     /// Whether the agent needs the balancer's sessions, for the control API or for hooks.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub wants_sessions: bool,
+    /// Whether a stream is changing its owner without a drain, as when a balancer moves its cameras
+    /// to another machine.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub owners_change: bool,
 }
 
 /// An operator's request to drain a balancer or return it to service. The agent repeats it until

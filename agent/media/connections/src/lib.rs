@@ -5,16 +5,18 @@
 //! | Reading a client's requests | `target`, `http_tunnel`, `udp` |
 //! | Admission and authentication | `admission`, `auth_failures`, `guess_limit`, `tickets`, `sessions` |
 //! | Connections to nodes | `node`, `node_tls`, `agent_client`, `load`, `exchange`, `passthrough` |
-//! | Handing connections to a new process | `successor`, `transfer` |
+//! | Handing connections over | `successor`, `departure`, `handover_connection`, `transfer` |
 //! | Media threads | `threads` |
 
 mod admission;
 mod agent_client;
 mod auth_failures;
+pub mod departure;
 mod exchange;
 #[doc(hidden)]
 pub mod fuzzing;
 mod guess_limit;
+mod handover_connection;
 pub mod http_tunnel;
 mod keyframe_clock;
 mod load;
@@ -31,19 +33,19 @@ pub mod udp;
 mod unprotected;
 
 use std::io;
-use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
+use std::os::fd::OwnedFd;
 
 pub use admission::{Admission, ClientKind, HANDSHAKE_TIMEOUT, Slot};
 pub use agent_client::AgentClient;
 pub use auth_failures::{AuthFailures, parse_basic_auth, user_of};
 pub use exchange::{Answer, exchange, request_bytes};
+pub use handover_connection::HandoverConnection;
 pub use keyframe_clock::KeyframeClock;
 pub use load::{ConnectionGuard, Load};
-use mtxfleet_rtsp::Socket;
 pub use node_tls::TlsSnapshot;
 pub use passthrough::Passthrough;
 pub use sessions::{Registration, SessionInfo, Sessions};
-pub use successor::{HandoverConnection, HandoverKind, Successor};
+pub use successor::{HandoverKind, Introduction, Successor};
 pub use tickets::{Authorized, SessionGrant, Tickets};
 use tokio::net::TcpStream;
 pub use unprotected::{Fallback, Unprotected};
@@ -70,19 +72,16 @@ fn header_value<'a>(request: &'a [u8], name: &str) -> Option<&'a str> {
         .map(|(_, value)| value.trim())
 }
 
-/// Returns the file descriptor of a plain TCP connection, which can be passed to another process.
-/// Returns `None` for TLS connections, which need [`transfer`].
-pub fn plain_fd(socket: &Socket) -> Option<BorrowedFd<'_>> {
-    match socket {
-        Socket::Tcp(plain) => Some(plain.as_fd()),
-        Socket::Tls(_) | Socket::Layered { .. } => None,
-    }
-}
-
 /// Wraps the file descriptor of a TCP connection that another process has handed over.
 ///
 /// # Errors
 /// Fails if the file descriptor is not a socket.
 pub fn adopt(file: OwnedFd) -> io::Result<TcpStream> {
     TcpStream::from_std(file.into())
+}
+
+/// Converts an age that another process has sent. An unknown age counts as zero.
+pub fn instant_ago(age: Option<std::time::Duration>) -> tokio::time::Instant {
+    let now = tokio::time::Instant::now();
+    age.and_then(|age| now.checked_sub(age)).unwrap_or(now)
 }

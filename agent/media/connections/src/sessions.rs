@@ -17,6 +17,7 @@ pub struct Sessions(Arc<Mutex<Registry>>);
 #[derive(Debug, Default)]
 struct Registry {
     next_id: u64,
+    needs_check: bool,
     open: BTreeMap<u64, (SessionInfo, CancellationToken)>,
 }
 
@@ -59,6 +60,15 @@ impl Sessions {
             id,
             revoked,
         }
+    }
+
+    /// Notes that sessions have come from another machine, which may have missed a revocation.
+    pub fn request_check(&self) {
+        self.lock().needs_check = true;
+    }
+
+    pub fn take_check_request(&self) -> bool {
+        std::mem::take(&mut self.lock().needs_check)
     }
 
     pub fn is_empty(&self) -> bool {

@@ -8,7 +8,9 @@ use mtxfleet_rtsp::Socket;
 use tokio::net::TcpStream;
 
 use crate::adopt;
+use crate::departure::Ends;
 use crate::node_tls::{NodeTls, TlsSnapshot};
+use crate::udp;
 
 /// Returns whether the socket can be handed over to another process. That is possible for plain TCP
 /// and for TLS 1.3 to a node, but not for a client's TLS connection.
@@ -71,4 +73,80 @@ pub fn tcp_mut(socket: &mut Socket) -> Option<&mut TcpStream> {
     }
     tls.downcast_mut::<tokio_rustls::server::TlsStream<TcpStream>>()
         .map(|tls| tls.get_mut().0)
+}
+
+/// A second handle to a client's connection, through which it is handed over.
+#[derive(Debug)]
+pub struct ClientHandle {
+    pub ends: Ends,
+    transport: ClientTransport,
+}
+
+#[derive(Debug)]
+enum ClientTransport {
+    Tcp(OwnedFd),
+    Udp(udp::Bridge),
+}
+
+impl ClientHandle {
+    /// Returns `None` for TLS and for tunnels.
+    pub fn of(socket: &Socket) -> Option<Self> {
+        match socket {
+            Socket::Tcp(tcp) => Some(Self {
+                ends: ends_of(tcp).ok()?,
+                transport: ClientTransport::Tcp(tcp.as_fd().try_clone_to_owned().ok()?),
+            }),
+            Socket::Layered { stream, .. } => {
+                let bridge: &udp::Bridge = (&**stream as &dyn Any).downcast_ref()?;
+                Some(Self {
+                    ends: bridge.ends(),
+                    transport: ClientTransport::Udp(bridge.clone()),
+                })
+            }
+            Socket::Tls(_) => None,
+        }
+    }
+
+    /// Returns the sockets, starting with the TCP connection. Any further read or write makes the
+    /// snapshot obsolete.
+    ///
+    /// # Errors
+    /// Fails if the process has run out of file descriptors.
+    pub fn export(&self) -> io::Result<(Vec<OwnedFd>, Option<udp::Snapshot>)> {
+        match &self.transport {
+            ClientTransport::Tcp(file) => Ok((vec![file.try_clone()?], None)),
+            ClientTransport::Udp(bridge) => bridge
+                .export()
+                .map(|(files, snapshot)| (files, Some(snapshot))),
+        }
+    }
+}
+
+pub(crate) fn ends_of(tcp: &TcpStream) -> io::Result<Ends> {
+    Ok(Ends {
+        local: tcp.local_addr()?,
+        peer: tcp.peer_addr()?,
+    })
+}
+
+/// The sockets that [`ClientHandle::export`] returned in another process.
+#[derive(Debug)]
+pub struct ClientFiles {
+    pub files: Vec<OwnedFd>,
+    /// Interleaved UDP packets that reached the previous machine during the move. The channel is
+    /// the index among the UDP sockets.
+    pub late_packets: Vec<u8>,
+}
+
+impl ClientFiles {
+    pub(crate) fn import(self, udp: Option<udp::Snapshot>) -> io::Result<Socket> {
+        let mut files = self.files.into_iter();
+        let tcp = adopt(files.next().ok_or(io::ErrorKind::InvalidData)?)?;
+        match udp {
+            Some(snapshot) => {
+                udp::Bridge::resume(tcp, snapshot, files.collect(), &self.late_packets)
+            }
+            None => Ok(Socket::Tcp(tcp)),
+        }
+    }
 }

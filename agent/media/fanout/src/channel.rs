@@ -70,7 +70,7 @@ pub(crate) struct TrackInfo {
     pub ssrc: u32,
     is_video: bool,
     codec: Codec,
-    clock_rate: u32,
+    pub clock_rate: u32,
 }
 
 #[derive(Debug)]

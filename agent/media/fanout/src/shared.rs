@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use mtxfleet_connections::udp;
-use mtxfleet_connections::{HandoverConnection, HandoverKind, KeyframeClock, Successor, plain_fd};
+use mtxfleet_connections::transfer::ClientHandle;
+use mtxfleet_connections::{HandoverConnection, Introduction, KeyframeClock, Successor, udp};
 use mtxfleet_rtsp::Socket;
 use mtxfleet_rtsp::message::parse;
 use mtxfleet_rtsp::sdp::Description;
@@ -62,7 +62,7 @@ pub struct Viewer {
     pub latest: Option<Duration>,
     /// The message that is sent to a new balancer process during a handover. The new process uses
     /// it to admit this viewer.
-    pub handover: HandoverKind,
+    pub handover: Introduction,
     /// The balancer's RTP port, if the viewer may use UDP.
     pub udp_port: Option<u16>,
 }
@@ -168,9 +168,7 @@ impl Shared {
     ) -> io::Result<Option<(Socket, BytesMut)>> {
         let mut connection = Connection::new(Arc::clone(&self.streams), Some(joined.0));
         let (socket, buffer) = connection.take_over(call).await?;
-        Ok(self
-            .run(connection, viewer, Socket::Tcp(socket), buffer)
-            .await)
+        Ok(self.run(connection, viewer, socket, buffer).await)
     }
 
     async fn run(
@@ -187,16 +185,19 @@ impl Shared {
             ..
         } = viewer;
         let latest = latest.map(|latest| (latest, Unread::new(own, peer)));
-        let plain = plain_fd(&socket).and_then(|socket| socket.try_clone_to_owned().ok());
-        let movable = plain.map(|socket| Movable {
+        let movable = ClientHandle::of(&socket).map(|client| Movable {
             successor: self.successor.clone(),
-            kind: handover,
-            socket,
+            introduction: handover,
+            client,
         });
-
         connection
             .serve(socket, buffer, peer, latest, movable)
             .await
+    }
+
+    /// Closes each stream that is open now as soon as it has no viewers.
+    pub fn stop_lingering(&self) {
+        self.streams.close_unused.notify_waiters();
     }
 
     /// The open streams, sorted by name.

@@ -55,6 +55,38 @@ impl Shift {
 pub(crate) struct Written {
     pub last: Option<Arc<Unit>>,
     pub shift: Option<Shift>,
+    /// Set until the next frame, if this process never had the viewer's last one.
+    pub gap: Option<Gap>,
+}
+
+/// Continues a track's numbers by the clock, for a track that rarely has frames or a viewer that
+/// has skipped many.
+#[derive(Debug, Clone)]
+pub(crate) struct Gap {
+    ssrc: u32,
+    last: LastFrame,
+    clock_rate: u32,
+    recorded_at: Instant,
+}
+
+impl Gap {
+    pub(crate) fn shift_for(&self, next: &Unit) -> Shift {
+        let elapsed = (next.received + self.last.age).saturating_duration_since(self.recorded_at);
+        let ticks = (elapsed.as_micros() * u128::from(self.clock_rate) / 1_000_000) as u32;
+        Shift {
+            ssrc: self.ssrc,
+            sequence: self
+                .last
+                .sequence
+                .wrapping_add(self.last.packets)
+                .wrapping_sub(next.sequence),
+            timestamp: self
+                .last
+                .timestamp
+                .wrapping_add(ticks)
+                .wrapping_sub(next.timestamp),
+        }
+    }
 }
 
 /// A viewer's position in a track, as it is sent to a new process. The field names must stay
@@ -76,6 +108,8 @@ struct LastFrame {
     /// During an upgrade, the old and the new process have the same value, unless the camera
     /// reconnected while only one of them was reading it.
     own_timestamp: u32,
+    #[serde(default)]
+    packets: u16,
     /// The sequence number and timestamp that the viewer saw.
     sequence: u16,
     timestamp: u32,
@@ -95,11 +129,22 @@ impl Written {
     /// Returns the viewer's position in the track, for a handover. `ssrc` is the track's SSRC in
     /// this process.
     pub(crate) fn position(&self, ssrc: u32) -> Position {
+        if let Some(gap) = &self.gap {
+            return Position {
+                ssrc: gap.ssrc,
+                last: Some(LastFrame {
+                    age: gap.last.age + gap.recorded_at.elapsed(),
+                    ..gap.last
+                }),
+            };
+        }
+
         let shift = self.shift.unwrap_or(Shift::none(ssrc));
         let last = self.last.as_ref().map(|unit| LastFrame {
             content: content_hash(unit),
             age: unit.received.elapsed(),
             own_timestamp: unit.timestamp,
+            packets: unit.packets as u16,
             sequence: unit.sequence.wrapping_add(shift.sequence),
             timestamp: unit.timestamp.wrapping_add(shift.timestamp),
         });
@@ -111,6 +156,30 @@ impl Written {
 }
 
 impl Position {
+    /// Returns how to continue if the viewer's last frame is older than `known_since`, and so
+    /// cannot be found.
+    pub(crate) fn after_gap(
+        &self,
+        known_since: Instant,
+        recorded_at: Instant,
+        clock_rate: u32,
+    ) -> Option<Written> {
+        let last = self
+            .last
+            .clone()
+            .filter(|last| known_since + last.age > recorded_at)?;
+        Some(Written {
+            last: None,
+            shift: Some(Shift::none(self.ssrc)),
+            gap: Some(Gap {
+                ssrc: self.ssrc,
+                last,
+                clock_rate,
+                recorded_at,
+            }),
+        })
+    }
+
     /// Finds, among the frames in `units`, the last frame that the previous process sent to the
     /// viewer. The position was recorded at `recorded_at`.
     ///
@@ -127,6 +196,7 @@ impl Position {
             return Some(Written {
                 last: None,
                 shift: Some(Shift::none(self.ssrc)),
+                gap: None,
             });
         };
 
@@ -153,6 +223,7 @@ impl Position {
         Some(Written {
             last: Some(Arc::clone(unit)),
             shift: Some(shift),
+            gap: None,
         })
     }
 }
@@ -207,6 +278,7 @@ mod tests {
         let position = Written {
             last: Some(Arc::clone(&old_units[2])),
             shift: None,
+            gap: None,
         }
         .position(1);
         assert!(

@@ -3,11 +3,11 @@
 //! when the owner changes.
 
 use std::io;
-use std::os::fd::AsFd as _;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use mtxfleet_connections::transfer::ClientHandle;
 use mtxfleet_connections::{HandoverConnection, HandoverKind, Successor};
 use mtxfleet_reader::{Connector, Follow, Owner, StreamConfig};
 use mtxfleet_rtsp::Socket;
@@ -109,7 +109,7 @@ impl Source {
         session::prepare(&socket);
         run(
             Connection::new(Arc::clone(&self.streams), None),
-            socket,
+            Socket::Tcp(socket),
             read.into(),
             successor,
             kind,
@@ -142,23 +142,22 @@ impl Source {
 
 async fn run(
     connection: Connection,
-    socket: TcpStream,
+    socket: Socket,
     read: BytesMut,
     successor: Successor,
     kind: HandoverKind,
 ) {
-    let Ok(peer) = socket.peer_addr() else { return };
-    let movable = socket
-        .as_fd()
-        .try_clone_to_owned()
-        .ok()
-        .map(|socket| Movable {
-            successor,
-            kind,
-            socket,
-        });
+    let Some(client) = ClientHandle::of(&socket) else {
+        return;
+    };
+    let peer = client.ends.peer;
+    let movable = Movable {
+        successor,
+        introduction: kind.into(),
+        client,
+    };
     connection
-        .serve(Socket::Tcp(socket), read, peer, None, movable)
+        .serve(socket, read, peer, None, Some(movable))
         .await;
 }
 

@@ -81,6 +81,8 @@ pub(crate) struct Streams {
     upstreams: Metrics,
     /// Cancelled when the server stops.
     pub shutdown: CancellationToken,
+    /// Closes the streams that have no viewers, without waiting for `linger`.
+    pub close_unused: tokio::sync::Notify,
     pub tasks: TaskTracker,
     pub tunnels: Tunnels,
 }
@@ -184,6 +186,7 @@ impl Streams {
             open,
             upstreams,
             shutdown,
+            close_unused: Default::default(),
             tasks,
             tunnels,
         })
@@ -379,6 +382,9 @@ impl Streams {
                         return "the stream has no viewers";
                     }
                     unused.set(self::unused(leases.subscribe(), self.settings.linger));
+                }
+                () = self.close_unused.notified() => {
+                    unused.set(self::unused(leases.subscribe(), Duration::ZERO));
                 }
                 _ = keepalive.tick() => {
                     let has_node = matches!(upstream.borrow().state, State::Opening | State::Live | State::Moving);

@@ -16,6 +16,7 @@ use std::time::Duration;
 use mtxfleet_rtsp::Socket;
 use mtxfleet_rtsp::message::{INTERLEAVED_PREFIX_LEN, interleave};
 use tokio::io::{AsyncWrite, AsyncWriteExt as _, WriteHalf};
+use tokio::sync::Notify;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::backlog::Backlog;
@@ -32,9 +33,18 @@ const BATCH_BYTES: usize = 64 * 1024;
 /// viewer.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A request to pause the writer for a handover. The writer replies with what it has written, and
-/// stays paused until the sender in its reply is dropped.
-type PauseRequest = oneshot::Sender<(Vec<Written>, oneshot::Sender<()>)>;
+/// A request to pause the writer for a handover.
+type PauseRequest = oneshot::Sender<Paused>;
+
+#[derive(Debug)]
+pub(crate) struct Paused {
+    pub written: Vec<Written>,
+    /// The end of what `written` describes, if the writer was interrupted before it could send
+    /// that.
+    pub unsent: Vec<u8>,
+    /// The writer stays paused until this is dropped.
+    pub guard: oneshot::Sender<()>,
+}
 
 /// An item in a viewer's queue.
 #[derive(Debug)]
@@ -74,7 +84,12 @@ struct Writer {
 /// Holds a viewer's socket writer while the viewer's queue is empty. A new frame can then be
 /// written directly, without queueing it and without waking a task.
 #[derive(Default)]
-pub(crate) struct IdleWriter(Mutex<Option<Writer>>);
+pub(crate) struct IdleWriter {
+    writer: Mutex<Option<Writer>>,
+    /// Makes the writer skip ahead to the next [`Outgoing::Pause`] instead of waiting for a slow
+    /// viewer.
+    pub interrupt: Notify,
+}
 
 impl std::fmt::Debug for IdleWriter {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -136,7 +151,7 @@ impl IdleWriter {
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<Writer>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.writer.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -182,28 +197,49 @@ pub(crate) async fn write_all(
             batch.append(next);
         }
 
-        let length = batch.bytes.len();
-        write(socket, &batch.bytes).await?;
-        batch.mark_written(&counters.queued);
+        let mut rest = &batch.bytes[..];
+        let writing = async {
+            write(socket, &mut rest).await?;
+            if let Some(unread) = &mut unread {
+                unread.sent(batch.bytes.len(), is_video);
+                // Wait before choosing the next frame, so that it is still recent when it is sent.
+                unread.wait_until_read(WRITE_TIMEOUT).await?;
+            }
+            io::Result::Ok(false)
+        };
+        let is_interrupted = tokio::select! {
+            biased;
+            () = idle.interrupt.notified() => true,
+            result = writing => result?,
+        };
+
+        batch.bytes = rest.to_vec();
+        while is_interrupted
+            && batch.pause.is_none()
+            && let Some(next) = backlog.next().await
+        {
+            batch.append(next);
+        }
         if let Some(pause) = batch.pause.take() {
             let (guard, resumed) = oneshot::channel();
-            _ = pause.send((batch.written.clone(), guard));
+            _ = pause.send(Paused {
+                written: batch.written.clone(),
+                unsent: batch.bytes.clone(),
+                guard,
+            });
             _ = resumed.await;
+            write(socket, &mut &batch.bytes[..]).await?;
         }
-        if let Some(unread) = &mut unread {
-            unread.sent(length, is_video);
-            // Wait before choosing the next frame, so that it is still recent when it is sent.
-            unread.wait_until_read(WRITE_TIMEOUT).await?;
-        }
+        batch.mark_written(&counters.queued);
     }
 }
 
 /// Writes all of `bytes`. The timeout restarts whenever the viewer accepts some of them.
-async fn write(socket: &mut (impl AsyncWrite + Unpin), mut bytes: &[u8]) -> io::Result<()> {
+async fn write(socket: &mut (impl AsyncWrite + Unpin), bytes: &mut &[u8]) -> io::Result<()> {
     while !bytes.is_empty() {
         match with_timeout(socket.write(bytes)).await? {
             0 => return Err(io::ErrorKind::WriteZero.into()),
-            written => bytes = &bytes[written..],
+            written => *bytes = &bytes[written..],
         }
     }
     // Flush, because TLS buffers the data that the socket did not accept immediately.
@@ -256,7 +292,10 @@ impl Batch {
         };
 
         self.unit_bytes += unit.bytes.len();
-        let Written { last, shift } = self.track(unit.track);
+        let Written { last, shift, gap } = self.track(unit.track);
+        if let Some(gap) = gap.take() {
+            *shift = Some(gap.shift_for(unit));
+        }
         let mut bytes = Cow::from(&unit.bytes);
         if shift.is_some() || unit.bytes.get(1) != Some(&rtp) {
             let copy = bytes.to_mut();

@@ -60,6 +60,7 @@ pub struct Config {
     /// The address on which the RTSP process serves `/readyz` and `/livez`.
     pub health: Option<SocketAddr>,
     pub drain: DrainSettings,
+    pub relocation: Option<mtxfleet_proxy::relocation::RelocationSettings>,
     /// The number of the RTSP process's media threads.
     pub threads: Option<NonZeroUsize>,
 }
@@ -152,6 +153,7 @@ impl Balancer {
             metrics,
             health,
             drain,
+            relocation,
             threads,
         } = config;
 
@@ -193,6 +195,7 @@ impl Balancer {
                 in_haproxy: frontends.binds().next().is_some(),
             },
             drain,
+            relocation,
             threads,
             program: RtspSettings::executable_id().map_err(failed)?,
         };

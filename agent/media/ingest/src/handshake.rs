@@ -38,8 +38,9 @@ pub(crate) struct Handshake {
 #[derive(Debug, Clone)]
 pub(crate) enum Requests {
     Rtsp(Box<RtspRequests>),
-    /// The bytes that the publisher sent, from the start of the handshake to the end of `publish`.
-    Rtmp(Vec<u8>),
+    /// The bytes that the publisher sent, from the start of the handshake to the end of `publish`,
+    /// and the grant that replaces its credentials.
+    Rtmp(Vec<u8>, Option<SessionGrant>),
 }
 
 #[derive(Debug, Clone)]
@@ -77,8 +78,8 @@ impl Handshake {
     ) -> Result<Connection, OpenError> {
         match &self.requests {
             Requests::Rtsp(requests) => requests.replay(publishing, node, self.client).await,
-            Requests::Rtmp(setup) => {
-                rtmp::handshake::replay(publishing, node, self.client, setup).await
+            Requests::Rtmp(setup, grant) => {
+                rtmp::handshake::replay(publishing, node, self.client, setup, grant.as_ref()).await
             }
         }
     }
@@ -88,7 +89,7 @@ impl Handshake {
     pub(crate) async fn path_state(&self, publishing: &Publishing, node: &Node) -> PathState {
         match &self.requests {
             Requests::Rtsp(requests) => requests.path_state(publishing, node, self.client).await,
-            Requests::Rtmp(setup) => {
+            Requests::Rtmp(setup, _) => {
                 rtmp::handshake::path_state(publishing, node, self.client, setup).await
             }
         }

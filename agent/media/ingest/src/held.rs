@@ -3,6 +3,7 @@
 //! camera's node, or to two nodes during a move.
 
 mod handover;
+mod mirror;
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
@@ -72,6 +73,10 @@ pub(crate) struct Held {
     resend_from: Option<Mono>,
     /// The time at which the camera disconnected.
     disconnected_at: Option<Mono>,
+    /// Set while a balancer on another machine gets a copy of the camera's bytes.
+    leaving: Option<mirror::Leaving>,
+    /// Set while `camera` is such a copy.
+    arriving: Option<mirror::Arriving>,
 }
 
 enum Event {
@@ -88,6 +93,8 @@ enum Event {
     /// A connection to the new balancer process is ready for handing over the camera. The number
     /// counts the earlier failed attempts.
     HandoverReady(HandoverConnection, u32),
+    /// The camera must now be given to the other machine, or copying to it has failed.
+    MirrorEnded(std::io::Result<mirror::Ended>),
     Tick,
 }
 
@@ -102,9 +109,29 @@ impl Held {
         handshake: Handshake,
         connection: Connection,
     ) -> Self {
+        tracing::info!(path = handshake.path, client = %handshake.client, node = %connection.node, "camera started publishing");
+        let mut held = Self::without_node(publishing, camera, read, input, handshake);
+        held.plan = Plan::new(connection.node.clone(), held.now);
+        held.legs.push(Leg::new(
+            0,
+            held.handshake.probe(&connection),
+            connection,
+            &held.buffers.ring,
+            StartPoint::default(),
+            held.now,
+        ));
+        held
+    }
+
+    fn without_node(
+        publishing: &Arc<Publishing>,
+        camera: Socket,
+        read: BytesMut,
+        input: Input,
+        handshake: Handshake,
+    ) -> Self {
         let now = publishing.now();
         let claim = publishing.claim(&handshake.path);
-        tracing::info!(path = claim.path, client = %handshake.client, node = %connection.node, "camera started publishing");
         let mut buffers = Buffers::new(read, claim.state.keyframes.clone(), now);
         if let Input::Rtsp(input) = &input {
             buffers.ring.injector.h264 = input.video.as_ref().and_then(Video::h264);
@@ -115,15 +142,10 @@ impl Held {
             claim,
             camera,
             input,
-            plan: Plan::new(connection.node.clone(), now),
-            legs: vec![Leg::new(
-                0,
-                handshake.probe(&connection),
-                connection,
-                &buffers.ring,
-                StartPoint::default(),
-                now,
-            )],
+            plan: Plan::default(),
+            legs: Vec::new(),
+            leaving: None,
+            arriving: None,
             handshake: Arc::new(handshake),
             buffers,
             tasks: JoinSet::new(),
@@ -148,7 +170,10 @@ impl Held {
         let registration = self.publishing.settings.sessions.register(SessionInfo {
             client: self.handshake.client,
             query: self.handshake.query(),
-            is_rtmp: matches!(self.handshake.requests, crate::handshake::Requests::Rtmp(_)),
+            is_rtmp: matches!(
+                self.handshake.requests,
+                crate::handshake::Requests::Rtmp(..)
+            ),
             user: self.handshake.user.clone(),
             address: self
                 .publishing
@@ -171,6 +196,7 @@ impl Held {
             let must_wait = self
                 .owner()
                 .is_some_and(|leg| leg.is_far_behind(&self.buffers.ring, self.now));
+            let unprocessed = self.buffers.read.len();
             let may_read = self.disconnected_at.is_none() && !must_wait;
             let Self {
                 camera,
@@ -199,12 +225,20 @@ impl Held {
             match event {
                 Event::Read => {
                     last_received = self.now;
+                    self.mirror_input(unprocessed);
                     self.process_input();
                     if self.disconnected_at.is_none() {
                         continue;
                     }
                 }
+                Event::Ended if self.complete_arrival() => {}
                 Event::Ended => self.finish(),
+                Event::HandoverReady(call, _) if call.is_remote() => self.start_mirror(call),
+                Event::MirrorEnded(ended) => {
+                    if self.leave(ended).await {
+                        return;
+                    }
+                }
                 Event::Leg(index, event) => self.on_leg_event(index, event),
                 Event::Opened(id, node, opened) => self.opened(id, node, opened),
                 Event::Closed(id, found) => self.plan.closed(id, found, self.now),
@@ -376,6 +410,13 @@ impl Held {
     /// Opens and closes connections to nodes as the camera's `Plan` decides. Returns the reason if
     /// the camera must be disconnected.
     fn follow_plan(&mut self) -> Option<EndReason> {
+        self.cancel_mirror_without_node();
+        if self.leaving.is_some() {
+            // A new leg could replace that of the other balancer.
+            return None;
+        }
+        self.report_readiness();
+
         let now = self.now;
         let nodes = Arc::clone(&self.publishing.settings.nodes.borrow());
         let is_silent = self.disconnected_at.is_none()
@@ -391,7 +432,7 @@ impl Held {
             if is_silent {
                 Vec::new()
             } else {
-                self.publishing.ranked(&self.claim.path)
+                mirror::usable_nodes(&self.publishing, &self.claim.path, self.arriving.as_ref())
             }
         };
         let is_stuck = |id| {

@@ -128,6 +128,11 @@ impl Leg {
         self.acknowledged = ring.end();
     }
 
+    /// Whether the node has read the packets that were buffered when this connection was opened.
+    pub(crate) const fn has_caught_up(&self) -> bool {
+        self.acknowledged >= self.backlog_end
+    }
+
     /// Whether all buffered packets have been sent, and the node has answered every request to
     /// confirm its progress.
     pub(crate) fn is_idle(&self, ring: &Ring) -> bool {

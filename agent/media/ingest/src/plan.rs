@@ -142,6 +142,11 @@ impl Plan {
             .max_by_key(|leg| (leg.since, leg.id))
     }
 
+    /// Returns the nodes to which the camera is published, or is about to be.
+    pub fn nodes(&self) -> impl Iterator<Item = &NodeId> {
+        self.legs.iter().map(|leg| &leg.node)
+    }
+
     /// Whether the camera is not moving, meaning that it has exactly one connection to a node and
     /// the node has accepted it.
     pub fn is_settled(&self) -> bool {

@@ -82,6 +82,18 @@ pub(crate) fn set_drained(dir: &Path, is_drained: bool) {
     );
 }
 
+/// Contains 1 while connections move to this balancer. keepalived then raises its priority, so that
+/// this machine takes the floating address.
+pub const PREFERRED_FILE: &str = "preferred";
+
+/// Errors are ignored, because the relocation then reports that the address did not arrive.
+pub(crate) fn set_preferred(dir: &Path, is_preferred: bool) {
+    _ = std::fs::write(
+        dir.join(PREFERRED_FILE),
+        if is_preferred { "1\n" } else { "0\n" },
+    );
+}
+
 /// A kind of balancer process. Each process shows that it is running by holding a shared file lock
 /// for its kind. The kernel releases the lock however the process ends.
 #[derive(Debug, Clone, Copy)]

@@ -10,9 +10,10 @@
 mod disconnect;
 pub(crate) mod haproxy;
 
-use std::net::{IpAddr, UdpSocket};
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::time::Duration;
 
 pub(crate) use disconnect::{Clients, MediaClient};
@@ -21,8 +22,8 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::control_files::set_drained;
-use crate::control_files::{DrainFile, Presence, is_announcing, set_announcing};
+use crate::control_files::{DrainFile, Presence, is_announcing, set_announcing, set_drained};
+use crate::relocation::{self, Relocation};
 
 /// How often the drain file and the other processes are checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -51,6 +52,9 @@ impl Default for DrainSettings {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Stage {
     Serving,
+    /// Clients prepare to follow the floating address. The balancer stays ready, so that it keeps
+    /// the address.
+    Relocating,
     Announced,
     Closed,
     Drained,
@@ -58,7 +62,7 @@ pub(crate) enum Stage {
 
 impl Stage {
     pub(crate) const fn accepts_connections(self) -> bool {
-        matches!(self, Self::Serving | Self::Announced)
+        matches!(self, Self::Serving | Self::Announced | Self::Relocating)
     }
 }
 
@@ -98,7 +102,7 @@ impl Drain {
         match *self.stage.borrow() {
             Stage::Serving if Presence::Supervisor.is_running(&self.dir) => BalancerState::Serving,
             Stage::Serving => BalancerState::Stopped,
-            Stage::Announced | Stage::Closed => BalancerState::Draining,
+            Stage::Relocating | Stage::Announced | Stage::Closed => BalancerState::Draining,
             Stage::Drained => BalancerState::Drained,
         }
     }
@@ -112,7 +116,7 @@ impl Drain {
     }
 
     /// Starts or cancels the drain as the drain file appears or disappears. Never returns.
-    pub(crate) async fn run(&self, clients: &impl Clients) {
+    pub(crate) async fn run(&self, clients: &impl Clients, relocation: Option<&Relocation>) {
         let mut closes = (!self.stage.borrow().accepts_connections()).then(Instant::now);
         let mut deadline: Option<Instant> = None;
         loop {
@@ -132,8 +136,20 @@ impl Drain {
             };
 
             tracing::info!(reason = file.reason, within = ?file.within, "draining the balancer");
+            let has_floating_address = self.has_floating_address();
+            if has_floating_address
+                && closes.is_none()
+                && !self.is_retired.load(Relaxed)
+                && let Some(relocation) = relocation
+            {
+                relocation.send(self, clients.connections()).await;
+                if DrainFile::read(&self.dir).is_none() {
+                    continue;
+                }
+            }
+
             let now = Instant::now();
-            let within = if self.has_floating_address() {
+            let within = if has_floating_address {
                 Some(Duration::ZERO)
             } else {
                 file.within
@@ -156,13 +172,13 @@ impl Drain {
         }
     }
 
-    /// Whether this machine has the floating address. Its clients are then all disconnected
-    /// immediately. They cannot reconnect until the address has moved, and afterwards this machine
-    /// could no longer close their connections.
+    /// Whether this machine has the floating address. The clients that cannot follow it are then
+    /// all disconnected immediately. They cannot reconnect until the address has moved, and
+    /// afterwards this machine could no longer close their connections.
     fn has_floating_address(&self) -> bool {
         self.settings
             .floating_address
-            .is_some_and(|address| UdpSocket::bind((address, 0)).is_ok())
+            .is_some_and(relocation::has_address)
     }
 
     async fn wait_for_change(&self, known: Option<&DrainFile>) {
@@ -193,6 +209,7 @@ impl Drain {
                 })
             {
                 set_drained(&self.dir, true);
+                clients.close_streams();
                 self.haproxy_sessions.store(0, Relaxed);
                 tracing::info!(
                     disconnected = self.disconnected.load(Relaxed),

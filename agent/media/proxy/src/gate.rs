@@ -24,8 +24,8 @@ use mtxfleet_connections::node::Node;
 use mtxfleet_connections::target::Target;
 use mtxfleet_connections::{
     Answer, AuthFailures, Authorized, ConnectionGuard, Fallback, HANDSHAKE_TIMEOUT,
-    HandoverConnection, HandoverKind, Passthrough, SessionInfo, Sessions, Slot, Successor,
-    Unprotected, exchange, unavailable, user_of,
+    HandoverConnection, Passthrough, SessionInfo, Sessions, Slot, Successor, Unprotected, exchange,
+    unavailable, user_of,
 };
 use mtxfleet_fanout::{JoinError, Joined, Shared, Viewer};
 use mtxfleet_rtsp::Socket;
@@ -182,8 +182,15 @@ impl Gate {
         admitted: serde_json::Value,
         call: HandoverConnection,
     ) -> io::Result<()> {
+        let mut admitted: Admitted = serde_json::from_value(admitted)?;
+        admitted.access.grant = admitted
+            .renewal
+            .take()
+            .map(|renewal| self.nodes.tickets.keep(renewal));
+        let authenticated = mtxfleet_connections::instant_ago(admitted.age);
+
         let shared_viewer = self
-            .join(serde_json::from_value(admitted)?, None, Instant::now())
+            .join(admitted, None, authenticated)
             .await
             .map_err(io::Error::other)?;
         let ends = shared_viewer.viewer.ends;
@@ -423,13 +430,14 @@ impl Gate {
         sdp: Option<&Description>,
         authenticated: Instant,
     ) -> Result<SharedViewer, &'static str> {
-        let handover = HandoverKind::Viewer(serde_json::to_value(&admitted).unwrap_or_default());
+        let handover = admitted.clone().introduction(authenticated);
         let Admitted {
             stream,
             access,
             own,
             latest,
             ticket_user,
+            ..
         } = admitted;
         let registration = self.sessions.register(SessionInfo {
             client: access.client,

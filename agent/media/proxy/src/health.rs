@@ -51,7 +51,7 @@ impl Health {
     ///
     /// The state of the nodes is deliberately ignored. If it counted, all balancers would fail
     /// their checks at the same time.
-    async fn not_ready(&self) -> Option<&'static str> {
+    pub(crate) async fn not_ready(&self) -> Option<&'static str> {
         let stage = *self.drain.stage.borrow();
         match stage {
             Stage::Announced | Stage::Closed => Some("draining"),
@@ -64,7 +64,7 @@ impl Health {
             {
                 Some("HAProxy is not running")
             }
-            Stage::Serving => None,
+            Stage::Serving | Stage::Relocating => None,
         }
     }
 

@@ -20,6 +20,7 @@ use crate::control_files::DrainFile;
 use crate::drain::{Drain, Stage};
 use crate::nodes::Nodes;
 use crate::process::RtspSettings;
+use crate::relocation::Relocation;
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
@@ -30,6 +31,7 @@ pub(crate) struct Heartbeat<'a> {
     drain: &'a Drain,
     connections: &'a Connections,
     sessions: &'a Sessions,
+    relocation: Option<&'a Relocation>,
     agents: AgentClient,
     last_request: Option<String>,
 }
@@ -41,6 +43,7 @@ impl<'a> Heartbeat<'a> {
         drain: &'a Drain,
         connections: &'a Connections,
         sessions: &'a Sessions,
+        relocation: Option<&'a Relocation>,
     ) -> Self {
         Self {
             settings,
@@ -48,6 +51,7 @@ impl<'a> Heartbeat<'a> {
             drain,
             connections,
             sessions,
+            relocation,
             agents: AgentClient::new(settings.worker_token_file.clone()),
             last_request: None,
         }
@@ -94,6 +98,9 @@ impl<'a> Heartbeat<'a> {
             disconnected: self.drain.disconnected.load(Relaxed) as u32,
             last_request: self.last_request.clone(),
             urls: self.settings.urls.clone(),
+            relocation: self
+                .relocation
+                .and_then(|relocation| relocation.report.borrow().clone()),
         };
 
         let send = async |node: &Node| {
@@ -115,6 +122,10 @@ impl<'a> Heartbeat<'a> {
         )
         .await;
 
+        self.nodes.owners_change.store(
+            replies.iter().flatten().any(|reply| reply.owners_change),
+            Relaxed,
+        );
         replies.into_iter().find_map(|reply| reply.ok()?.request)
     }
 
@@ -149,9 +160,11 @@ impl<'a> Heartbeat<'a> {
     fn describe(&self, info: SessionInfo) -> ListedClient {
         let address =
             SocketAddr::new(info.client.ip().to_canonical(), info.client.port()).to_string();
-        let [high, low] = [0, 1].map(|half| {
-            fnv1a(format!("{half} {address} {} {}", self.settings.name, info.stream).as_bytes())
-        });
+        // The ID must survive a move to another balancer.
+        let is_local = self.relocation.is_none() || info.client.ip().to_canonical().is_loopback();
+        let scope = if is_local { &self.settings.name } else { "" };
+        let [high, low] = [0, 1]
+            .map(|half| fnv1a(format!("{half} {address} {scope} {}", info.stream).as_bytes()));
         ListedClient {
             id: uuid::Builder::from_random_bytes(
                 (u128::from(high) << 64 | u128::from(low)).to_be_bytes(),

@@ -55,6 +55,8 @@ pub(super) struct Nodes {
     pub(super) load: Load<SocketAddr>,
     /// Whether to send client addresses to nodes with the PROXY protocol.
     pub(super) send_proxy: bool,
+    /// Set while some stream changes its owner without a drain.
+    pub(super) owners_change: std::sync::atomic::AtomicBool,
     pub(super) tickets: Arc<Tickets>,
     /// The cameras that this process holds.
     pub(super) publishing: std::sync::OnceLock<Arc<mtxfleet_ingest::Publishing>>,
@@ -76,6 +78,7 @@ impl Nodes {
             with_viewer_rules: watch::Sender::default(),
             load: Load::default(),
             send_proxy,
+            owners_change: false.into(),
             tickets: Arc::default(),
             publishing: std::sync::OnceLock::new(),
             rtmp_port: 0,

@@ -83,6 +83,7 @@ pub struct RtspSettings {
     pub health: Option<SocketAddr>,
     pub ports: Ports,
     pub drain: DrainSettings,
+    pub relocation: Option<crate::relocation::RelocationSettings>,
     /// The number of media threads. The default is one per core.
     pub threads: Option<NonZeroUsize>,
     /// Identifies the executable, so that an upgrade changes the settings and triggers a handover.
@@ -102,6 +103,7 @@ impl RtspSettings {
             .iter()
             .map(|bind| bind.address)
             .chain(self.health)
+            .chain(self.relocation.as_ref().map(|relocation| relocation.bind))
     }
 
     pub(super) fn identity(&self) -> io::Result<String> {

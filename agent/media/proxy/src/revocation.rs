@@ -58,6 +58,10 @@ impl RevocationPoller {
             let nodes = Arc::clone(&nodes.borrow());
             self.revisions
                 .retain(|id, _| nodes.iter().any(|node| node.id == *id));
+            if self.sessions.take_check_request() {
+                self.revisions.clear();
+            }
+
             let responding: Vec<&Node> = nodes.iter().filter(|node| node.is_responding).collect();
             let candidates = if responding.is_empty() {
                 nodes.iter().collect()

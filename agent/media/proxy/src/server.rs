@@ -24,6 +24,7 @@ use mtxfleet_wire::{BalancerSession, StreamName};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
 
 use super::owners::Owners;
 use super::saturation::Saturation;
@@ -39,6 +40,7 @@ use crate::heartbeat::Heartbeat;
 use crate::metrics::Metrics;
 use crate::nodes::Nodes;
 use crate::process::{Bind, ListenerKind, RtspSettings};
+use crate::relocation::{Receiver, Relocation};
 use crate::revocation::RevocationPoller;
 use crate::shared_port;
 use crate::srt::Srt;
@@ -176,9 +178,16 @@ pub async fn run(settings: RtspSettings, dir: &Path) -> io::Result<()> {
         tokio::spawn(succeeded.clone().run_until_cancelled_owned(metrics));
     }
 
+    let relocation = server.start_relocation(&settings, &drain, &agents_url)?;
     let identity = settings.identity()?;
-    let mut heartbeat =
-        Heartbeat::new(&settings, nodes, &drain, connections, &server.gate.sessions);
+    let mut heartbeat = Heartbeat::new(
+        &settings,
+        nodes,
+        &drain,
+        connections,
+        &server.gate.sessions,
+        relocation.as_deref(),
+    );
     let lifetime = async {
         let take_over = |kind, call| connections.spawn(Arc::clone(&server).take_over(kind, call));
         let is_replaced = tokio::select! {
@@ -206,7 +215,7 @@ pub async fn run(settings: RtspSettings, dir: &Path) -> io::Result<()> {
     let serving = async {
         tokio::select! {
             () = lifetime => {}
-            () = drain.run(&*server) => {}
+            () = drain.run(&*server, relocation.as_deref()) => {}
             () = disconnect_superseded_cameras(&server.publishing, &agents_url) => {}
         }
     };
@@ -226,6 +235,10 @@ pub async fn run(settings: RtspSettings, dir: &Path) -> io::Result<()> {
 }
 
 impl Clients for Server {
+    fn close_streams(&self) {
+        self.gate.shared.stop_lingering();
+    }
+
     fn connections(&self) -> &Connections {
         &self.connections
     }
@@ -331,6 +344,68 @@ impl Server {
             refusals: Semaphore::new(MAX_PENDING_REFUSALS),
             connections: Connections::default(),
         })
+    }
+
+    /// Accepts the clients of other machines' balancers, if there is a floating address that they
+    /// can follow.
+    fn start_relocation(
+        self: &Arc<Self>,
+        settings: &RtspSettings,
+        drain: &Arc<Drain>,
+        agents_url: &str,
+    ) -> io::Result<Option<Arc<Relocation>>> {
+        let Some((own, address)) = settings
+            .relocation
+            .clone()
+            .zip(settings.drain.floating_address)
+        else {
+            return Ok(None);
+        };
+        let listener = listeners::listen(&listeners::bind(own.bind)?)?;
+
+        let server = Arc::clone(self);
+        let relocation = Arc::new(Relocation {
+            settings: own,
+            address,
+            nodes: Arc::clone(&self.gate.nodes),
+            agents_url: agents_url.to_owned(),
+            departures: Arc::clone(&self.gate.successor.departures),
+            sessions: self.gate.sessions.clone(),
+            unprotected: Box::new(move || {
+                [
+                    server.gate.unprotected.list(),
+                    server.publishing.unprotected.list(),
+                ]
+                .concat()
+            }),
+            report: Default::default(),
+        });
+
+        let server = Arc::clone(self);
+        let take_over = move |kind, call, abandoned: CancellationToken| {
+            let serving =
+                abandoned.run_until_cancelled_owned(Arc::clone(&server).take_over(kind, call));
+            server.connections.spawn(async { _ = serving.await });
+        };
+        let receiver = Receiver::new(
+            &settings.name,
+            Arc::clone(&relocation),
+            Health {
+                drain: Arc::clone(drain),
+                nodes: Arc::clone(&self.gate.nodes),
+                needs_haproxy: settings.ports.in_haproxy,
+            },
+            Box::new(take_over),
+        );
+        tokio::spawn(
+            self.gate
+                .successor
+                .started
+                .clone()
+                .run_until_cancelled_owned(receiver.serve(listener)),
+        );
+        tokio::spawn(Arc::clone(&relocation).keep_predicting(Arc::clone(drain)));
+        Ok(Some(relocation))
     }
 
     /// Serves or refuses a new connection in its own task.
@@ -465,7 +540,7 @@ impl Server {
             }
         };
         if let Err(error) = served {
-            tracing::debug!(%error, "a connection from the previous process was not taken over or closed with an \
+            tracing::info!(%error, "a connection from the previous process was not taken over or closed with an \
                  error");
         }
     }

@@ -296,6 +296,14 @@ impl Connector for Upstream {
         })
     }
 
+    fn expects_new_owner(&self) -> bool {
+        self.viewers
+            .owners
+            .nodes
+            .owners_change
+            .load(std::sync::atomic::Ordering::Relaxed)
+    }
+
     fn prefers_owner(&self) -> bool {
         self.viewers.owners.are_preferred
     }

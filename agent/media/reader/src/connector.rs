@@ -47,6 +47,12 @@ pub trait Connector: std::fmt::Debug + Send + Sync {
         false
     }
 
+    /// Whether the stream may get a new owner although its node is not draining. The owner is then
+    /// looked up continuously.
+    fn expects_new_owner(&self) -> bool {
+        false
+    }
+
     /// Reports that a node rejected these credentials.
     fn refused(&self, _pass: &LegCredentials) {}
 

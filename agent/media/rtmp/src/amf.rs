@@ -1,4 +1,5 @@
-//! Reads the strings and objects in an AMF0 command, and skips all other values.
+//! Reads the strings and objects in an AMF0 command, and skips all other values. It also writes
+//! simple commands.
 
 use bytes::Buf as _;
 
@@ -92,4 +93,30 @@ fn object<'a>(input: &mut &'a [u8], depth: usize) -> Option<Value<'a>> {
         }
         properties.push((key, value(input, depth + 1)?));
     }
+}
+
+/// Encodes a command whose object has these properties, or is null if there are none.
+pub(crate) fn command(
+    name: &str,
+    transaction: f64,
+    properties: &[(&str, &str)],
+    arguments: &[&str],
+) -> Vec<u8> {
+    let key = |text: &str| [&(text.len() as u16).to_be_bytes(), text.as_bytes()].concat();
+    let string = |text: &str| [vec![STRING], key(text)].concat();
+
+    let mut bytes = [&string(name)[..], &[NUMBER], &transaction.to_be_bytes()].concat();
+    if properties.is_empty() {
+        bytes.push(NULL);
+    } else {
+        bytes.push(OBJECT);
+        bytes.extend(
+            properties
+                .iter()
+                .flat_map(|(name, value)| [key(name), string(value)].concat()),
+        );
+        bytes.extend([0, 0, OBJECT_END]);
+    }
+    bytes.extend(arguments.iter().flat_map(|argument| string(argument)));
+    bytes
 }

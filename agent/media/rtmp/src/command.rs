@@ -13,6 +13,44 @@ pub struct Request {
     pub path: String,
     /// The `user` and `pass` parameters of the query. A missing one is an empty string.
     pub credentials: (String, String),
+    pub query: String,
+    pub user_agent: String,
+}
+
+impl Request {
+    /// Returns the chunks with which a new client publishes this stream, with one more parameter in
+    /// its query.
+    pub fn publish_with(&self, parameter: &str) -> Vec<u8> {
+        let separator = if self.query.is_empty() { "" } else { "&" };
+        let url = format!(
+            "rtmp://fleet/{}?{}{separator}{parameter}",
+            self.path, self.query
+        );
+        let bodies = [
+            amf::command(
+                "connect",
+                1.0,
+                &[
+                    ("app", &self.path),
+                    ("tcUrl", &url),
+                    ("flashVer", &self.user_agent),
+                ],
+                &[],
+            ),
+            amf::command("createStream", 2.0, &[], &[]),
+            amf::command("publish", 3.0, &[], &["", "live"]),
+        ];
+        let commands = bodies.map(|body| Message {
+            kind: COMMAND,
+            body,
+            ..Message::default()
+        });
+        [Message::max_chunk_size()]
+            .iter()
+            .chain(&commands)
+            .flat_map(Message::encode)
+            .collect()
+    }
 }
 
 /// The state of a client's commands before it publishes or plays.
@@ -20,6 +58,7 @@ pub struct Request {
 pub struct Commands {
     /// The `tcUrl` of the `connect` command.
     url: Option<String>,
+    user_agent: String,
 }
 
 /// A command that selects the stream cannot be parsed. MediaMTX may still accept it, so later
@@ -36,6 +75,10 @@ impl Commands {
         let (name, mut arguments) = command(message)?;
         let Some(url) = &self.url else {
             let object = arguments.next().filter(|_| name == b"connect");
+            let version = object
+                .as_ref()
+                .and_then(|object| object.property("flashVer"));
+            self.user_agent = String::from_utf8_lossy(version.unwrap_or_default()).into_owned();
             let url = object.and_then(|object| {
                 object
                     .property("tcUrl")
@@ -48,15 +91,17 @@ impl Commands {
             return None;
         }
 
-        let (path, credentials) = match arguments.nth(1).and_then(|key| key.as_bytes()) {
+        let (path, query) = match arguments.nth(1).and_then(|key| key.as_bytes()) {
             None => return Some(Err(UnreadableCommand)),
-            Some([] | [b'?', ..]) => path_and_credentials(url),
-            Some(key) => path_and_credentials(&format!("{url}/{}", String::from_utf8_lossy(key))),
+            Some([] | [b'?', ..]) => path_and_query(url),
+            Some(key) => path_and_query(&format!("{url}/{}", String::from_utf8_lossy(key))),
         };
         Some(Ok(Request {
             publishes: name == b"publish",
             path,
-            credentials,
+            credentials: (parameter(&query, "user"), parameter(&query, "pass")),
+            query,
+            user_agent: self.user_agent.clone(),
         }))
     }
 }
@@ -92,9 +137,9 @@ fn command(message: &Message) -> Option<(&[u8], impl Iterator<Item = Value<'_>>)
     Some((name, values.skip(1)))
 }
 
-/// Extracts the stream path and the credentials from an RTMP URL. It is split by hand, because
+/// Extracts the stream path and the query from an RTMP URL. It is split by hand, because
 /// MediaMTX neither requires a valid host nor normalises the path.
-fn path_and_credentials(url: &str) -> (String, (String, String)) {
+fn path_and_query(url: &str) -> (String, String) {
     let url = url.split_once('#').map_or(url, |(before, _)| before);
     let (location, query) = url.split_once('?').unwrap_or((url, ""));
     let scheme = location
@@ -109,7 +154,7 @@ fn path_and_credentials(url: &str) -> (String, (String, String)) {
         .trim_start_matches('/')
         .to_owned();
 
-    (path, (parameter(query, "user"), parameter(query, "pass")))
+    (path, query.to_owned())
 }
 
 /// Returns the first value of a query parameter. Like MediaMTX, it ignores a pair with a semicolon
@@ -181,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn path_and_credentials_are_found_however_the_client_splits_the_url() {
+    fn path_and_query_are_found_however_the_client_splits_the_url() {
         for (url, key, path, login) in [
             ("rtmp://lb:1935/cam1?user=ann&pass=x", "", "cam1", "ann:x"),
             (
@@ -206,12 +251,12 @@ mod tests {
         ] {
             let (user, password) = login.split_once(':').unwrap_or((login, ""));
             let credentials = (user.to_owned(), password.to_owned());
-            let expected = Request {
-                publishes: true,
-                path: path.to_owned(),
-                credentials,
-            };
-            assert_eq!(request(url, "publish", key), Some(expected), "{url} {key}");
+            let found = request(url, "publish", key).unwrap();
+            assert_eq!(
+                (found.publishes, &*found.path, found.credentials),
+                (true, path, credentials),
+                "{url} {key}"
+            );
         }
 
         assert_eq!(
@@ -252,6 +297,7 @@ mod tests {
         );
 
         let mut connected = Commands {
+            user_agent: String::new(),
             url: Some("rtmp://lb".to_owned()),
         };
         let publish = message("publish", &[&nested, &[2], &text("cam1")]);

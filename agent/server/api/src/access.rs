@@ -119,9 +119,11 @@ async fn ticket(
         _ => None,
     };
 
+    let grants = accepts_grants(&app).await;
     Json(TicketView {
         ticket,
-        grants: accepts_grants(&app).await,
+        grants,
+        rtmp_grants: grants,
     })
 }
 

@@ -3,6 +3,7 @@
 //! report.
 
 use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use axum::Json;
@@ -12,6 +13,7 @@ use mtxfleet_wire::{
     BalancerDrainCommand, BalancerReply, BalancerRequest, BalancerState, BalancerStatus,
     BalancerUndrainCommand, BalancerView,
 };
+use mtxfleet_wire::{Liveness, NodeState};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
@@ -69,8 +71,31 @@ async fn report(
 ) -> Json<BalancerReply> {
     Json(BalancerReply {
         wants_sessions: app.mounted.wants_sessions(),
+        owners_change: has_rival_owners(&app.now()),
         ..app.balancers.report(status)
     })
+}
+
+/// Whether a camera is published to two nodes that are in service. No drain then moves its readers.
+fn has_rival_owners(now: &crate::Snapshot) -> bool {
+    let active = now.fleet.members.iter().filter(|member| {
+        member.liveness == Liveness::Alive
+            && member
+                .load
+                .as_ref()
+                .is_some_and(|load| load.state == NodeState::Active)
+    });
+    let active: BTreeSet<_> = active.map(|member| &member.node).collect();
+    let reports = now
+        .streams
+        .iter()
+        .filter(|(node, _)| active.contains(node))
+        .flat_map(|(_, reports)| reports.iter());
+
+    let mut seen = BTreeSet::new();
+    reports
+        .filter(|report| report.pushed && report.is_delivered())
+        .any(|report| !seen.insert(&report.name))
 }
 
 async fn drain(

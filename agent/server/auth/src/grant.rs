@@ -66,16 +66,22 @@ impl Authenticator {
         }
     }
 
-    /// Whether the request has a valid grant. A local request to read has already shown the worker
-    /// token.
+    /// Whether the request has a valid grant, as its password or in its query. A local request to
+    /// read has already shown the worker token.
     pub(super) fn has_grant(&self, request: &AuthRequest, is_local: bool) -> bool {
-        if is_local {
-            request
-                .parameter(GRANT_PARAMETER)
-                .is_some_and(|grant| self.verify(&grant, request, Clock::wall(), RENEWABLE_FOR))
-        } else {
-            self.verify(&request.password, request, Clock::wall(), VALID_FOR)
-        }
+        let lifetime = if is_local { RENEWABLE_FOR } else { VALID_FOR };
+        let is_valid = |grant: &str| self.verify(grant, request, Clock::wall(), lifetime);
+        let may_use_query = is_local
+            || request
+                .rest
+                .get("protocol")
+                .is_some_and(|protocol| protocol == "rtmp");
+
+        !is_local && is_valid(&request.password)
+            || may_use_query
+                && request
+                    .parameter(GRANT_PARAMETER)
+                    .is_some_and(|grant| is_valid(&grant))
     }
 
     fn verify(
@@ -150,7 +156,11 @@ impl Authenticator {
             path: client.stream,
             ..AuthRequest::default()
         }
-        .with_details("rtsp", &client.query, &client.user_agent);
+        .with_details(
+            if client.is_rtmp { "rtmp" } else { "rtsp" },
+            &client.query,
+            &client.user_agent,
+        );
 
         request
             .rest

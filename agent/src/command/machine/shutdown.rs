@@ -87,7 +87,9 @@ pub async fn drain(config: &Path, state_dir: &Path, within: Duration) -> anyhow:
         within_seconds: Some(seconds(within)),
         ..DrainCommand::default()
     };
-    let for_nodes = machine.for_nodes(&command);
+    let relocated = timeout(within / 2 + REPORT_TIME, machine.relocate(&command, false)).await;
+
+    let for_nodes = machine.for_nodes(&command, started);
     let limit = for_nodes.within().unwrap_or(within) + REPORT_TIME;
     let drain_node = async |node: &Node| timeout(limit, node.drain_if_possible(&for_nodes)).await?;
     let mut results = join_all(machine.nodes.iter().map(drain_node)).await;
@@ -108,6 +110,7 @@ pub async fn drain(config: &Path, state_dir: &Path, within: Duration) -> anyhow:
             .await?,
         );
     }
+    results.push(relocated?);
     results.into_iter().collect()
 }
 

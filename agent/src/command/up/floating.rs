@@ -79,6 +79,11 @@ pub(super) fn write_config(plan: &Plan) -> anyhow::Result<()> {
         program = std::env::current_exe()?.display(),
         health = plan.machine.health_address(),
         drained = plan.layout.balancer_state.join(DRAINED_FILE).display(),
+        preferred = plan
+            .layout
+            .balancer_state
+            .join(mtxfleet_proxy::control_files::PREFERRED_FILE)
+            .display(),
         script_rules = if plan.layout.has_services {
             "script_user mtxfleet-lb\n    enable_script_security"
         } else {

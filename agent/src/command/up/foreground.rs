@@ -137,6 +137,7 @@ impl Supervisor for Foreground {
     async fn start(&mut self, part: Part, plan: &Plan) -> anyhow::Result<()> {
         let layout = &plan.layout;
         let mtxfleet = std::env::current_exe()?;
+        let mover_socket = layout.config.join("mover.sock");
 
         match part {
             Part::Agents => ROLES.into_iter().try_for_each(|role| {
@@ -156,7 +157,7 @@ impl Supervisor for Foreground {
                 )
             }),
             Part::Balancer => {
-                let mut command = Command::new(&mtxfleet);
+                let mut command = without_net_admin(&mtxfleet, plan);
                 command
                     .arg("balancer")
                     .args(nodes::balancer_options(layout)?)
@@ -169,9 +170,18 @@ impl Supervisor for Foreground {
                 command
                     .arg("--worker-token-file")
                     .arg(layout.config.join("worker.token"));
+                command.arg("--socket-mover").arg(&mover_socket);
                 self.spawn("balancer".to_owned(), command, None)
             }
             Part::Keepalived => {
+                let mut mover = Command::new(&mtxfleet);
+                mover
+                    .args(["socket-mover", "--directory"])
+                    .arg(&layout.config)
+                    .arg("--socket")
+                    .arg(&mover_socket);
+                self.spawn("socket-mover".to_owned(), mover, None)?;
+
                 let mut command = Command::new(
                     program::find("keepalived").context("keepalived is not installed")?,
                 );
@@ -223,4 +233,21 @@ fn rotate(log: &Path) {
         _ = fs::copy(log, log.with_extension("old"));
         _ = File::create(log);
     }
+}
+
+/// A floating address needs root, but the process that parses clients' input must not control the
+/// network.
+fn without_net_admin(program: &Path, plan: &Plan) -> Command {
+    if plan.machine.address.is_none() {
+        return Command::new(program);
+    }
+
+    let mut command = Command::new("setpriv");
+    command
+        .args([
+            "--inh-caps=-net_admin,-net_raw",
+            "--bounding-set=-net_admin,-net_raw",
+        ])
+        .arg(program);
+    command
 }

@@ -14,6 +14,7 @@ use crate::command::init::{local, machine as host};
 
 const FILE: &str = "machine.json";
 pub(super) const HEALTH_PORT: u16 = 8781;
+pub(super) const RELOCATION_PORT: u16 = 8782;
 pub(super) const NODE_HLS_PORT: u16 = 18888;
 pub(super) const NODE_WEBRTC_PORT: u16 = 18889;
 pub(super) const NODE_WHIP_PORT: u16 = 19889;

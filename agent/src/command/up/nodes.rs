@@ -175,6 +175,7 @@ fn keys(plan: &Plan, role: Role) -> Vec<String> {
         for (key, list) in [
             ("allowed_values", applications.allowed_values()),
             ("anonymous_api", applications.anonymous_api.clone()),
+            ("anonymous_metrics", applications.anonymous_metrics.clone()),
             ("origins", applications.origins.clone()),
         ] {
             keys.extend(
@@ -223,6 +224,7 @@ fn optional_ports(machine: &Machine, role: Role) -> Vec<(&'static str, Option<So
                 public(listeners.webrtc_tcp.map(for_publishers)),
             ),
             ("applications.api_listen", public(listeners.api)),
+            ("applications.metrics_listen", public(listeners.metrics)),
             ("applications.playback_listen", public(listeners.playback)),
         ],
         Role::Distribution => vec![
@@ -292,6 +294,12 @@ pub(super) fn write_balancer(plan: &Plan) -> anyhow::Result<()> {
         plan.machine
             .address
             .map(|address| format!("--floating-address {address}")),
+        plan.machine.address.map(|_| {
+            format!(
+                "--relocation-bind {}",
+                plan.machine.internal(super::machine::RELOCATION_PORT)
+            )
+        }),
         sends_addresses.then(|| "--send-proxy".to_owned()),
     ];
     for option in wanted.into_iter().flatten() {

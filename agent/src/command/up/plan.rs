@@ -221,6 +221,7 @@ fn check_ports(machine: &Machine, replaces_server: bool) -> anyhow::Result<()> {
         public.webrtc_tcp,
         public.api,
         public.playback,
+        public.metrics,
     ]
     .into_iter()
     .flatten()
@@ -249,6 +250,7 @@ fn check_ports(machine: &Machine, replaces_server: bool) -> anyhow::Result<()> {
             ports.agent,
             ports.agent_check,
             HEALTH_PORT,
+            super::machine::RELOCATION_PORT,
             NODE_HLS_PORT,
             NODE_WEBRTC_PORT,
             NODE_WHIP_PORT,

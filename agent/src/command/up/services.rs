@@ -121,7 +121,11 @@ impl Supervisor for Services {
                 &["mediamtx", "mediamtx@distribution"]
             }
             Part::Balancer => &["mtxfleet-lb", SHUTDOWN_UNIT],
-            Part::Keepalived => &["mtxfleet-address"],
+            Part::Keepalived => {
+                // A reload applies a new file and leaves the address in place.
+                systemctl(&["try-reload-or-restart", "mtxfleet-address"]).await?;
+                &["mtxfleet-address", "mtxfleet-socket-mover"]
+            }
         };
         self.started.extend(units);
         systemctl(&[&["enable", "--no-reload"], units].concat()).await?;

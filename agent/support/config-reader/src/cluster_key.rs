@@ -22,6 +22,7 @@ const SETTINGS_TAG_LABEL: &[u8] = b"mtxfleet settings tag v1";
 const AGENT_TLS_LABEL: &[u8] = b"mtxfleet agent certificate v1";
 
 const SERVER_TLS_LABEL: &[u8] = b"mtxfleet server certificate v1";
+const RELOCATION_LABEL: &[u8] = b"mtxfleet balancer relocation v1";
 
 const TICKET_LABEL: &[u8] = b"mtxfleet ticket v1";
 const GRANT_LABEL: &[u8] = b"mtxfleet grant v1";
@@ -89,6 +90,11 @@ impl ClusterKey {
     /// compromises the publicly exposed MediaMTX cannot impersonate an agent.
     pub fn server_seed(&self) -> [u8; 32] {
         self.mac(&[SERVER_TLS_LABEL])
+    }
+
+    /// Returns the key with which balancers authenticate each other when they move connections.
+    pub fn relocation_key(&self) -> [u8; 32] {
+        self.mac(&[RELOCATION_LABEL])
     }
 
     /// Returns the key that encrypts the fleet settings in transit between agents.

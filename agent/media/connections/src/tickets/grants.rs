@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
+use mtxfleet_wire::GRANT_PARAMETER;
 use mtxfleet_wire::{
     BasicCredentials, GRANT_PREFIX, GrantRequest, GrantView, REFUSED_PARAMETER, StreamName,
 };
@@ -123,6 +124,54 @@ impl Tickets {
         }
     }
 
+    /// Authenticates an RTMP publisher. Returns the query parameter that gives the result to
+    /// `node`, or `None` if the node must authenticate the publisher itself.
+    pub async fn authorize_rtmp(
+        &self,
+        node: &Node,
+        client: GrantRequest,
+    ) -> Option<(String, Option<SessionGrant>)> {
+        StreamName::new(client.stream.as_str()).ok()?;
+        if client.password.starts_with(GRANT_PREFIX)
+            || !self
+                .ask(node, &BasicCredentials::default())
+                .await
+                .rtmp_grants
+        {
+            return None;
+        }
+
+        let view = self
+            .request_grant(node, &client, &self.grants.requests, AUTH_TIMEOUT)
+            .await?;
+        let Some(BasicCredentials { password, .. }) = view.grant else {
+            return view.refused.then(|| (REFUSED_PARAMETER.to_owned(), None));
+        };
+        Some((
+            format!("{GRANT_PARAMETER}={password}"),
+            Some(self.keep(GrantRequest {
+                password,
+                query: String::new(),
+                ..client
+            })),
+        ))
+    }
+
+    /// Returns the query parameter with which `node` accepts an RTMP publisher that moves there.
+    pub async fn renew_rtmp(&self, node: &Node, grant: &SessionGrant) -> Option<String> {
+        if !self
+            .ask(node, &BasicCredentials::default())
+            .await
+            .rtmp_grants
+        {
+            return None;
+        }
+        Some(format!(
+            "{GRANT_PARAMETER}={}",
+            self.renew(node, grant).await?.password
+        ))
+    }
+
     /// Prepares the request of a client that moves to `node`. Returns `None` if it must be sent
     /// unchanged.
     pub async fn reauthorize(
@@ -233,6 +282,7 @@ fn describe_client(
         user: login.user,
         password: login.password,
         publishes: request.method() == Method::Announce,
+        is_rtmp: false,
         stream: stream.to_string(),
         query: url.query().unwrap_or_default().to_owned(),
         address: address

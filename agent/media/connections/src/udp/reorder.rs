@@ -4,6 +4,8 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use tokio::time::Instant;
+
 /// A packet counts as lost when this many later ones have arrived, or none has arrived for
 /// [`MAX_WAIT`].
 const WINDOW: u16 = 64;
@@ -15,6 +17,7 @@ pub(super) struct Reorder {
     /// The SSRC, and the sequence number that belongs in the first slot.
     next: Option<([u8; 4], u16)>,
     slots: VecDeque<Option<Vec<u8>>>,
+    deadline: Option<Instant>,
 }
 
 impl Reorder {
@@ -42,6 +45,7 @@ impl Reorder {
 
         let in_order = self.slots.iter().take_while(|slot| slot.is_some()).count();
         ready.extend(self.slots.drain(..in_order).flatten());
+        self.deadline = (!self.slots.is_empty()).then(|| Instant::now() + MAX_WAIT);
         self.next = Some((
             ssrc,
             sequence.wrapping_sub(index).wrapping_add(in_order as u16),
@@ -57,12 +61,9 @@ impl Reorder {
         self.slots.drain(..).flatten().collect()
     }
 
-    pub(super) fn max_wait(&self) -> Duration {
-        if self.slots.is_empty() {
-            Duration::MAX
-        } else {
-            MAX_WAIT
-        }
+    /// Returns when to give up on the missing packets, if there are any.
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        self.deadline.filter(|_| !self.slots.is_empty())
     }
 }
 

@@ -1,5 +1,5 @@
-//! Hands a playing viewer over to the process that replaces this one, without losing or repeating a
-//! frame.
+//! Hands a playing viewer over to the process that replaces this one, on this machine or another,
+//! without losing or repeating a frame.
 //!
 //! ```text
 //!   old process                                            new process
@@ -8,23 +8,24 @@
 //!   pauses, sends the socket and each track's last frame -> finds those frames in its queue and continues after them
 //! ```
 
+use std::collections::VecDeque;
 use std::io;
-use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use mtxfleet_connections::{HandoverConnection, HandoverKind, Successor, adopt};
+use mtxfleet_connections::transfer::ClientHandle;
+use mtxfleet_connections::{HandoverConnection, Introduction, Successor, udp};
+use mtxfleet_rtsp::Socket;
 use serde::{Deserialize, Serialize};
-use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::{Connection, Session};
 use crate::packet::Unit;
 use crate::shift::{Position, Written};
-use crate::writer::{Inherited, Outgoing};
+use crate::writer::{Inherited, Outgoing, Paused};
 
 /// During a process upgrade, how long the old and the new process both read a viewer's stream
 /// before the old one stops. It is needed because the old process may lag behind.
@@ -38,13 +39,29 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(200);
 /// old process until a later attempt.
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// How long to wait for the last frames of a viewer from another machine, which cannot stay where
+/// it was.
+const REMOTE_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
+/// While other clients prepare their move, the new process keeps this much of a viewer's stream.
+const KEPT_TIME: Duration = Duration::from_secs(5);
+const KEPT_BYTES: usize = 8 << 20;
+
 /// The state that is needed to hand a viewer over to a new balancer process.
 #[derive(Debug)]
 pub(crate) struct Movable {
     pub successor: Successor,
-    pub kind: HandoverKind,
-    pub socket: OwnedFd,
+    pub introduction: Introduction,
+    pub client: ClientHandle,
 }
+
+/// What is known once the viewer is paused: its position in each track, its incomplete request, and
+/// the state of UDP. A release that cannot take UDP viewers rejects the third element.
+#[derive(Serialize, Deserialize)]
+struct FinalState(
+    Vec<Position>,
+    Vec<u8>,
+    #[serde(default, skip_serializing_if = "Option::is_none")] Option<udp::Snapshot>,
+);
 
 /// The state of a viewer's RTSP session, as it is sent to a new process in an upgrade. The field
 /// names must stay compatible with the previous release.
@@ -62,12 +79,16 @@ impl Movable {
         &self,
         snapshot: Snapshot,
         attempts: u32,
-    ) -> io::Result<(HandoverConnection, BorrowedFd<'_>)> {
-        let mut link = self.successor.connect(&self.kind, attempts).await;
+    ) -> io::Result<(HandoverConnection, &ClientHandle)> {
+        let mut link = self
+            .successor
+            .connect_anywhere(&self.introduction, attempts, self.client.ends)
+            .await;
         link.send_json(&snapshot, &[]).await?;
         link.receive().await?;
         tokio::time::sleep(OVERLAP).await;
-        Ok((link, self.socket.as_fd()))
+        link.wait_for_others().await?;
+        Ok((link, &self.client))
     }
 }
 
@@ -84,18 +105,25 @@ impl Session {
     /// from it. The writer stays paused until the returned guard is dropped.
     pub(super) async fn hand_over(
         &self,
-        (mut link, socket): (HandoverConnection, BorrowedFd<'_>),
+        (link, client): (HandoverConnection, &ClientHandle),
         buffered: &[u8],
     ) -> io::Result<oneshot::Sender<()>> {
-        let (pause, paused) = oneshot::channel();
-        self.sink
-            .queue
-            .try_send(Outgoing::Pause(pause))
-            .map_err(|_| io::Error::other("the viewer's queue is full"))?;
-
-        let (mut written, guard) = timeout(PAUSE_TIMEOUT, paused)
+        if link.is_remote() {
+            self.sink.idle.interrupt.notify_one();
+        }
+        let pausing = async {
+            let (pause, paused) = oneshot::channel();
+            self.sink.queue.send(Outgoing::Pause(pause)).await.ok()?;
+            paused.await.ok()
+        };
+        let Paused {
+            mut written,
+            unsent,
+            guard,
+        } = timeout(PAUSE_TIMEOUT, pausing)
             .await?
-            .map_err(io::Error::other)?;
+            .ok_or(io::ErrorKind::BrokenPipe)?;
+
         written.resize(self.sink.channels.len(), Written::default());
 
         let tracks = self.lease.iter().flat_map(|lease| &lease.channel.tracks);
@@ -104,8 +132,15 @@ impl Session {
             .zip(tracks)
             .map(|(written, track)| written.position(track.ssrc))
             .collect();
-        link.send_json(&(positions, buffered), &[socket]).await?;
-        link.give().await.map(|()| guard)
+
+        let (files, udp) = client.export()?;
+        let mut messages = vec![serde_json::to_vec(&FinalState(
+            positions,
+            buffered.to_vec(),
+            udp,
+        ))?];
+        messages.extend(link.is_remote().then_some(unsent));
+        link.give_client(messages, files).await.map(|()| guard)
     }
 }
 
@@ -115,7 +150,7 @@ impl Connection {
     pub(crate) async fn take_over(
         &mut self,
         mut link: HandoverConnection,
-    ) -> io::Result<(TcpStream, BytesMut)> {
+    ) -> io::Result<(Socket, BytesMut)> {
         let session = &mut self.session;
         let (
             Snapshot {
@@ -140,51 +175,58 @@ impl Connection {
         session.has_played = true;
         session.is_shifted = true;
 
-        let mut queued = Vec::new();
-        while queued.iter().all(|outgoing| unit(outgoing).is_none()) {
-            tokio::select! {
-                outgoing = self.outgoing.recv() => queued.extend(outgoing),
-                _ = link.wait() => return Err(io::ErrorKind::UnexpectedEof.into()),
-            }
-        }
-
-        link.send_json(&(), &[]).await?;
-        link.wait().await?;
-        let ((positions, buffered), files) =
-            link.receive_json::<(Vec<Position>, Vec<u8>)>().await?;
-        let [socket] = files.try_into().map_err(|_| io::ErrorKind::InvalidData)?;
+        let mut queued = VecDeque::new();
+        let known_since = self.queue_until_paused(&mut link, &mut queued).await?;
+        let (FinalState(positions, buffered, udp), files) = link.receive_json().await?;
         let paused_at = Instant::now();
+        let is_remote = link.is_remote();
+        let unsent = if is_remote {
+            link.receive_bytes().await?
+        } else {
+            Vec::new()
+        };
+
         let mut exact_only = true;
         let written = loop {
             queued.extend(std::iter::from_fn(|| self.outgoing.try_recv().ok()));
             let found = positions.iter().enumerate().map(|(track, position)| {
-                position.locate(
-                    queued
-                        .iter()
-                        .filter_map(unit)
-                        .filter(|unit| unit.track == track),
-                    paused_at,
-                    exact_only,
-                )
+                let units = queued
+                    .iter()
+                    .filter_map(unit)
+                    .filter(|unit| unit.track == track);
+                position.locate(units, paused_at, exact_only).or_else(|| {
+                    let info = channel
+                        .tracks
+                        .get(track)
+                        .filter(|_| is_remote && !exact_only)?;
+                    position.after_gap(known_since, paused_at, info.clock_rate)
+                })
             });
-            match found.collect::<Option<Vec<Written>>>() {
-                Some(written) => break written,
-                None if !exact_only => {
+            if let Some(written) = found.collect::<Option<Vec<Written>>>() {
+                break written;
+            }
+
+            let limit = if is_remote && !exact_only {
+                REMOTE_CATCH_UP_TIMEOUT
+            } else {
+                CATCH_UP_TIMEOUT
+            };
+            match timeout_at(paused_at + limit, self.outgoing.recv()).await {
+                Ok(Some(outgoing)) => queued.push_back(outgoing),
+                _ if exact_only => exact_only = false,
+                _ => {
                     return Err(io::Error::other(
                         "the viewer's last frames have not arrived here",
                     ));
                 }
-                None => {}
-            }
-
-            match timeout_at(paused_at + CATCH_UP_TIMEOUT, self.outgoing.recv()).await {
-                Ok(Some(outgoing)) => queued.push(outgoing),
-                Ok(None) | Err(_) => exact_only = false,
             }
         };
 
-        let socket = adopt(socket)?;
-        link.take().await?;
+        let socket = link.take_client(files, udp).await?;
+        if let Socket::Tcp(tcp) = &socket {
+            super::prepare(tcp);
+        }
+
         // Drop the frames that the viewer already has, up to and including the last one of each
         // track.
         let mut last_frames: Vec<_> = written.iter().map(|written| written.last.clone()).collect();
@@ -208,11 +250,47 @@ impl Connection {
             false
         });
 
+        queued.push_front(Outgoing::Message(unsent));
         self.inherited = Inherited {
             written,
-            pending: queued.into(),
+            pending: queued,
         };
         Ok((socket, buffered[..].into()))
+    }
+
+    /// Reports when the first frame has arrived, and then keeps the recent frames until the old
+    /// process has paused. Returns the time since which `queued` is complete.
+    async fn queue_until_paused(
+        &mut self,
+        link: &mut HandoverConnection,
+        queued: &mut VecDeque<Outgoing>,
+    ) -> io::Result<Instant> {
+        let queued_bytes = &self.session.sink.counters.queued;
+        let mut known_since = None;
+        loop {
+            let outgoing = tokio::select! {
+                Some(outgoing) = self.outgoing.recv() => outgoing,
+                _ = link.wait() => return Ok(known_since.ok_or(io::ErrorKind::UnexpectedEof)?),
+            };
+            let Some(received) = unit(&outgoing).map(|unit| unit.received) else {
+                continue;
+            };
+            queued.push_back(outgoing);
+            if known_since.is_none() {
+                known_since = Some(received);
+                link.send_json(&(), &[]).await?;
+            }
+
+            while let Some(oldest) = queued.front().and_then(unit)
+                && (received - oldest.received > KEPT_TIME
+                    || queued_bytes.load(Relaxed) > KEPT_BYTES)
+            {
+                // The processes receive a frame at slightly different times.
+                known_since = Some(oldest.received + CATCH_UP_TIMEOUT);
+                queued_bytes.fetch_sub(oldest.bytes.len(), Relaxed);
+                queued.pop_front();
+            }
+        }
     }
 }
 

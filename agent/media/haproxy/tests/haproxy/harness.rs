@@ -425,6 +425,7 @@ impl Harness {
             metrics: None,
             health: None,
             drain: Default::default(),
+            relocation: None,
             threads: None,
             haproxy: ending_with_the_test(&front.dir, haproxy),
             dir: front.dir.clone(),

@@ -1,15 +1,18 @@
 //! Hands a publishing camera to the new process in an upgrade: the camera's socket, the socket to
-//! its node, and the buffered packets. Neither the camera nor the node notices.
+//! its node, and the buffered packets. Neither the camera nor the node notices. A balancer on
+//! another machine gets the same state without the sockets, and continues in [`super::mirror`].
 
 use std::io;
 use std::net::SocketAddr;
-use std::os::fd::AsFd as _;
+use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use mtxfleet_connections::transfer::ClientHandle;
 use mtxfleet_connections::{
-    HandoverConnection, HandoverKind, SessionGrant, TlsSnapshot, request_bytes, transfer, user_of,
+    HandoverConnection, HandoverKind, SessionGrant, TlsSnapshot, request_bytes, transfer, udp,
+    user_of,
 };
 use mtxfleet_rtmp::ChunkReader;
 use mtxfleet_rtsp::message::parse;
@@ -18,13 +21,14 @@ use mtxfleet_wire::{GrantRequest, Mono, NodeId};
 use rtsp_types::{Message, Request};
 use serde::{Deserialize, Serialize};
 
+use super::mirror::Arriving;
 use super::{Event, Held};
 use crate::Publishing;
-use crate::handshake::{Handshake, Requests, RtspRequests};
+use crate::handshake::{Connection, Handshake, Requests, RtspRequests};
 use crate::input::{Buffers, Input, RtmpInput, RtspInput};
 
 #[derive(Serialize, Deserialize)]
-struct Handover {
+pub(super) struct Handover {
     client: SocketAddr,
     /// The user name that the node accepted. It is absent if a process of an earlier release hands
     /// the camera over.
@@ -38,6 +42,14 @@ struct Handover {
     /// The age and length of each chunk in the buffer of the camera's recent packets. The chunks'
     /// bytes follow in a separate message.
     kept: Vec<(Duration, usize)>,
+    /// The time since the camera was authenticated.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    age: Option<Duration>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    udp: Option<udp::Snapshot>,
+    /// All nodes to which the previous balancer publishes the camera.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    nodes: Vec<NodeId>,
     #[serde(flatten)]
     protocol: Protocol,
 }
@@ -70,6 +82,8 @@ struct RtmpState {
     headers: Vec<mtxfleet_rtmp::Message>,
     chunks: ChunkReader,
     node_chunks: Option<ChunkReader>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    grant: Option<GrantRequest>,
 }
 
 /// The unparsed bytes from the node, with the TLS state if the connection is encrypted.
@@ -85,15 +99,20 @@ enum NodeInput {
 
 impl Held {
     pub(super) fn schedule_handover(&mut self, tries: u32) {
-        if transfer::can_export(&self.camera) {
+        if let Some(ends) = ClientHandle::of(&self.camera).map(|client| client.ends) {
             let successor = self.publishing.settings.successor.clone();
             self.tasks.spawn(async move {
-                Event::HandoverReady(successor.connect(&HandoverKind::Camera, tries).await, tries)
+                Event::HandoverReady(
+                    successor
+                        .connect_anywhere(&HandoverKind::Camera.into(), tries, ends)
+                        .await,
+                    tries,
+                )
             });
         }
     }
 
-    pub(super) async fn hand_over(&mut self, mut call: HandoverConnection) -> io::Result<()> {
+    pub(super) async fn hand_over(&mut self, call: HandoverConnection) -> io::Result<()> {
         let leg = match &mut self.legs[..] {
             [leg]
                 if self.plan.is_settled()
@@ -109,9 +128,32 @@ impl Held {
             }
         };
 
-        let (camera, _) = transfer::export(&mut self.camera)?;
         let (node, tls) = transfer::export(&mut leg.connection.socket)?;
         let read = leg.connection.read.to_vec();
+        let (mut files, udp) = self.export_camera()?;
+        files.push(node);
+
+        let (mut handover, kept) = self.snapshot()?;
+        handover.udp = udp;
+        handover.node_read = match tls {
+            Some(tls) => NodeInput::Tls { read, tls },
+            None => NodeInput::Plain(read),
+        };
+        call.give_client(vec![serde_json::to_vec(&handover)?, kept], files)
+            .await
+    }
+
+    pub(super) fn export_camera(&self) -> io::Result<(Vec<OwnedFd>, Option<udp::Snapshot>)> {
+        ClientHandle::of(&self.camera)
+            .ok_or(io::ErrorKind::NotConnected)?
+            .export()
+    }
+
+    /// Returns the session and its buffered packets, without the state of any socket.
+    pub(super) fn snapshot(&self) -> io::Result<(Handover, Vec<u8>)> {
+        let leg = self
+            .owner()
+            .ok_or_else(|| io::Error::other("the camera has no node"))?;
         let now = self.now;
         let handshake = &self.handshake;
         let Buffers { ring, answers, .. } = &self.buffers;
@@ -128,7 +170,8 @@ impl Held {
                 session: input.session.clone(),
                 node_session: leg.connection.session.clone(),
             }),
-            (Requests::Rtmp(setup), Input::Rtmp(input)) => Protocol::Rtmp(RtmpState {
+            (Requests::Rtmp(setup, grant), Input::Rtmp(input)) => Protocol::Rtmp(RtmpState {
+                grant: grant.as_ref().map(SessionGrant::renewal),
                 path: handshake.path.clone(),
                 setup: setup.clone(),
                 headers: input.kept_messages(ring.end()).cloned().collect(),
@@ -149,10 +192,10 @@ impl Held {
             answers: answers.to_vec(),
             node: leg.connection.node.clone(),
             protocol,
-            node_read: match tls {
-                Some(tls) => NodeInput::Tls { read, tls },
-                None => NodeInput::Plain(read),
-            },
+            node_read: NodeInput::Plain(Vec::new()),
+            age: Some(handshake.authenticated.elapsed()),
+            udp: None,
+            nodes: self.plan.nodes().cloned().collect(),
             kept: ring
                 .chunks()
                 .map(|(came, bytes)| (now.since(came), bytes.len()))
@@ -164,10 +207,7 @@ impl Held {
             .map(|(_, bytes)| bytes)
             .collect::<Vec<_>>()
             .concat();
-        call.send_json(&handover, &[camera.as_fd(), node.as_fd()])
-            .await?;
-        call.send(&kept, &[]).await?;
-        call.give().await
+        Ok((handover, kept))
     }
 }
 
@@ -175,17 +215,11 @@ pub(crate) async fn take_over(
     publishing: &Arc<Publishing>,
     mut call: HandoverConnection,
 ) -> io::Result<()> {
-    let (handover, files) = call.receive_json::<Handover>().await?;
+    let (handover, mut files) = call.receive_json::<Handover>().await?;
     let (kept, _) = call.receive().await?;
-    let [camera, node] = files.try_into().map_err(|_| io::ErrorKind::InvalidData)?;
-    let (node_read, tls) = match handover.node_read {
-        NodeInput::Plain(read) => (read, None),
-        NodeInput::Tls { read, tls } => (read, Some(tls)),
-    };
-    let camera = transfer::import(camera, None)?;
-    let mut connection = publishing.connection(handover.node, transfer::import(node, tls)?);
-    connection.read = node_read[..].into();
 
+    let mut session_at_node = None;
+    let mut chunks_from_node = None;
     let mut user = handover.user;
     let (path, input, requests) = match handover.protocol {
         Protocol::Rtsp(RtspState {
@@ -209,7 +243,7 @@ pub(crate) async fn take_over(
                 is_srtp: false,
             });
             user.get_or_insert_with(|| user_of(&requests.announce));
-            connection.session = node_session;
+            session_at_node = node_session;
             (
                 path(&requests.announce).to_owned(),
                 Input::Rtsp(RtspInput::new(&requests, session)),
@@ -222,12 +256,16 @@ pub(crate) async fn take_over(
             headers,
             chunks,
             node_chunks,
+            grant,
         }) => {
-            connection.chunks = node_chunks;
+            chunks_from_node = node_chunks;
             (
                 path,
                 Input::Rtmp(RtmpInput::new(chunks, headers)),
-                Requests::Rtmp(setup),
+                Requests::Rtmp(
+                    setup,
+                    grant.map(|grant| publishing.settings.tickets.keep(grant)),
+                ),
             )
         }
     };
@@ -239,7 +277,7 @@ pub(crate) async fn take_over(
     }
 
     let user = user.unwrap_or_default();
-    let authenticated = tokio::time::Instant::now();
+    let authenticated = mtxfleet_connections::instant_ago(handover.age);
     let handshake = Handshake {
         client: handover.client,
         user,
@@ -247,16 +285,35 @@ pub(crate) async fn take_over(
         path,
         requests,
     };
-    call.take().await?;
+    let mut held = if call.is_remote() {
+        let (copy, arriving) = Arriving::start(call, handover.nodes);
+        Held {
+            arriving: Some(arriving),
+            ..Held::without_node(publishing, copy, BytesMut::new(), input, handshake)
+        }
+    } else {
+        let (read, tls) = match handover.node_read {
+            NodeInput::Plain(read) => (read, None),
+            NodeInput::Tls { read, tls } => (read, Some(tls)),
+        };
+        let node = transfer::import(files.pop().ok_or(io::ErrorKind::InvalidData)?, tls)?;
+        let connection = Connection {
+            read: read[..].into(),
+            session: session_at_node,
+            chunks: chunks_from_node,
+            ..publishing.connection(handover.node, node)
+        };
+        let camera = call.take_client(files, handover.udp).await?;
+        Held::new(
+            publishing,
+            camera,
+            BytesMut::new(),
+            input,
+            handshake,
+            connection,
+        )
+    };
 
-    let mut held = Held::new(
-        publishing,
-        camera,
-        BytesMut::new(),
-        input,
-        handshake,
-        connection,
-    );
     let now = held.now;
     let mut kept = &kept[..];
     for (age, length) in handover.kept {
@@ -265,7 +322,9 @@ pub(crate) async fn take_over(
             .restore(&mut held.buffers, Mono(now.0.saturating_sub(age)), chunk);
     }
 
-    held.legs[0].mark_caught_up(&held.buffers.ring);
+    for leg in &mut held.legs {
+        leg.mark_caught_up(&held.buffers.ring);
+    }
     held.buffers.read = handover.read[..].into();
     held.buffers.answers = handover.answers[..].into();
     held.run().await;

@@ -189,7 +189,7 @@ fn camera_always_reaches_a_healthy_node() {
 
 impl Plan {
     /// Returns the nodes to which the camera is being published.
-    fn nodes(&self) -> impl Iterator<Item = &NodeId> {
+    fn recording_nodes(&self) -> impl Iterator<Item = &NodeId> {
         self.legs
             .iter()
             .filter(|leg| leg.is_recording)
@@ -231,12 +231,12 @@ fn draining_node_keeps_its_leg_until_it_closes_it() {
     );
 
     plan.opened(1, at(400));
-    assert_eq!((plan.owner(), plan.nodes().count()), (Some(1), 2));
+    assert_eq!((plan.owner(), plan.recording_nodes().count()), (Some(1), 2));
     assert_eq!(step(&mut plan, 100_000, &nodes), []);
 
     plan.closed(0, PathState::Free, at(100_100));
     assert_eq!(step(&mut plan, 100_200, &nodes), []);
-    assert_eq!(plan.nodes().collect::<Vec<_>>(), [&nodes[1].id]);
+    assert_eq!(plan.recording_nodes().collect::<Vec<_>>(), [&nodes[1].id]);
 }
 
 #[test]

@@ -1,13 +1,15 @@
 //! Opens RTMP connections to nodes, and replays to another node the bytes with which a publisher
-//! started. Those bytes contain the publisher's own credentials.
+//! started. A publisher with a session grant gets new commands that contain it.
 
 use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use mtxfleet_connections::SessionGrant;
 use mtxfleet_connections::node;
 use mtxfleet_connections::node::Node;
+use mtxfleet_rtmp::Commands;
 use mtxfleet_rtmp::{ChunkError, ChunkReader, HANDSHAKE_BYTES, HELLO_BYTES, Message, Status};
 use mtxfleet_rtsp::Socket;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -72,6 +74,11 @@ impl Transcript {
         to.flush().await
     }
 
+    /// Treats the parsed chunks as forwarded.
+    pub(super) const fn skip_parsed(&mut self) {
+        self.forwarded = self.parsed;
+    }
+
     /// Removes and returns the bytes that have not been forwarded.
     pub(super) fn take_rest(&mut self) -> BytesMut {
         self.bytes.split_off(self.forwarded)
@@ -130,23 +137,49 @@ pub(crate) async fn replay(
     node: &Node,
     client: SocketAddr,
     setup: &[u8],
+    grant: Option<&SessionGrant>,
 ) -> Result<Connection, OpenError> {
+    let with_grant = async {
+        let parameter = publishing.settings.tickets.renew_rtmp(node, grant?).await?;
+        let mut commands = Commands::default();
+        let request = Transcript::new(setup.into(), 0)
+            .find(|message| commands.observe(message))
+            .ok()??
+            .ok()?;
+        Some(request.publish_with(&parameter))
+    };
+    let commands = with_grant
+        .await
+        .unwrap_or_else(|| setup[HANDSHAKE_BYTES..].to_vec());
+
     let mut connection = greet(publishing, node, client, &setup[..HELLO_BYTES]).await?;
+    match send_commands(&mut connection, &commands).await? {
+        (from_node, Status::Accepted, _) => start_publishing(&mut connection, from_node).await?,
+        (_, Status::Rejected(code), _) => return Err(OpenError::Refused(code)),
+    }
+    Ok(connection)
+}
+
+/// Continues after [`greet`], and returns the node's response to `publish`.
+pub(super) async fn send_commands(
+    connection: &mut Connection,
+    commands: &[u8],
+) -> Result<(Transcript, Status, Message), OpenError> {
     // The second handshake packet echoes the server's first.
     connection
         .socket
-        .write_all(&[&connection.read[1..], &setup[HANDSHAKE_BYTES..]].concat())
+        .write_all(&[&connection.read[1..], commands].concat())
         .await?;
     connection.socket.flush().await?;
 
     let mut from_node = Transcript::new(connection.read.split(), 0);
     loop {
-        match from_node.find(Status::of).map_err(io::Error::from)? {
-            Some(Status::Accepted) => break,
-            Some(Status::Rejected(code)) => return Err(OpenError::Refused(code)),
-            None => from_node.bytes.reserve(4096),
+        let found = from_node.find(|message| Some((Status::of(message)?, message.clone())));
+        if let Some((status, message)) = found.map_err(io::Error::from)? {
+            return Ok((from_node, status, message));
         }
 
+        from_node.bytes.reserve(4096);
         // MediaMTX sends no status if the path is not configured.
         if from_node.bytes.len() > MAX_SETUP_BYTES
             || connection.socket.read_buf(&mut from_node.bytes).await? == 0
@@ -154,9 +187,6 @@ pub(crate) async fn replay(
             return Err(OpenError::Refused("no response to publish".to_owned()));
         }
     }
-
-    start_publishing(&mut connection, from_node).await?;
-    Ok(connection)
 }
 
 /// Finds out why a node closed the publisher's connection. A node that is still running did so

@@ -1,9 +1,10 @@
 //! Handles a new connection on the RTMP port until the balancer knows whether it is a publisher
 //! that can be moved between nodes.
 //!
-//! All bytes are forwarded unchanged between the client and one node, which decides on access by
-//! itself. If the balancer cannot tell which stream and user the node accepted, it does not hold
-//! the publisher.
+//! All bytes are forwarded unchanged between the client and one node, which decides on access. Only
+//! with external authentication does the balancer send `publish` itself, with a session grant. If
+//! the balancer cannot tell which stream and user the node accepted, it does not hold the
+//! publisher.
 
 use std::io;
 use std::net::SocketAddr;
@@ -11,14 +12,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use mtxfleet_connections::SessionGrant;
 use mtxfleet_connections::{Fallback, HANDSHAKE_TIMEOUT, Passthrough, Slot};
+use mtxfleet_rtmp::HANDSHAKE_BYTES;
 use mtxfleet_rtmp::{Commands, HELLO_BYTES, Request, Status, VERSION_ENCRYPTED, VERSION_PLAIN};
 use mtxfleet_rtsp::Socket;
+use mtxfleet_wire::GrantRequest;
 use mtxfleet_wire::Role;
 use rtsp_types::StatusCode;
 use tokio::io::AsyncReadExt as _;
+use tokio::io::AsyncWriteExt as _;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use super::handshake::send_commands;
 use super::handshake::{MAX_SETUP_BYTES, Transcript, greet, start_publishing};
 use super::viewer;
 use crate::Publishing;
@@ -45,6 +51,8 @@ enum Outcome {
     Answered(Request, Status),
     /// The client wants to play a stream, and no node has been asked yet.
     Plays(Request),
+    /// The same for a client that wants to publish.
+    Publishes(Request),
     /// The balancer cannot parse the connection's messages, for the given reason.
     Unreadable(&'static str),
 }
@@ -107,13 +115,28 @@ pub(crate) async fn serve(
             .await?;
     }
 
+    let mut grant = None;
+    if let Outcome::Publishes(request) = outcome {
+        (outcome, grant) = match relay
+            .publish_with_grant(publishing, address, &request)
+            .await?
+        {
+            Some((status, grant)) => (Outcome::Answered(request, status), grant),
+            None => (
+                relay.run(Some(request), viewers_at, is_allowed).await?,
+                None,
+            ),
+        };
+    }
+
     let request = match outcome {
-        Outcome::Closed | Outcome::Plays(_) => return Ok(()),
+        Outcome::Closed | Outcome::Plays(_) | Outcome::Publishes(_) => return Ok(()),
         Outcome::Answered(request, status) => {
             let Request {
                 publishes,
                 path,
                 credentials,
+                ..
             } = &request;
             let code = if status == Status::Accepted {
                 StatusCode::Ok
@@ -175,14 +198,12 @@ pub(crate) async fn serve(
     start_publishing(&mut node, from_node).await?;
 
     let read = from_client.take_rest();
-    let (
-        Request {
-            path,
-            credentials: (user, _),
-            ..
-        },
-        requests,
-    ) = (request, Requests::Rtmp(from_client.bytes.to_vec()));
+    let Request {
+        path,
+        credentials: (user, _),
+        ..
+    } = request;
+    let requests = Requests::Rtmp(from_client.bytes.to_vec(), grant);
     let handshake = Handshake {
         client: address,
         user,
@@ -250,6 +271,9 @@ impl Relay {
                     return Ok(Outcome::Closed);
                 }
                 request = found;
+                if let Some(request) = request.take_if(|request| request.publishes) {
+                    return Ok(Outcome::Publishes(request));
+                }
                 if let Some(request) = request
                     .take_if(|request| !request.publishes && viewers_at == Role::Distribution)
                 {
@@ -279,6 +303,72 @@ impl Relay {
         }
 
         Ok(UNPARSED)
+    }
+
+    /// Has the agent authenticate the publisher, and publishes over a new connection to the same
+    /// node. Returns `None` if the client's own command must be forwarded instead.
+    async fn publish_with_grant(
+        &mut self,
+        publishing: &Publishing,
+        address: SocketAddr,
+        request: &Request,
+    ) -> io::Result<Option<(Status, Option<SessionGrant>)>> {
+        let settings = &publishing.settings;
+        let node = settings
+            .nodes
+            .borrow()
+            .iter()
+            .find(|node| node.id == self.node.node)
+            .cloned();
+        // A client that did not wait for the response to `connect` still needs the first
+        // connection.
+        let can_switch = self.from_node.forwarded > HANDSHAKE_BYTES
+            && !self.from_client.chunks.has_incomplete_message();
+        let Some(node) = node.filter(|_| can_switch) else {
+            return Ok(None);
+        };
+
+        let Request {
+            path: stream,
+            credentials: (user, password),
+            query,
+            user_agent,
+            ..
+        } = request.clone();
+        let client = GrantRequest {
+            user,
+            password,
+            stream,
+            query,
+            user_agent,
+            publishes: true,
+            is_rtmp: true,
+            address: if settings.send_proxy {
+                address.ip().to_string()
+            } else {
+                String::new()
+            },
+        };
+        let Some((parameter, grant)) = settings.tickets.authorize_rtmp(&node, client).await else {
+            return Ok(None);
+        };
+
+        self.node = greet(
+            publishing,
+            &node,
+            address,
+            &self.from_client.bytes[..HELLO_BYTES],
+        )
+        .await?;
+        let (from_node, status, response) =
+            send_commands(&mut self.node, &request.publish_with(&parameter))
+                .await
+                .map_err(io::Error::other)?;
+        self.from_node = from_node;
+        self.from_client.skip_parsed();
+        self.client.write_all(&response.encode()).await?;
+        self.client.flush().await?;
+        Ok(Some((status, grant)))
     }
 
     async fn passthrough(

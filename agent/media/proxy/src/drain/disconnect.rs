@@ -30,6 +30,9 @@ pub(crate) trait Clients {
     /// Returns the cameras and viewers whose streams the proxy handles itself, as opposed to
     /// forwarding bytes. They are also included in `connections`.
     fn media_clients(&self) -> Vec<MediaClient>;
+
+    /// Closes the streams that wait for new viewers, which would delay the drains of their nodes.
+    fn close_streams(&self) {}
 }
 
 #[derive(Debug)]

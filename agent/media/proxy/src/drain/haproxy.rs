@@ -14,7 +14,7 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A client's session in one of HAProxy's worker processes.
 #[derive(Debug)]
-pub(super) struct Session {
+pub(crate) struct Session {
     worker: i32,
     id: String,
 }
@@ -48,7 +48,7 @@ pub(crate) async fn terminate(dir: &Path) {
     signal_master(dir, Signal::TERM).await;
 }
 
-pub(super) async fn sessions(dir: &Path) -> Vec<Session> {
+pub(crate) async fn sessions(dir: &Path) -> Vec<Session> {
     let mut sessions = Vec::new();
     for worker in processes(dir, "worker").await {
         let table = request(dir, &format!("@!{worker} show sess"))

@@ -78,7 +78,7 @@ async fn with_drain(dir: &Path, clients: &MockClients, scenario: impl AsyncFnOnc
     let drain = Drain::new(dir, SETTINGS);
     tokio::select! {
         biased;
-        () = drain.run(clients) => {}
+        () = drain.run(clients, None) => {}
         finished = tokio::time::timeout(Duration::from_secs(600), scenario(&drain)) => finished.expect("test timed out"),
     }
 }

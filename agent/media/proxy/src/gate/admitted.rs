@@ -2,10 +2,12 @@
 //! stream, which viewers share, and with which options.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use mtxfleet_connections::parse_basic_auth;
 use mtxfleet_connections::target::Target;
+use mtxfleet_connections::{HandoverKind, Introduction, SessionGrant};
 use mtxfleet_wire::StreamName;
 use rtsp_types::{Request, headers};
 use serde::{Deserialize, Serialize};
@@ -20,7 +22,7 @@ const NON_VIEWER_PARAMETERS: [&str; 4] = ["worker", "leg", "pull", "warm"];
 
 /// A viewer that is served from the balancer's own copy of a stream. It is sent to a new process in
 /// an upgrade, so the field names must not change.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Admitted {
     pub stream: StreamName,
     pub access: Access,
@@ -29,9 +31,26 @@ pub(super) struct Admitted {
     /// The user name of the ticket that the node accepted. A ticket is a credential that the
     /// balancer sends in place of the viewer's password.
     pub ticket_user: Option<String>,
+    /// In a handover, the time since the viewer was authenticated.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub age: Option<Duration>,
+    /// In a handover, the request that renews the viewer's grant.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub renewal: Option<mtxfleet_wire::GrantRequest>,
 }
 
 impl Admitted {
+    pub(super) fn introduction(self, authenticated: tokio::time::Instant) -> Introduction {
+        Introduction(Arc::new(move || {
+            let current = Self {
+                age: Some(authenticated.elapsed()),
+                renewal: self.access.grant.as_ref().map(SessionGrant::renewal),
+                ..self.clone()
+            };
+            HandoverKind::Viewer(serde_json::to_value(current).unwrap_or_default())
+        }))
+    }
+
     /// Checks whether the client can be served from a shared stream, and returns the reason if it
     /// cannot. `ends` holds the local and the remote address.
     pub(super) fn new(
@@ -70,6 +89,8 @@ impl Admitted {
             own: ends.0,
             latest: latest(target),
             ticket_user: None,
+            age: None,
+            renewal: None,
         })
     }
 }

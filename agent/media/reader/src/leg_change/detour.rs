@@ -441,6 +441,20 @@ mod tests {
     }
 
     #[test]
+    fn owner_that_changes_without_a_drain_is_followed() {
+        let mut change = preferring();
+        take_over(&mut change, SECOND, "3");
+
+        change.owner_may_have_changed(2 * SECOND, node("owner"));
+        change.owner_may_have_changed(2 * SECOND, node("next"));
+
+        assert_eq!(
+            take_over(&mut change, 3 * SECOND, "4"),
+            [open("4", node("next")), close("3")]
+        );
+    }
+
+    #[test]
     fn preferred_owner_is_kept_and_followed_through_a_drain() {
         let mut change = preferring();
         take_over(&mut change, SECOND, "3");

@@ -48,9 +48,23 @@ impl LegChange {
     }
 
     pub(crate) fn owner_found(&mut self, now: Duration, owner: Target) {
-        let Some(node) = owner.node().filter(|_| self.seeks_owner()) else {
-            return;
-        };
+        if self.seeks_owner() {
+            self.open_at_owner(now, owner);
+        }
+    }
+
+    /// Like [`Self::owner_found`], but also leaves a former owner that still delivers the stream.
+    pub(crate) fn owner_may_have_changed(&mut self, now: Duration, owner: Target) {
+        let has_changed = self.is_at_owner()
+            && self.attempt.is_none()
+            && self.reads_at.as_ref().and_then(Target::node) != owner.node();
+        if has_changed || self.seeks_owner() {
+            self.open_at_owner(now, owner);
+        }
+    }
+
+    fn open_at_owner(&mut self, now: Duration, owner: Target) {
+        let Some(node) = owner.node() else { return };
         let is_leaving = self.current.is_some() && self.memory.draining_nodes(now).contains(node);
         if is_leaving || self.detour.avoids(now, node) {
             return;

@@ -150,6 +150,7 @@ impl Session {
 
         let silent_for = match self.stalled_leg(now) {
             Some((_, silent_for)) => Some(silent_for),
+            None if self.expects_new_owner() => Some(Duration::ZERO),
             None if self.leg_changes.first().seeks_owner() => {
                 self.away_since.map(|since| now.saturating_sub(since))
             }
@@ -168,9 +169,23 @@ impl Session {
         }
     }
 
+    fn expects_new_owner(&self) -> bool {
+        self.settings
+            .given
+            .connector
+            .as_ref()
+            .is_some_and(|connector| connector.expects_new_owner())
+    }
+
     pub(super) fn owner_found(&mut self, owner: Target) {
         let now = self.now();
         let Some((leg, silent_for)) = self.stalled_leg(now) else {
+            if self.expects_new_owner() {
+                return self
+                    .leg_changes
+                    .first_mut()
+                    .owner_may_have_changed(now, owner);
+            }
             return self.leg_changes.first_mut().owner_found(now, owner);
         };
 

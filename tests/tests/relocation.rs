@@ -1,0 +1,13 @@
+//! Moves a floating address with its connections on difficult networks, and while processes fail.
+
+use crate::fleet::merge::up::relocate;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn connections_move_despite_full_buffers_and_packet_loss() -> anyhow::Result<()> {
+    relocate("HardNetworks").await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn failed_move_leaves_one_holder_and_lets_clients_reconnect() -> anyhow::Result<()> {
+    relocate("Failures").await
+}

@@ -1,0 +1,207 @@
+"""Checks that connections follow the floating address, and that clients reconnect if that fails. It needs root."""
+
+import os
+import re
+import signal
+import time
+from pathlib import Path
+
+from machine import MTXFLEET, main, wait_for
+from network import NetworkCase, authority, isolate, shell
+from numbered import Camera, Viewer, harm, wait_for_frames
+
+NET_ADMIN = 1 << 12
+
+
+def add_rule(host, rule):
+    host.shell(f"nft 'table inet test {{ chain in {{ type filter hook input priority 0; {rule}; }}; }}'")
+
+
+def send(pids, number):
+    assert pids
+    for pid in pids:
+        os.kill(pid, number)
+
+
+class Clients(NetworkCase):
+    def start_clients(self, streams, **options):
+        self.cameras = [Camera(self, self.url("camera", name), name == "udp", **options) for name in streams]
+        self.viewers = [Viewer(self, self.url("viewer", name), kind == "udp") for name in streams for kind in streams]
+        wait_for_frames(self.viewers)
+
+    def assert_unharmed(self):
+        wait_for_frames(self.viewers)
+        print("pauses:", [round(viewer.pause, 2) for viewer in self.viewers])
+        self.assertEqual({name: count for name, count in harm(self.cameras, self.viewers).items() if count}, {})
+
+    def restart_balancer(self, host):
+        """A changed option makes a new proxy process take over, as in an upgrade."""
+        (proxy,), (supervisor,) = host.pids("balancer-rtsp"), host.pids("balancer")
+        command = Path(f"/proc/{supervisor}/cmdline").read_text().split("\0")[:-1]
+        send([host.process.pid], signal.SIGSTOP)
+        send([supervisor], signal.SIGKILL)
+        wait_for("the supervisor to exit", lambda: not host.pids("balancer"))
+        process = self.spawn(*host.prefix, *command, "--threads", "1", env=host.environment)
+        self.addCleanup(process.wait, 30)
+        self.addCleanup(process.terminate)
+        wait_for("the old proxy to exit", lambda: proxy not in host.pids("balancer-rtsp"))
+
+
+class Moves(Clients):
+    def test_clients_stay_connected_and_can_be_revoked(self):
+        self.start_fleet(2)
+        first = self.holder()
+        for host in self.fleet:
+            add_rule(host, "ct state invalid drop")
+        user, password = self.logins["camera"].split(":")
+        self.publish(f"rtmp://{authority(self.address)}/rtmp?user={user}&pass={password}")
+        self.start_clients(["tcp", "udp"], frame_bytes=6000)
+        player = self.watch(self.url("viewer", "rtmp"))
+        tunnelled = self.watch(self.url("viewer", "rtmp"), "http")
+        elsewhere = Viewer(self, self.url("viewer", "tcp").replace(self.address, self.fleet[1].host))
+        wait_for_frames([elsewhere])
+
+        status = Path(f"/proc/{first.pids('balancer-rtsp')[0]}/status").read_text()
+        self.assertFalse(int(re.search(r"CapPrm:\s(\w+)", status)[1], 16) & NET_ADMIN)
+        preview = "8 clients would follow.*\n  viewer of rtmp at .* would have to reconnect"
+        wait_for("the preview", lambda: re.search(preview, first.run("drain", "--machine", "--dry-run")))
+
+        self.assertRegex(self.move("--machine"), "8 clients followed.* m2 .*\n  viewer of rtmp at .* was disconnected")
+        tunnelled.wait(10)
+        self.assertFalse(any(harm([], [elsewhere]).values()))
+        elsewhere.stopped.set()
+        self.assert_unharmed()
+
+        self.restart_balancer(self.holder())
+        self.assertIn("8 clients followed", self.move())
+        self.assert_unharmed()
+        self.assert_every_frame(player)
+
+        first.run("user", "remove", "viewer")
+        player.wait(20)
+
+
+class HardNetworks(Clients):
+    def test_full_buffers_packet_loss_and_plain_tcp(self):
+        self.start_fleet(2)
+        self.start_clients(["tcp"], frame_bytes=20_000)
+        options = "sysctl -q net.ipv4.tcp_timestamps={0} net.ipv4.tcp_sack={0} net.ipv4.tcp_window_scaling={0}"
+        shell(options.format(0))
+        self.cameras.append(Camera(self, self.url("camera", "plain")))
+        self.viewers += [Viewer(self, self.url("viewer", name)) for name in ("plain", "tcp")]
+        wait_for_frames(self.viewers)
+        shell(options.format(1))
+
+        stalled = self.viewers[::2]
+        for viewer in stalled:
+            viewer.reads.clear()
+        queues = f"ss -Htn src {self.address}"
+        wait_for("full buffers", lambda: len(re.findall(r" \d{5,} ", self.holder().shell(queues))) == 2)
+        self.assertIn("5 clients followed", self.move())
+        for viewer in stalled:
+            viewer.reads.set()
+        self.assert_unharmed()
+
+        loss = "ip {}addr " + self.address + " numgen inc mod 47 0 drop"
+        rules = "; ".join(map(loss.format, "sd"))
+        for hook in "input", "postrouting":
+            shell(f"nft 'table bridge loss {{ chain on_{hook} {{ type filter hook {hook} priority 0; {rules}; }}; }}'")
+        self.addCleanup(shell, "nft delete table bridge loss")
+        for _ in range(4):
+            self.assertIn("5 clients followed", self.move())
+            self.assert_unharmed()
+
+    def test_ipv6(self):
+        self.subnet, self.mask = "fd00:77::", "/64 nodad"
+        self.start_fleet(3)
+        self.start_clients(["tcp", "udp"])
+        for _ in range(3):
+            self.assertIn("6 clients followed", self.move())
+            self.assert_unharmed()
+
+    def test_only_one_ingestion_node(self):
+        self.start_fleet(2)
+        self.fleet[0].run("drain", "--keep", "--wait")
+        self.start_clients(["tcp"])
+        self.assertIn("2 clients followed", self.move())
+        self.assert_unharmed()
+
+
+class Failures(Clients):
+    """The viewer sends nothing while it plays, so it recovers in time only if its connection is moved or closed."""
+
+    def test_kill_at_each_step(self):
+        self.start_fleet(2)
+        self.start_clients(["tcp"])
+        Camera(self, self.url("camera", "udp"), udp=True)
+        # Each step has the sender's log line, and the process that is stopped to keep the relocation in that step.
+        steps = {
+            "prepare": ("preparing to move", None),
+            "freeze": ("pausing the clients", ("sender", "socket-mover")),
+            "restore": ("pausing the clients", ("receiver", "socket-mover")),
+            "release": ("releasing the floating address", ("sender", "--vrrp")),
+        }
+        for step, (line, stopped) in steps.items():
+            for side in "sender", "receiver":
+                for process in "balancer-rtsp", "socket-mover":
+                    print(step, side, process, end=": ", flush=True)
+                    self.kill_at(line, stopped, (side, process))
+
+    def kill_at(self, line, stopped, victim):
+        sender = self.holder()
+        sides = {"sender": sender, "receiver": next(host for host in self.fleet if host is not sender)}
+        held = sides[stopped[0]].pids(stopped[1]) if stopped else []
+        killed = sides[victim[0]].pids(victim[1])
+        offset = len(sender.log())
+        self.viewers[0].pause = 0
+
+        drain = self.spawn(
+            *sender.prefix, MTXFLEET, "drain", sender.name, "--balancer", "--wait", env=sender.environment
+        )
+        if held:
+            wait_for("the notice", lambda: "the other balancer is ready" in sender.log()[offset:])
+            send(held, signal.SIGSTOP)
+        wait_for(line, lambda: line in sender.log()[offset:])
+        time.sleep(0.2)
+        send(killed, signal.SIGKILL)
+        if held and held != killed:
+            send(held, signal.SIGCONT)
+
+        self.assertEqual(drain.wait(60), 0, drain.output())
+        wait_for("the address to move", lambda: self.holder() is not sender)
+        wait_for_frames(self.viewers)
+        print(f"paused for {self.viewers[0].pause:.1f} s")
+        self.assertLess(self.viewers[0].pause, 15)
+        self.assertEqual([host.shell("nft list ruleset") for host in self.fleet], ["", ""])
+        sender.run("undrain", sender.name, "--balancer")
+        wait_for("keepalived", lambda: re.findall(r"Entering (\w+)", sender.log("keepalived"))[-1] == "BACKUP")
+
+    def test_missing_capability(self):
+        self.start_fleet(2)
+        self.start_clients(["tcp"])
+        host = self.holder()
+        options = ("--directory", host.files, "--socket", host.files / "mover.sock")
+        self.spawn(*host.prefix, "setpriv", "--bounding-set=-net_admin", MTXFLEET, "socket-mover", *options)
+
+        wait_for("the preview", lambda: "CAP_NET_ADMIN" in host.run("drain", host.name, "--balancer", "--dry-run"))
+        self.assertRegex(self.move(), "2 clients disconnected\n.*CAP_NET_ADMIN")
+        wait_for_frames(self.viewers)
+
+    def test_machine_drops_off_the_network(self):
+        self.start_fleet(3)
+        self.start_clients(["tcp"])
+        sender = self.holder()
+        sender.run("drain", sender.name, "--balancer")
+        name = wait_for("the receiver", lambda: re.search(r'preparing to move.*"(m\d)"', sender.log()))[1]
+        (receiver,) = (host for host in self.fleet if host.name == name)
+
+        shell(f"ip link set {receiver.link} nomaster")
+        wait_for("the drain", lambda: "the balancer is drained" in sender.log())
+        wait_for_frames(self.viewers)
+        self.assertEqual(harm(self.cameras, self.viewers)["disconnections"], 0, "the third machine must take over")
+        shell(f"ip link set {receiver.link} master br0")
+        self.assertIsNot(self.holder(), sender)
+
+
+isolate()
+main()
