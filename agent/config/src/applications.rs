@@ -41,26 +41,93 @@ pub(super) fn applications(root: &Section<'_>, fleet_settings: &str) -> Applicat
     let verbatim = |text: &str| Ok(text.to_owned());
 
     Applications {
-api_listen: section.key("api_listen", "An additional address for the control API. `http.listen` always serves it under `/v3`.").optional("0.0.0.0:9997", parsed),
-playback_listen: section.key("playback_listen", "The address for the playback server's `/list` and `/get`.").optional("0.0.0.0:9996", parsed),
-anonymous_api: section.key("anonymous_api", "Networks from which clients of `api_listen` need no credentials.").list(&["127.0.0.1"], str::parse),
-metrics_listen: section.key("metrics_listen", "The address for MediaMTX's `/metrics`, for the whole fleet. Users of the control API may \
-     read them.").optional("0.0.0.0:9995", parsed),
-anonymous_metrics: section.key("anonymous_metrics", "Networks from which clients of `metrics_listen` need no credentials.").list(&["127.0.0.1"], str::parse), origins: section.key("origins", "Web origins whose pages may use `api_listen` and `playback_listen`. Use `*` for all.").list(&["https://app.example"], verbatim),
-allowed_values: section.key("allowed_values", "The exact hook commands, files and local sources that `[paths]` may use on this node. With \
-     `*`, every client of the control API can run any command as MediaMTX's user.").list(&["/usr/local/bin/notify $MTX_PATH"], verbatim),
-fleet_hooks: section.key("fleet_hooks", "Make hooks describe the fleet instead of this server. Turn it off if MediaMTX cannot run \
-     the `mtxfleet` binary.").flag(true),
-unlisted_paths: section.key("unlisted_paths", "Whether cameras may publish under names that `[paths]` does not list.").flag(true),
-plain_http_auth: section.key("plain_http_auth", "Allow `http://` in `access.http` and `access.jwks` in a strict fleet. Use it only on a \
-     private network.").flag(false),
-api_access: ApiAccess {
-is_external: section.key("external_api_auth", "Let `access.http` and `access.jwks` grant MediaMTX's `api` permission.").flag(false),
-users: section.tables("api_user").iter().filter_map(api_user).collect(),
-},
-cameras: Arc::new(if paths.paths.is_empty() { BTreeSet::new() } else { camera_names(fleet_settings).unwrap_or_default() }),
-paths: Arc::new(paths),
-}
+        api_listen: section
+            .key(
+                "api_listen",
+                "An additional address for the control API. `http.listen` always serves it \
+                 under `/v3`.",
+            )
+            .optional("0.0.0.0:9997", parsed),
+        playback_listen: section
+            .key(
+                "playback_listen",
+                "The address for the playback server's `/list` and `/get`.",
+            )
+            .optional("0.0.0.0:9996", parsed),
+        anonymous_api: section
+            .key(
+                "anonymous_api",
+                "Networks from which clients of `api_listen` need no credentials.",
+            )
+            .list(&["127.0.0.1"], str::parse),
+        metrics_listen: section
+            .key(
+                "metrics_listen",
+                "The address for MediaMTX's `/metrics`, for the whole fleet. Users of the \
+                 control API may read them.",
+            )
+            .optional("0.0.0.0:9995", parsed),
+        anonymous_metrics: section
+            .key(
+                "anonymous_metrics",
+                "Networks from which clients of `metrics_listen` need no credentials.",
+            )
+            .list(&["127.0.0.1"], str::parse),
+        origins: section
+            .key(
+                "origins",
+                "Web origins whose pages may use `api_listen` and `playback_listen`. Use `*` \
+                 for all.",
+            )
+            .list(&["https://app.example"], verbatim),
+        allowed_values: section
+            .key(
+                "allowed_values",
+                "The exact hook commands, files and local sources that `[paths]` may use on \
+                 this node. With `*`, every client of the control API can run any command as \
+                 MediaMTX's user.",
+            )
+            .list(&["/usr/local/bin/notify $MTX_PATH"], verbatim),
+        fleet_hooks: section
+            .key(
+                "fleet_hooks",
+                "Make hooks describe the fleet instead of this server. Turn it off if MediaMTX \
+                 cannot run the `mtxfleet` binary.",
+            )
+            .flag(true),
+        unlisted_paths: section
+            .key(
+                "unlisted_paths",
+                "Whether cameras may publish under names that `[paths]` does not list.",
+            )
+            .flag(true),
+        plain_http_auth: section
+            .key(
+                "plain_http_auth",
+                "Allow `http://` in `access.http` and `access.jwks` in a strict fleet. Use it \
+                 only on a private network.",
+            )
+            .flag(false),
+        api_access: ApiAccess {
+            is_external: section
+                .key(
+                    "external_api_auth",
+                    "Let `access.http` and `access.jwks` grant MediaMTX's `api` permission.",
+                )
+                .flag(false),
+            users: section
+                .tables("api_user")
+                .iter()
+                .filter_map(api_user)
+                .collect(),
+        },
+        cameras: Arc::new(if paths.paths.is_empty() {
+            BTreeSet::new()
+        } else {
+            camera_names(fleet_settings).unwrap_or_default()
+        }),
+        paths: Arc::new(paths),
+    }
 }
 
 fn api_user(section: &Section<'_>) -> Option<ApiUser> {

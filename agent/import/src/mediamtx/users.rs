@@ -137,13 +137,19 @@ fn import_metrics_account(
     let anonymous = &mut source.applications.anonymous_metrics;
 
     match (account.user, account.ips) {
-_ if !may("metrics") => {}
-("any", []) => anonymous.extend(["0.0.0.0/0", "::/0"].map(str::to_owned)),
-("any", ips) if !is_behind_proxy => anonymous.extend(ips.iter().filter_map(|ip| text(Some(ip))).map(str::to_owned)),
-(user, _) if user != "any" && may("api") && carries_api(root, options) => {}
-(user, _) => source.skipped.push(format!("The metrics permission of {user} is not imported. Use applications.anonymous_metrics or a \
-     user of the control API.")),
-}
+        _ if !may("metrics") => {}
+        ("any", []) => anonymous.extend(["0.0.0.0/0", "::/0"].map(str::to_owned)),
+        ("any", ips) if !is_behind_proxy => anonymous.extend(
+            ips.iter()
+                .filter_map(|ip| text(Some(ip)))
+                .map(str::to_owned),
+        ),
+        (user, _) if user != "any" && may("api") && carries_api(root, options) => {}
+        (user, _) => source.skipped.push(format!(
+            "The metrics permission of {user} is not imported. Use \
+             applications.anonymous_metrics or a user of the control API."
+        )),
+    }
 }
 
 fn import_accounts(
