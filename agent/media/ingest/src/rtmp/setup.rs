@@ -3,7 +3,7 @@
 //!
 //! All bytes are forwarded unchanged between the client and one node, which decides on access. Only
 //! with external authentication does the balancer send `publish` itself, with a session grant. If
-//! the balancer cannot tell which stream and user the node accepted, it does not hold the
+//! the balancer cannot determine which stream and user the node accepted, it does not hold the
 //! publisher.
 
 use std::io;
