@@ -37,6 +37,50 @@ const STALE: [&str; 9] = [
 /// message gives the specific reason.
 const REFUSED: [&str; 2] = ["ValidationError", "ValidationException"];
 
+/// A rejection that means that the request has nothing left to do.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Gone {
+    Instance,
+    LifecycleAction,
+}
+
+impl Gone {
+    /// Auto Scaling has one code for all of these rejections, so only its message identifies them.
+    pub(crate) fn of(error: &impl ProvideErrorMetadata) -> Option<Self> {
+        if !REFUSED.contains(&error.code()?) {
+            return None;
+        }
+
+        match error.message()? {
+            message if message.contains("Instance Id not found") => Some(Self::Instance),
+            message if message.contains("No active Lifecycle Action") => {
+                Some(Self::LifecycleAction)
+            }
+            _ => None,
+        }
+    }
+}
+
+/// A failed call to a service whose SDK is not linked.
+#[derive(Debug)]
+pub(crate) struct ServiceError {
+    /// The error code without its namespace, if AWS responded.
+    pub(crate) code: Option<String>,
+    pub(crate) error: CloudError,
+}
+
+impl From<CloudError> for ServiceError {
+    fn from(error: CloudError) -> Self {
+        Self { code: None, error }
+    }
+}
+
+impl From<ServiceError> for CloudError {
+    fn from(failure: ServiceError) -> Self {
+        failure.error
+    }
+}
+
 /// Whether a retry with new credentials could succeed.
 pub(crate) fn is_stale(code: &str) -> bool {
     STALE.contains(&code)

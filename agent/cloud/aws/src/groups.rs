@@ -16,6 +16,7 @@ use mtxfleet_leader::cloud::{
 use mtxfleet_wire::{InstanceId, Role};
 
 use crate::aws::Aws;
+use crate::errors::Gone;
 
 /// The group tag that holds the fleet's name. The tag `ROLE` holds `ingestion` or `distribution`.
 pub const CLUSTER: &str = "mtxfleet:cluster";
@@ -191,15 +192,12 @@ impl Aws {
         let call = call
             .instance_id(instance.as_str())
             .should_decrement_desired_capacity(decrement);
-        match call
-            .send()
-            .await
-            .map_err(|error| self.failed("autoscaling:TerminateInstanceInAutoScalingGroup", error))
-        {
-            Err(CloudError::Refused(why)) if why.contains("Instance Id not found") => {
-                Ok(CloudResponse::Done)
+        match call.send().await {
+            Ok(_) => Ok(CloudResponse::Done),
+            Err(error) if Gone::of(&error) == Some(Gone::Instance) => Ok(CloudResponse::Done),
+            Err(error) => {
+                Err(self.failed("autoscaling:TerminateInstanceInAutoScalingGroup", error))
             }
-            answer => answer.map(|_| CloudResponse::Done),
         }
     }
 

@@ -19,6 +19,7 @@ use mtxfleet_leader::lifecycle::{Hook, HookAction, HookRequest, HookResponse};
 use mtxfleet_wire::InstanceId;
 
 use crate::aws::Aws;
+use crate::errors::Gone;
 
 /// The name prefix of the fleet's lifecycle hooks.
 pub const HOOK_PREFIX: &str = "mtxfleet";
@@ -201,10 +202,8 @@ impl Aws {
             min_timeout = min_timeout.min(timeout.map_or(HEARTBEAT, Duration::from_secs));
 
             match self.send_action(group, instance, name, action).await {
-                Ok(()) => accepted = true,
-                // Ignore this error, because one of several lifecycle hooks may already be
-                // complete.
-                Err(CloudError::Refused(why)) if why.contains("No active Lifecycle Action") => {}
+                // One of several lifecycle hooks may already be complete.
+                Ok(was_waiting) => accepted |= was_waiting,
                 Err(error) => failed = Some(error),
             }
         }
@@ -277,13 +276,14 @@ impl Aws {
         })
     }
 
+    /// Returns whether the hook was waiting for an action.
     async fn send_action(
         &self,
         group: &str,
         instance: &str,
         hook: &str,
         action: HookAction,
-    ) -> Result<(), CloudError> {
+    ) -> Result<bool, CloudError> {
         let client = self.autoscaling().await?;
         let result = match action {
             HookAction::Wait => {
@@ -295,10 +295,13 @@ impl Aws {
                     .instance_id(instance)
                     .send()
                     .await;
-                let sent = sent.map_err(|error| {
-                    self.failed("autoscaling:RecordLifecycleActionHeartbeat", error)
-                });
-                return sent.map(|_| ());
+                return match sent {
+                    Ok(_) => Ok(true),
+                    Err(error) if Gone::of(&error) == Some(Gone::LifecycleAction) => Ok(false),
+                    Err(error) => {
+                        Err(self.failed("autoscaling:RecordLifecycleActionHeartbeat", error))
+                    }
+                };
             }
             HookAction::Continue => "CONTINUE",
             HookAction::Abandon => "ABANDON",
@@ -313,9 +316,14 @@ impl Aws {
             .instance_id(instance)
             .send()
             .await;
-        sent.map_err(|error| self.failed("autoscaling:CompleteLifecycleAction", error))?;
-        tracing::info!(hook, instance, result, "completed the lifecycle hook");
-        Ok(())
+        match sent {
+            Ok(_) => {
+                tracing::info!(hook, instance, result, "completed the lifecycle hook");
+                Ok(true)
+            }
+            Err(error) if Gone::of(&error) == Some(Gone::LifecycleAction) => Ok(false),
+            Err(error) => Err(self.failed("autoscaling:CompleteLifecycleAction", error)),
+        }
     }
 }
 

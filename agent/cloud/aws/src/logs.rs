@@ -5,6 +5,7 @@ use mtxfleet_wire::UnixMillis;
 use serde_json::{Value, json};
 
 use crate::aws::Aws;
+use crate::errors::ServiceError;
 
 /// The maximum number of lines per PutLogEvents call. The call is also limited to `MAX_BYTES`, and
 /// each line counts 26 extra bytes
@@ -12,6 +13,8 @@ use crate::aws::Aws;
 pub const MAX_LINES: usize = 10_000;
 pub const MAX_BYTES: usize = 1_048_576;
 pub const BYTES_PER_LINE_OVERHEAD: usize = 26;
+
+const ALREADY_EXISTS: &str = "ResourceAlreadyExistsException";
 
 impl Aws {
     /// Creates the log stream `stream` in `group`, unless it already exists.
@@ -25,8 +28,10 @@ impl Aws {
                 &json!({ "logGroupName": group, "logStreamName": stream }),
             )
             .await;
-        let is_there = |error: &CloudError| error.to_string().contains("ResourceAlreadyExists");
-        opened.or_else(|error| if is_there(&error) { Ok(()) } else { Err(error) })
+        match opened {
+            Err(failure) if failure.code.as_deref() == Some(ALREADY_EXISTS) => Ok(()),
+            opened => Ok(opened?),
+        }
     }
 
     /// Appends lines, which must be sorted by time.
@@ -44,10 +49,10 @@ impl Aws {
             |(at, line): &(UnixMillis, String)| json!({ "timestamp": at.0, "message": line });
         let events: Vec<Value> = lines.iter().map(event).collect();
         let all = json!({ "logGroupName": group, "logStreamName": stream, "logEvents": events });
-        self.log("PutLogEvents", &all).await
+        Ok(self.log("PutLogEvents", &all).await?)
     }
 
-    async fn log(&self, action: &str, body: &Value) -> Result<(), CloudError> {
+    async fn log(&self, action: &str, body: &Value) -> Result<(), ServiceError> {
         self.post_json(
             &format!("logs:{action}"),
             &format!("Logs_20140328.{action}"),

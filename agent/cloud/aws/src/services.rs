@@ -8,7 +8,7 @@ use reqwest::Method;
 use serde_json::Value;
 
 use crate::aws::Aws;
-use crate::errors;
+use crate::errors::{self, ServiceError};
 use crate::signing::Signer;
 use crate::storage::element;
 
@@ -20,7 +20,7 @@ impl Aws {
         action: &str,
         target: &str,
         body: &Value,
-    ) -> Result<String, CloudError> {
+    ) -> Result<String, ServiceError> {
         let headers = [
             ("content-type", "application/x-amz-json-1.1"),
             ("x-amz-target", target),
@@ -32,14 +32,13 @@ impl Aws {
     /// whose prefix selects the service for both the URL and the signature.
     ///
     /// # Errors
-    /// Returns a [`CloudError`] if the request fails or is rejected. The error never contains
-    /// `body`.
+    /// Fails if the request fails or is rejected. The error never contains `body`.
     pub(crate) async fn post(
         &self,
         action: &str,
         headers: &[(&str, &str)],
         body: String,
-    ) -> Result<String, CloudError> {
+    ) -> Result<String, ServiceError> {
         let failed = |why: String| CloudError::Failed(format!("{action}: {why}"));
         let settings = self.settings();
         let region = &settings.machine.region;
@@ -88,7 +87,10 @@ impl Aws {
         if errors::is_stale(code) {
             self.forget_credentials();
         }
-        Err(failed(format!("{status} {code}").trim_end().to_owned()))
+        Err(ServiceError {
+            code: code.rsplit('#').next().map(str::to_owned),
+            error: failed(format!("{status} {code}").trim_end().to_owned()),
+        })
     }
 }
 
