@@ -22,6 +22,7 @@ pub mod drain;
 pub mod effect;
 pub mod event;
 pub mod health;
+mod instances;
 pub mod inventory;
 pub mod load_balancer;
 mod machine;

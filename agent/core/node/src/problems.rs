@@ -9,12 +9,13 @@
 //! metrics all present it.
 
 pub mod detect;
+mod intent;
 pub mod kinds;
 mod kubectl;
 pub mod names;
 pub mod own;
 mod recordings;
-mod supervisor;
+pub(crate) mod supervisor;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -324,19 +325,6 @@ pub fn starting(cluster: &str, node: &NodeId, at: UnixMillis) -> HealthView {
         summary: "This agent is starting.".to_owned(),
         problems: Vec::new(),
     }
-}
-
-/// Whether the member may be elected orchestrator. By default it may if its configuration has a
-/// `[cloud]` section, which may be true for the nodes of only one role.
-pub(crate) fn is_candidate(view: View<'_>, member: &Member) -> bool {
-    if view.is_me(member) {
-        return view.settings.leadership.candidate;
-    }
-    member
-        .peer
-        .terms
-        .as_ref()
-        .is_some_and(|terms| terms.candidate || !terms.cannot_grow)
 }
 
 #[cfg(test)]

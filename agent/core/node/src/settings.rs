@@ -13,6 +13,7 @@ use mtxfleet_leader::scaler::GrowthSettings as CloudSettings;
 use mtxfleet_wire::{Bitrate, NodeFacts, NodeId, RunId, Terms};
 
 use super::health::faults::HealthSettings;
+use crate::problems::supervisor::Supervisor;
 use crate::saved::SavedControls;
 use crate::server::sample::AnonymousAccess;
 
@@ -65,7 +66,7 @@ pub struct NodeSettings {
     /// The rules for replacing failed instances, used while this node is the orchestrator.
     pub replace: ReplaceSettings,
     pub expected: Expected,
-    pub supervisor: crate::problems::Supervisor,
+    pub supervisor: Supervisor,
     /// The networks that users in `[access]` are restricted to, excluding the load balancers listed
     /// in that section.
     pub client_networks: Vec<Network>,

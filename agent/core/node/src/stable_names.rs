@@ -55,3 +55,8 @@ pub enum Resolution {
     /// The name has not been resolved yet, or no name server responded.
     Unknown,
 }
+
+/// Returns the host part of `host:port`.
+pub fn host(address: &str) -> &str {
+    address.rsplit_once(':').map_or(address, |(host, _)| host)
+}

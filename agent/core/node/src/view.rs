@@ -76,6 +76,19 @@ impl View<'_> {
         ))
     }
 
+    /// Whether the member may be elected orchestrator. By default it may if its configuration has a
+    /// `[cloud]` section, which may be true for the nodes of only one role.
+    pub(crate) fn may_be_elected(&self, member: &Member) -> bool {
+        if self.is_me(member) {
+            return self.settings.leadership.candidate;
+        }
+        member
+            .peer
+            .terms
+            .as_ref()
+            .is_some_and(|terms| terms.candidate || !terms.cannot_grow)
+    }
+
     /// Returns the nodes of `role` that can take over from this node.
     pub fn candidates(&self, role: Role) -> Vec<Successor> {
         let candidate = |member: &Member| {

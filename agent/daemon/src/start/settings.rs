@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use mediamtx_config::Need;
 use mtxfleet_config::{Access, ClusterTls, Config};
 use mtxfleet_node::NodeSettings;
-use mtxfleet_node::problems::own::host;
 use mtxfleet_node::saved::SavedControls;
 use mtxfleet_node::settings::{Expected, LeadershipSettings};
+use mtxfleet_node::stable_names::host;
 use mtxfleet_tls::Identity;
 use mtxfleet_wire::{NodeFacts, NodeTls, Role, RunId, SCHEMA, Terms, UnixMillis};
 

@@ -14,7 +14,7 @@ use mtxfleet_wire::{Mono, NodeState, ProblemReport, Role, ServerHealth, StreamNa
 
 use crate::View;
 use crate::problems::kinds::OTHER_KEY;
-use crate::problems::own::host;
+use crate::stable_names::host;
 
 /// How long MediaMTX waits for a source to become ready (`sourceOnDemandStartTimeout`).
 const SOURCE_START_TIMEOUT: Duration = Duration::from_secs(10);

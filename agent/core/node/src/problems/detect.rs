@@ -11,7 +11,6 @@ use mtxfleet_wire::{
     ServerHealth, StreamList, Subject,
 };
 
-use super::is_candidate;
 use super::kinds::{self, Kind};
 use crate::View;
 use crate::publishing::Parts;
@@ -219,7 +218,7 @@ fn roles(view: View<'_>, of: Parts<'_>, detected: &mut Detected) {
             }
         }
 
-        if members().any(|member| member.serves(role) && is_candidate(view, member))
+        if members().any(|member| member.serves(role) && view.may_be_elected(member))
             && !of.sizing.has_orchestrator(view, role)
         {
             detected.add(&kinds::NOBODY_LEADS, role, "");

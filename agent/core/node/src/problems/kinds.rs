@@ -303,13 +303,13 @@ kinds! {
     RECORDINGS_TEMPORARY = "recordings_temporary", Warning, 0,
         "Recordings are on temporary storage, and will be deleted with their pod.",
         "on NAME: mtxfleet reload, after you have configured a persistent volume or an archive";
-    /// One node keeps recordings for less time than the others, or runs an older release that
-    /// ignores the `[recording]` settings.
+    /// One node keeps recordings for less time than the others, or ignores the `[recording]`
+    /// settings.
     /// Impact: When a camera moves to that node, the camera's new recordings are deleted too early.
     /// Diagnosis: Check whether a node's MediaMTX overrides set their own retention.
     /// $ grep recordDeleteAfter /etc/mtxfleet/own.yml
     /// Fix: Set `recording.retention` for the fleet, and remove `recordDeleteAfter` from the
-    /// overrides. Upgrade any node that runs an older release.
+    /// overrides. Upgrade any node that ignores the settings.
     /// $ mtxfleet settings edit
     RETENTION_DIFFERS = "retention_differs", Warning, 15,
         "Ingestion nodes have different retention periods for recordings.",

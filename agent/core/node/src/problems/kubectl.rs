@@ -1,8 +1,8 @@
 //! Writes remedies as `kubectl` and `helm` commands. A node has the name of its pod, but the
 //! subject of a problem can also be an address, a stream or a Deployment.
 
+use super::intent::Intent;
 use super::kinds;
-use super::supervisor::Intent;
 
 /// Where the fleet runs in a Kubernetes cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -284,11 +284,6 @@ fn is_last(view: View<'_>, before: bool) -> bool {
     others.all(|member| member.has_left())
 }
 
-/// Returns the host part of `host:port`.
-pub fn host(address: &str) -> &str {
-    address.rsplit_once(':').map_or(address, |(host, _)| host)
-}
-
 /// Returns the workers that did not acknowledge the drain notice although they had the whole first
 /// phase to do so.
 fn unresponsive_workers<'a>(drain: &'a DrainView, view: View<'_>) -> BTreeSet<&'a WorkerId> {

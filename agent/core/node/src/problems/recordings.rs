@@ -11,7 +11,7 @@ use mtxfleet_wire::{
     KeptRecordings, Liveness, Mono, NodeId, NodeState, ProblemReport, RecordingReport, Role,
 };
 
-use super::{Supervisor, is_candidate, kinds};
+use super::{Supervisor, kinds};
 use crate::View;
 
 /// How long lost recordings are reported, unless an operator runs `mtxfleet forget`.
@@ -43,7 +43,7 @@ impl RecordingHolders {
         if view
             .fleet
             .everyone_of(Role::Ingestion)
-            .any(|member| is_candidate(view, member))
+            .any(|member| view.may_be_elected(member))
         {
             let active = view
                 .fleet

@@ -11,7 +11,6 @@ use mtxfleet_wire::{
 
 use super::Sizing;
 use crate::View;
-use crate::problems::is_candidate;
 
 /// The number of recent decisions shown for each orchestrator.
 const SHOWN: usize = 10;
@@ -46,7 +45,7 @@ impl Sizing {
 
         let decisions = self.decision_views(view.fleet, role);
         let shown = &decisions[decisions.len().saturating_sub(SHOWN)..];
-        let may_lead = |member: &Member| member.has_role(role) && is_candidate(view, member);
+        let may_lead = |member: &Member| member.has_role(role) && view.may_be_elected(member);
         OrchestratorView {
             off: leader.is_none() && !view.fleet.everyone().any(may_lead),
             role,
