@@ -11,3 +11,8 @@ async fn connections_move_despite_full_buffers_and_packet_loss() -> anyhow::Resu
 async fn failed_move_leaves_one_holder_and_lets_clients_reconnect() -> anyhow::Result<()> {
     relocate("Failures").await
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn hls_and_silent_tracks_continue_and_srt_clients_are_named() -> anyhow::Result<()> {
+    relocate("OtherClients").await
+}

@@ -65,6 +65,8 @@ class Client:
 
 
 class Camera(Client):
+    sdp = SDP
+
     def __init__(self, case, url, udp=False, frame_bytes=1000):
         spec, rng = CameraSpec(), random.Random(url)
         units = (video.access_unit(spec, rng, "P" if at else "I", at, not at, frame_bytes) for at in range(RATE))
@@ -73,7 +75,7 @@ class Camera(Client):
         super().__init__(case, url, udp)
 
     def serve(self):
-        self.request("ANNOUNCE", "", {"Content-Type": "application/sdp"}, SDP)
+        self.request("ANNOUNCE", "", {"Content-Type": "application/sdp"}, self.sdp)
         self.set_up(";mode=record")
         self.request("RECORD")
         self.is_connected = True
@@ -93,6 +95,7 @@ class Viewer(Client):
 
     def __init__(self, case, url, udp=False):
         self.number = self.lost = self.repeated = self.pause = self.last_at = self.jumps = 0
+        self.events = []
         self.reads = threading.Event()
         self.reads.set()
         super().__init__(case, url, udp)
@@ -123,6 +126,8 @@ class Viewer(Client):
             packet = self.input.read(length)
             if channel == 0:
                 return packet
+            if channel == 2:
+                self.events.append(struct.unpack("!2xH4xII", packet))
 
     def count(self, number):
         now = time.monotonic()
@@ -131,6 +136,26 @@ class Viewer(Client):
             self.repeated += number <= self.number
             self.pause = max(self.pause, now - self.last_at)
         self.number, self.last_at = max(number, self.number), now
+
+
+class WithEvents:
+    """Adds a second track, which has a packet only on request, as a camera's metadata does."""
+
+    def set_up(self, mode=""):
+        super().set_up(mode)
+        self.request("SETUP", "/trackID=1", {"Transport": f"RTP/AVP/TCP;unicast;interleaved=2-3{mode}"})
+
+
+class EventCamera(WithEvents, Camera):
+    sdp = SDP + b"m=application 0 RTP/AVP 107\r\na=rtpmap:107 vnd.onvif.metadata/90000\r\na=control:trackID=1\r\n"
+
+    def send_event(self, number):
+        timestamp = int((time.monotonic() - self.began) * 90000)
+        self.tcp.sendall(interleaved(2, struct.pack("!BBHIII", 128, 128 + 107, number, timestamp, 2, number)))
+
+
+class EventViewer(WithEvents, Viewer):
+    """`events` has the sequence number, the SSRC and the number of each event."""
 
 
 def harm(cameras, viewers):

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from machine import MTXFLEET, main, wait_for
 from network import NetworkCase, authority, isolate, shell
-from numbered import Camera, Viewer, harm, wait_for_frames
+from numbered import Camera, EventCamera, EventViewer, Viewer, harm, wait_for_frames
 
 NET_ADMIN = 1 << 12
 
@@ -79,6 +79,38 @@ class Moves(Clients):
 
         first.run("user", "remove", "viewer")
         player.wait(20)
+
+
+class OtherClients(Clients):
+    def test_hls_continues_and_srt_is_named(self):
+        self.start_fleet(2)
+        self.publish(self.url("camera", "door"))
+        login = self.logins["viewer"]
+        hls = self.watch(f"http://{login}@{self.address}:8888/door/index.m3u8")
+        self.watch(f"srt://{self.address}:8890?streamid=read:door:{login}")
+
+        first = self.holder()
+        preview = "viewer of door would have to reconnect"
+        wait_for("the preview", lambda: preview in first.run("drain", first.name, "--balancer", "--dry-run"))
+        self.assertIn("viewer of door was disconnected", self.move())
+        self.assert_every_frame(hls)
+
+    def test_track_that_is_silent_during_the_move_keeps_its_numbering(self):
+        self.start_fleet(2)
+        self.cameras = [camera := EventCamera(self, self.url("camera", "door"))]
+        self.viewers = [viewer := EventViewer(self, self.url("viewer", "door"))]
+        wait_for_frames(self.viewers)
+
+        # The receiver never sees the last event, neither after one move nor after two.
+        for count, moves in enumerate((0, 1, 2), 1):
+            for _ in range(moves):
+                self.assertIn("2 clients followed", self.move())
+            camera.send_event(count)
+            wait_for("the event", lambda wanted=count: len(viewer.events) == wanted)
+            self.assert_unharmed()
+
+        sequence, ssrc, _ = viewer.events[0]
+        self.assertEqual(viewer.events, [((sequence + at) % 65536, ssrc, at + 1) for at in range(3)])
 
 
 class HardNetworks(Clients):

@@ -68,7 +68,7 @@ pub(super) struct Gate {
     pub sessions: Sessions,
     pub tunnels: Tunnels,
     pub udp_port: Option<u16>,
-    pub unprotected: Unprotected,
+    pub unprotected: Arc<Unprotected>,
 }
 
 /// A client connection, with the bytes that have been received but not yet processed.
@@ -495,7 +495,7 @@ impl Gate {
             .run_in(
                 &client.slot,
                 &self.successor,
-                fallback.map(|fallback| (&self.unprotected, fallback)),
+                fallback.map(|fallback| (&*self.unprotected, fallback)),
             )
             .await
     }

@@ -149,6 +149,7 @@ pub async fn run(settings: RtspSettings, dir: &Path) -> io::Result<()> {
             nodes.watch(),
             server.admission.clone(),
             connections.clone(),
+            Arc::clone(&server.gate.unprotected),
             drain.stage.subscribe(),
         ));
         for socket in ports.bind(settings.drain.floating_address)? {
@@ -552,7 +553,7 @@ impl Server {
         passthrough
             .run(
                 &self.gate.successor,
-                fallback.map(|fallback| (&self.gate.unprotected, fallback)),
+                fallback.map(|fallback| (&*self.gate.unprotected, fallback)),
             )
             .await
     }

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use mtxfleet_connections::node::Node;
 use mtxfleet_connections::udp::shared_socket;
-use mtxfleet_connections::{Admission, ClientKind, Slot};
+use mtxfleet_connections::{Admission, ClientKind, Fallback, Slot, Unprotected};
 use mtxfleet_wire::{Role, rendezvous_score};
 use serde::{Deserialize, Serialize};
 use tokio::net::UdpSocket;
@@ -69,6 +69,7 @@ pub(crate) struct Srt {
     nodes: watch::Receiver<Arc<Vec<Node>>>,
     admission: Admission,
     connections: Connections,
+    unprotected: Arc<Unprotected>,
     stage: watch::Receiver<Stage>,
     cookies: RandomState,
 }
@@ -79,6 +80,7 @@ impl Srt {
         nodes: watch::Receiver<Arc<Vec<Node>>>,
         admission: Admission,
         connections: Connections,
+        unprotected: Arc<Unprotected>,
         stage: watch::Receiver<Stage>,
     ) -> Self {
         Self {
@@ -86,6 +88,7 @@ impl Srt {
             nodes,
             admission,
             connections,
+            unprotected,
             stage,
             cookies: RandomState::new(),
         }
@@ -135,6 +138,9 @@ impl Srt {
         self.connections.spawn(async move {
             let serving = async {
                 let (node, cookie) = srt.connect(publishes, &stream, &conclusion).await?;
+                let _listed = srt
+                    .unprotected
+                    .add(Fallback::new(&stream, publishes, "it uses SRT"));
                 forward(&caller, &node, cookie, conclusion, &slot).await
             };
             if let Err(error) = slot.supervise(serving).await {

@@ -72,7 +72,7 @@ async fn connected() -> (Arc<Gate>, DuplexStream) {
         successor,
         logins: AuthFailures::default(),
         tunnels: Tunnels::default(),
-        unprotected: Unprotected::default(),
+        unprotected: Arc::default(),
         sessions: Sessions::default(),
     };
 
