@@ -173,7 +173,8 @@ image-test: deb build ## Test the package and the image on booted machines; need
 .PHONY: bench
 bench: ## Run all benchmarks and their baselines, and write target/bench.json (slow)
 	@tests/setup/install-missing.sh prometheus-node-exporter python3-venv keepalived iproute2:ip
-	$(CARGO) build --locked --release -p mtxfleet -p mtxfleet-tests -p mtxfleet-benches --bins
+	$(CARGO) build --locked --release -p mtxfleet -p mtxfleet-tests -p mtxfleet-benches \
+		--bin=mtxfleet{,-bench,-find-server,-lab-worker,-mock-server}
 	if wheel="$$(tests/setup/wheel.sh "$(abspath $(TARGET))/wheel" --release)"; then
 		export MTXFLEET_WHEEL="$$wheel"
 	elif [ $$? -ne 3 ]; then

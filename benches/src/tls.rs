@@ -1,7 +1,6 @@
 //! Measures the CPU cost of `cluster.tls` by running two fleets concurrently, one with TLS and one
 //! without. In each, 20 cameras publish and are watched through the balancer. Each stream therefore
-//! crosses TLS three times: to its ingestion node, to a distribution node, and back to the
-//! balancer.
+//! crosses TLS twice: to its ingestion node, and back to the balancer.
 //!
 //! Requires the real MediaMTX. `MTXFLEET_BENCH_SECONDS` sets the measurement time (default 20).
 
@@ -13,18 +12,14 @@ use mtxfleet_tests::cluster::fleet_balancer::FleetBalancer;
 use mtxfleet_tests::cluster::node::Settings;
 use mtxfleet_tests::quirky_camera::Quirk;
 use mtxfleet_tests::server_binary;
-use mtxfleet_wire::NodeId;
+use mtxfleet_wire::{NodeId, Role};
 
 use crate::measurement::{Measurement, cpu_seconds, number};
 use crate::relay::readers::Watching;
 use crate::viewers::{SETTLED, cameras, viewers};
 
 const CAMERAS: usize = 20;
-const PARTS: [&str; 3] = [
-    "the ingestion node's MediaMTX",
-    "the distribution node's MediaMTX",
-    "the balancer",
-];
+const PARTS: [&str; 2] = ["the ingestion node's MediaMTX", "the balancer"];
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
 pub async fn run() -> Result<()> {
@@ -55,8 +50,7 @@ pub async fn run() -> Result<()> {
 
         watching.extend(viewers(balancer.live, "cam", CAMERAS, 1).await?);
         pids.extend(
-            lab.nodes
-                .iter()
+            lab.of_role(Role::Ingestion)
                 .map(|node| node.server.process.pid())
                 .chain([balancer.rtsp_pid()?]),
         );
