@@ -51,6 +51,17 @@ class Operating(Case):
         second.interrupt()
         self.assertIn("no other ingestion node can take its clients", second.process.output())
 
+    def test_backup_restores_into_a_new_fleet(self):
+        lost = Machine(self, 1).up()
+        lost.run("camera", "add", "yard", self.camera())
+        lost.run("backup", backup := self.directory / "backup.json")
+        lost.interrupt()
+
+        new = Machine(self, 2).up()
+        new.run("restore", backup, "--yes")
+        new.logins = lost.logins
+        wait_for("the camera with the old password", lambda: plays(new.url("viewer", "yard")))
+
     def upgrade_mediamtx(self, machine):
         program = machine.home / "bin/mediamtx"
         program.unlink()

@@ -94,7 +94,7 @@ pub struct RelocationReport {
     pub moved: u32,
     /// The balancer that has taken them.
     pub to: Option<String>,
-    /// Descriptions of up to 10 RTSP clients and RTMP cameras that must reconnect.
+    /// Descriptions of up to 10 RTSP, RTMP and SRT clients that must reconnect.
     pub reconnecting: Vec<String>,
     /// Why no connection can move.
     pub failure: Option<String>,

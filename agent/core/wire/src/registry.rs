@@ -348,8 +348,7 @@ pub struct DrainRecord {
     /// Whether the drain was requested manually, and not by a scaling plan or a replacement.
     #[serde(default)]
     pub by_hand: bool,
-    /// The source of a manual request. Absent for automatic drains and in records from older
-    /// agents.
+    /// The source of a manual request. Absent for automatic drains, and if the source is unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ordered_by: Option<RequestedBy>,
     /// Whether the drain completed or was cancelled.

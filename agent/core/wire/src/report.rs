@@ -120,8 +120,8 @@ pub struct NodeFacts {
     /// The image from which the machine was launched, if the cloud reports it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<ImageId>,
-    /// Whether the agent accepts a dedicated credential for requests from other agents. Older
-    /// agents require a worker's credential for those requests instead.
+    /// Whether the agent accepts a dedicated credential for requests from other agents. If not,
+    /// those requests need a worker's credential.
     #[serde(default)]
     pub knows_agents: bool,
     /// Whether the agent serves MediaMTX's control API for the fleet.
@@ -292,7 +292,7 @@ pub struct LoadReport {
     #[serde(default)]
     pub unarchived: u32,
     /// How long the node keeps recordings, and which of them exist only on this node. Distribution
-    /// nodes and older agents omit it.
+    /// nodes omit it, as do nodes that ignore the `[recording]` settings.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recording: Option<Box<crate::RecordingReport>>,
     /// A keyed hash of the settings in `mediamtx.own_settings` that all nodes of a role should
@@ -317,7 +317,7 @@ pub struct LoadReport {
     /// the agent does not report it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub balancers: Option<u32>,
-    /// The addresses from which load balancers poll. Older agents do not report them.
+    /// The addresses from which load balancers poll. The list may be absent.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub balancers_at: Vec<IpAddr>,
     /// The base URL for watching a stream in a browser through a load balancer, such as
