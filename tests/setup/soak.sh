@@ -16,16 +16,30 @@ env | grep -E '^(PROPTEST|MTXFLEET)_' | sort
 
 programs=$1
 shift
-names=("$@")
-if [ ${#names[@]} -eq 0 ]; then
-    # Find the functions inside `proptest! { ... }`. The block ends at the closing brace with the same indentation.
-    # shellcheck disable=SC2016 # awk's own variables
-    mapfile -t names < <(git ls-files '*.rs' | xargs awk '
-        /^ *proptest! \{/ { inside = 1; margin = match($0, /[^ ]/) }
-        inside && /^ *fn [a-z0-9_]+\(/ { name = $0; sub(/^ *fn /, "", name); sub(/\(.*/, "", name); print name }
-        inside && /^ *\}$/ && match($0, /[^ ]/) == margin { inside = 0 }
-    ' | sort -u)
-    names+=(election_is_safe_and_live_under_any_faults failures_are_detected_without_false_deaths soak::)
+run=("$(dirname "$0")/run-tests.sh" "$programs" --workspace --tests -- --nocapture)
+if [ $# -gt 0 ]; then
+    exec "${run[@]}" "$@"
 fi
 
-"$(dirname "$0")/run-tests.sh" "$programs" --workspace --tests -- --nocapture "${names[@]}"
+# Find the functions inside `proptest! { ... }`. The block ends at the closing brace with the same indentation.
+# shellcheck disable=SC2016 # awk's own variables
+mapfile -t properties < <(git ls-files '*.rs' | xargs awk '
+    /^ *proptest! \{/ { inside = 1; margin = match($0, /[^ ]/) }
+    inside && /^ *fn [a-z0-9_]+\(/ { name = $0; sub(/^ *fn /, "", name); sub(/\(.*/, "", name); print name }
+    inside && /^ *\}$/ && match($0, /[^ ]/) == margin { inside = 0 }
+' | sort -u)
+properties+=(election_is_safe_and_live_under_any_faults failures_are_detected_without_false_deaths)
+
+# Both runs below would otherwise write the same wheel.
+MTXFLEET_WHEEL=${MTXFLEET_WHEEL:-$("$(dirname "$0")/debug-wheel.py" "$programs")}
+export MTXFLEET_WHEEL
+
+# The scenarios mostly wait, so the property tests use the remaining CPU time. Ctrl-C must stop both.
+env --default-signal=INT RUST_TEST_THREADS=1 nice -n 19 "${run[@]}" --skip soak:: "${properties[@]}" &
+failed=()
+"${run[@]}" soak:: || failed+=(scenarios)
+wait $! || failed+=(properties)
+if [ ${#failed[@]} -gt 0 ]; then
+    echo "FAILED: ${failed[*]}" >&2
+    exit 1
+fi
