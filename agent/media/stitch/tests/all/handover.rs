@@ -191,3 +191,39 @@ proptest! {
         check(&source, &run, false);
     }
 }
+
+#[test]
+fn leg_that_split_packets_before_it_was_aligned_keeps_the_order() {
+    let source = Source::new(SourceConfig {
+        seed: 15_919_282_146_208_308_352,
+        tracks: vec![Kind::H264],
+        length: Duration::from_secs(14),
+        first_sequence: 64_000,
+        first_timestamp: 0,
+        b_frames: true,
+        stills_percent: 0,
+        aggregate: false,
+        max_nal: 300,
+    });
+    let legs = [
+        (0, 0, Numbering::Same),
+        (2_283, 286, Numbering::Same),
+        (3_887, 362, Numbering::Split),
+    ]
+    .map(|(opened, delay, spaces)| Leg {
+        opened: ms(opened),
+        delay: ms(delay),
+        spaces,
+        dies: None,
+    });
+    let loss = Loss {
+        leg: 1,
+        track: 0,
+        unit: 93,
+        packet: 1,
+        count: 3,
+    };
+
+    let run = run(&source, &legs, &[loss], StitchConfig::default(), ms(125));
+    check(&source, &run, false);
+}
