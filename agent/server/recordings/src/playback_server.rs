@@ -14,9 +14,9 @@ use crate::{ListQuery, Recordings};
 /// recording.
 const MAX_LIST_BYTES: usize = 4 << 20;
 
-/// MediaMTX's playback server returns this text with status 400 for a stream that it has never
-/// recorded.
-const NO_DIRECTORY: &str = "no such file or directory";
+/// MediaMTX's playback server returns one of these texts with status 400 for a stream that it has
+/// never recorded, or whose name it would not accept.
+const NEVER_RECORDED: [&str; 2] = ["no such file or directory", "invalid path name"];
 
 /// One entry of MediaMTX's `/list`.
 #[derive(Debug, Deserialize)]
@@ -49,7 +49,7 @@ impl Recordings {
 
         match status {
             StatusCode::NOT_FOUND => return Ok(Vec::new()),
-            StatusCode::BAD_REQUEST if body_contains(&body, NO_DIRECTORY) => return Ok(Vec::new()),
+            StatusCode::BAD_REQUEST if means_never_recorded(&body) => return Ok(Vec::new()),
             StatusCode::OK => {}
             status => {
                 return Err(format!(
@@ -92,12 +92,16 @@ impl Recordings {
     }
 }
 
+fn means_never_recorded(body: &[u8]) -> bool {
+    NEVER_RECORDED.iter().any(|text| body_contains(body, text))
+}
+
 /// Whether an error response only means that the stream was never recorded.
 pub(crate) async fn was_never_recorded(answer: reqwest::Response) -> bool {
     answer.status() == StatusCode::BAD_REQUEST
         && read_limited(answer, MAX_LIST_BYTES)
             .await
-            .is_ok_and(|body| body_contains(&body, NO_DIRECTORY))
+            .is_ok_and(|body| means_never_recorded(&body))
 }
 
 fn body_contains(body: &[u8], text: &str) -> bool {

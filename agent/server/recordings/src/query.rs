@@ -152,8 +152,10 @@ impl PlaybackRange {
         let Self::Time { start, duration } = self else {
             return None;
         };
-        rfc3339::parse(start)
-            .map(|start| start..UnixMillis(start.0 + (duration * 1e3).ceil() as u64))
+
+        // Round to nanoseconds first, so that a floating-point error does not add a millisecond.
+        let millis = ((duration * 1e9).round() / 1e6).ceil() as u64;
+        rfc3339::parse(start).map(|start| start..UnixMillis(start.0 + millis))
     }
 
     pub(super) fn of(query: &PlaybackQuery) -> Result<Self, Error> {

@@ -41,6 +41,10 @@ async fn playback_server() -> url::Url {
                 StatusCode::BAD_REQUEST,
                 r#"{"error":"lstat /r/never: no such file or directory"}"#.into(),
             ),
+            "a~b" => (
+                StatusCode::BAD_REQUEST,
+                r#"{"error":"invalid path name"}"#.into(),
+            ),
             "refused" => (
                 StatusCode::BAD_REQUEST,
                 r#"{"error":"invalid start"}"#.into(),
@@ -66,6 +70,10 @@ async fn playback_server() -> url::Url {
             "never" => (
                 StatusCode::BAD_REQUEST,
                 br#"{"error":"lstat /r/never: no such file or directory"}"#.to_vec(),
+            ),
+            "a~b" => (
+                StatusCode::BAD_REQUEST,
+                br#"{"error":"invalid path name"}"#.to_vec(),
             ),
             // This response never completes, so it keeps its playback slot.
             "long" => {
@@ -339,6 +347,7 @@ async fn invalid_or_missing_recordings_return_the_right_status() {
             404,
         ),
         (format!("/v1/playback/never?{time}&duration=2&node=i1"), 404),
+        (format!("/v1/playback/a~b?{time}&duration=2&node=i1"), 404),
         (
             format!("/v1/playback/broken?{time}&duration=2&node=i1"),
             502,

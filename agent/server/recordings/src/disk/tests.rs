@@ -209,6 +209,16 @@ proptest! {
     }
 }
 
+#[test]
+fn clip_of_any_length_excludes_the_frame_at_its_end() {
+    check_history(&[(12, vec![Fate::Intact])], 77..341);
+
+    for frames in 1..10_000 {
+        let range = time(0)..time(frames);
+        assert_eq!(PlaybackRange::between(range.clone()).times(), Some(range));
+    }
+}
+
 /// Each run has the seconds without recording before it, and the fates of its files.
 fn check_history(runs: &[(u32, Vec<Fate>)], wanted: Range<u32>) {
     let fixture = Fixture::new();
