@@ -83,6 +83,8 @@ pub struct Pair {
     pub truth: Truth,
     /// The start and end of the last completed outage.
     pub last_silence: Option<(Micros, Micros)>,
+    /// When the node was last suspected although it was reachable.
+    pub falsely_suspected: Micros,
 }
 
 impl Pair {
@@ -90,6 +92,7 @@ impl Pair {
         Self {
             truth: Truth::Reached { since: now },
             last_silence: None,
+            falsely_suspected: 0,
         }
     }
 

@@ -11,6 +11,7 @@ use mtxfleet_wire::{Liveness, NodeId};
 use super::invariants::{Bounds, Invariant, Pair, Truth, Violation};
 use super::process::{Message, POLL, Process, REPORT, ROUND, Reports, SEEDS, name, numbers};
 use super::schedule::{Fault, MS, Micros, SECOND, SETTLED, Schedule};
+use crate::simulation::Conditions;
 
 /// How often the nodes' views are compared with the true state.
 const CHECK_INTERVAL: Micros = 100 * MS;
@@ -480,6 +481,7 @@ impl World {
                     Truth::Reached { .. }
                 ) {
                     self.seen.suspicions += 1;
+                    self.pairs[observer * nodes + node].falsely_suspected = self.now;
                 }
             }
             Change::Died(node) => {
@@ -582,10 +584,16 @@ impl World {
                     bounds.confirmed = Micros::MAX / 2;
                 }
 
-                let calm_since = self
+                let mut calm_since = self
                     .calm_since
                     .max(machine.calm_since)
                     .max(other.calm_since);
+                // Without a third node to relay probes, packet loss can cause a false suspicion,
+                // which must then clear in time.
+                if nodes - silent <= 2 && self.schedule.conditions == Conditions::Lossy {
+                    calm_since = calm_since.max(pair.falsely_suspected);
+                }
+
                 let liveness = process.liveness[node];
                 if let Some(invariant) = pair.check(now, calm_since, liveness, bounds) {
                     let what =
