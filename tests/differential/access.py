@@ -32,7 +32,8 @@ CONCURRENCY = 50
 async def compare(case: Case, plain: Side, fleet: Side) -> str:
     """Returns "admitted", "refused" or "different"."""
     streams = [case.stream] if case.is_well_formed else [case.stream, case.decoy]
-    questions = [replace(case, stream=stream, prelude=None, spelling="{}") for stream in streams]
+    # MediaMTX sometimes fails to pair the two connections of a tunnel, which would look like a refusal.
+    questions = [replace(case, stream=stream, prelude=None, spelling="{}", tunnel=False) for stream in streams]
     received, *answers = await asyncio.gather(fleet.attempt(case), *map(plain.attempt, questions))
     allowed = set().union(*answers)
     if not received <= allowed or (received != allowed and case.is_well_formed and case.login.is_ordinary):

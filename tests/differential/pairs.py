@@ -131,6 +131,10 @@ def generate_camera(rng: random.Random) -> CameraSpec:
         # MediaMTX finds the end of an H.265 frame only by its marker bit. Without markers, every MediaMTX server on the
         # path drops packets of its own, so a fleet cannot match a single server.
         camera = replace(camera, markers="frame")
+    if camera.markers == "never" and camera.max_payload > MAX_FORWARDED_PAYLOAD:
+        # Without markers, each MediaMTX repeats a frame at its first oversized packet. Large keyframes make that the
+        # server's first frame, which no client sees.
+        camera = replace(camera, keyframe_bytes=max(camera.keyframe_bytes, 20_000))
     # MediaMTX refuses a publisher that announces packetization mode 0, but it pulls such a camera.
     return replace(camera, pulled=True) if camera.packetization == "mode-0" else camera
 

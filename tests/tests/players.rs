@@ -413,9 +413,9 @@ fn of_the_guide(hls: &str) -> Result<String> {
         .context("no such section")?;
     let (_, rest) = rest.split_once("```html\n").context("it has no page")?;
     let (page, _) = rest.split_once("```").context("it has no end")?;
-    ensure!(page.contains("https://live.example:9888"), "{page}");
+    ensure!(page.contains("https://live.example:8888"), "{page}");
 
-    let page = page.replace("https://live.example:9888", hls);
+    let page = page.replace("https://live.example:8888", hls);
     Ok(format!(
         "<!doctype html><script \
          src={hls}/cam1/hls.min.js></script><script>{PLAYS_HLS}</script>{page}"
