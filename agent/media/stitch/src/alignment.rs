@@ -171,24 +171,6 @@ pub(crate) fn shares_numbers(
     same_packets(output, &shifted.collect::<Vec<_>>(), near)
 }
 
-/// Returns whether an access unit has a different number of packets on `leg` than in `output`.
-/// Unlike the search, this also considers emitted units whose content is no longer known.
-pub(crate) fn splits_differently(
-    output: &[UnitSummary],
-    leg: &[UnitSummary],
-    offsets: Offsets,
-) -> bool {
-    let span = |unit: &UnitSummary| unit.last_seq - unit.first_seq;
-    let spans: HashMap<_, _> = output.iter().map(|unit| (unit.time, span(unit))).collect();
-
-    // A unit that follows a gap may lack its first packets.
-    leg.iter().filter(|unit| unit.contiguous).any(|unit| {
-        spans
-            .get(&(unit.time + offsets.time))
-            .is_some_and(|theirs| *theirs != span(unit))
-    })
-}
-
 /// Returns whether `output` and `leg` share an access unit with the same sequence numbers,
 /// timestamp, length and (if known) content.
 fn same_packets(

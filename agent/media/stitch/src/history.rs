@@ -28,6 +28,8 @@ pub(crate) struct History {
     /// Another leg's sequence numbers are comparable with the output's only once that leg has
     /// matched this access unit or a later one.
     renumbered: Option<u64>,
+    /// The sequence number offset of the leg that supplied the last access unit.
+    last_seq_offset: i64,
     capacity: usize,
     retained: Duration,
     max_retained_bytes: usize,
@@ -41,6 +43,7 @@ impl History {
             packets: VecDeque::new(),
             retained_bytes: 0,
             renumbered: None,
+            last_seq_offset: 0,
             capacity: config.history.max(1),
             retained: config.retained,
             max_retained_bytes: config.max_retained_bytes,
@@ -71,7 +74,13 @@ impl History {
             .is_some_and(|(previous, unit)| previous.time == unit.time)
     }
 
-    pub(crate) fn push(&mut self, emitted: UnitSummary, packets: Arc<Vec<RtpPacket>>) {
+    pub(crate) fn push(
+        &mut self,
+        emitted: UnitSummary,
+        packets: Arc<Vec<RtpPacket>>,
+        seq_offset: i64,
+    ) {
+        self.last_seq_offset = seq_offset;
         self.entries.push_back(emitted);
         self.packets.push_back(packets);
         self.retained_bytes += emitted.len;
@@ -103,6 +112,10 @@ impl History {
 
     pub(crate) fn renumbered(&self) -> Option<u64> {
         self.renumbered
+    }
+
+    pub(crate) fn last_seq_offset(&self) -> i64 {
+        self.last_seq_offset
     }
 
     pub(crate) fn first(&self) -> Option<&UnitSummary> {

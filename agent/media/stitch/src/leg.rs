@@ -308,8 +308,17 @@ impl LegTrack {
     /// Returns whether this leg's sequence numbers, after applying the offset, are comparable with
     /// those at the end of the output.
     pub(crate) fn seq_is_comparable(&self, history: &History) -> bool {
-        self.offsets().is_some_and(|offsets| offsets.seq_steady)
-            && self.last_matched.max(self.placed) >= history.renumbered()
+        let Some(offsets) = self.offsets() else {
+            return false;
+        };
+        let compared_up_to = self.last_matched.max(self.placed);
+
+        // Two legs with different numbering may split any video frame differently, even if they
+        // have not done so yet. Their offset is therefore known only at a frame that both have.
+        let may_have_drifted = self.assembler.codec() != Codec::Other
+            && offsets.seq != history.last_seq_offset()
+            && compared_up_to != history.next_index().checked_sub(1);
+        offsets.seq_steady && !may_have_drifted && compared_up_to >= history.renumbered()
     }
 
     /// Returns whether the first access unit in this leg's queue directly follows the last one that

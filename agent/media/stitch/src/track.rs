@@ -280,6 +280,7 @@ impl Track {
                 received,
             },
             Arc::clone(&packets),
+            first_seq - unit.first_seq,
         );
 
         if renumbers {
@@ -353,12 +354,7 @@ impl Track {
             return Search::Proven(offsets);
         }
 
-        if let Search::Proven(mut offsets) = found {
-            // Only video is split again, and only there does a timestamp identify an access unit.
-            if codec != Codec::Other && offsets != Offsets::SAME {
-                offsets.seq_steady &= !alignment::splits_differently(&output, &waiting, offsets);
-            }
-
+        if let Search::Proven(offsets) = found {
             let waiting = |leg: &&LegTrack| leg.front().is_some();
             let numbers_hold = self
                 .legs

@@ -194,6 +194,15 @@ proptest! {
 
 #[test]
 fn leg_that_split_packets_before_it_was_aligned_keeps_the_order() {
+    check_loss_during_move_to_splitting_leg(3_887, 362, 125);
+}
+
+#[test]
+fn leg_that_splits_the_frame_that_another_leg_lost_keeps_the_order() {
+    check_loss_during_move_to_splitting_leg(3_925, 322, 165);
+}
+
+fn check_loss_during_move_to_splitting_leg(opened_ms: u64, delay_ms: u64, close_after_ms: u64) {
     let source = Source::new(SourceConfig {
         seed: 15_919_282_146_208_308_352,
         tracks: vec![Kind::H264],
@@ -208,7 +217,7 @@ fn leg_that_split_packets_before_it_was_aligned_keeps_the_order() {
     let legs = [
         (0, 0, Numbering::Same),
         (2_283, 286, Numbering::Same),
-        (3_887, 362, Numbering::Split),
+        (opened_ms, delay_ms, Numbering::Split),
     ]
     .map(|(opened, delay, spaces)| Leg {
         opened: ms(opened),
@@ -224,6 +233,12 @@ fn leg_that_split_packets_before_it_was_aligned_keeps_the_order() {
         count: 3,
     };
 
-    let run = run(&source, &legs, &[loss], StitchConfig::default(), ms(125));
+    let run = run(
+        &source,
+        &legs,
+        &[loss],
+        StitchConfig::default(),
+        ms(close_after_ms),
+    );
     check(&source, &run, false);
 }
