@@ -75,14 +75,12 @@ pub async fn run() -> Result<()> {
         let [ours, alone] = stage.measure(&access, Duration::from_secs(seconds)).await?;
         let name = access.name;
         let peer = "MediaMTX alone with the same file, same run";
-        let cost = format!(
-            "CPU that a reader takes who comes by {name} and watches 2 Mbit/s for {seconds} s"
-        );
+        let cost = format!("CPU time for one reader that watches 2 Mbit/s for {seconds} s, {name}");
         Measurement::new(cost, ours.cpu_ms, "ms", "known")
             .with_baseline(peer, alone.cpu_ms)
             .print();
         Measurement::new(
-            format!("until a reader by {name} gets something, median of {READERS}"),
+            format!("time to the first data, {name}, median of {READERS}"),
             ours.first_ms,
             "ms",
             "known",

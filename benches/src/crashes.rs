@@ -94,11 +94,11 @@ async fn one_leg(server: ServerBinary, count: usize) -> Result<Vec<String>> {
     .await?;
 
     audience.wait_for_more(AT_REST, WITHIN).await?;
-    let mut met = 0;
+    let mut legs_killed = 0;
     for number in 1..=count {
         let (busiest, legs) = lab.legs().await?.swap_remove(0);
         eprintln!("one leg: crash {number} of {count}, {busiest}: {legs} legs");
-        met += legs;
+        legs_killed += legs;
         crash(&mut lab, &busiest, async || {
             audience.wait_for_more(AT_REST, WITHIN).await
         })
@@ -116,7 +116,7 @@ async fn one_leg(server: ServerBinary, count: usize) -> Result<Vec<String>> {
     };
     Measurement::new(
         format!("legs killed, {crashes}"),
-        met as f64,
+        legs_killed as f64,
         "legs",
         "none",
     )

@@ -43,13 +43,13 @@ pub async fn run() -> Result<()> {
         .cloud(cycles::cloud(STEADY));
     let lab = builder.start().await?;
     let audience = Audience::start(&lab, EACH).await?;
-    let mut met = 0;
+    let mut workers_affected = 0;
 
     for number in 1..=count {
         let cycle = cycles::run(&lab, &audience)
             .await
             .with_context(|| format!("cycle {number}"))?;
-        met += cycle.workers_on_it;
+        workers_affected += cycle.workers_on_it;
         eprintln!("{number} of {count}: {cycle:.1?}");
     }
 
@@ -115,7 +115,7 @@ pub async fn run() -> Result<()> {
     let imperfect: Vec<_> = results.imperfect().collect();
     ensure!(imperfect.is_empty(), "{imperfect:#?}");
     ensure!(
-        met > 0 && handovers > 0,
+        workers_affected > 0 && handovers > 0,
         "no worker was on a removed node, so this proves nothing"
     );
     ensure!(

@@ -452,7 +452,7 @@ async fn crashes(
     at_rest().await;
     let mut recorded = Recorded::new();
     let mut last_scan = UNIX_EPOCH;
-    let mut met = Vec::new();
+    let mut crash_times = Vec::new();
 
     // The loop runs one more crash than `count`. That first crash moves all workers to one node.
     for number in 0..=count {
@@ -461,7 +461,7 @@ async fn crashes(
         let killed = Instant::now();
         kill(&mut lab, &busiest)?;
         at_rest().await;
-        met.push((killed, Instant::now()));
+        crash_times.push((killed, Instant::now()));
 
         // Damage the recording while the distribution node is down. If that node were up, the
         // balancer could send the affected worker there alone, and the next crash would miss that
@@ -528,7 +528,7 @@ async fn crashes(
         )
         .print();
 
-        let late = met
+        let late = crash_times
             .iter()
             .map(|(killed, over)| late_for(&sent, &got.arrivals, *killed, *over))
             .max();

@@ -33,7 +33,7 @@ async fn wait_reported(at: &Api, expected: &[(&str, &str)]) {
                 .flat_map(|of| {
                     of.concerns
                         .iter()
-                        .map(move |who| (of.problem.as_str(), who.name.as_str()))
+                        .map(move |subject| (of.problem.as_str(), subject.name.as_str()))
                 })
                 .collect();
             ensure!(reported == expected, "{health:#?}");

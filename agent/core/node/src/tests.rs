@@ -423,9 +423,9 @@ fn both_nodes_of_a_machine_with_a_wrong_key_report_down() {
             None
         );
 
-        let met = [neighbour, at(peer("c", Role::Ingestion), "10.0.0.8:7946")];
+        let peers = [neighbour, at(peer("c", Role::Ingestion), "10.0.0.8:7946")];
         assert_eq!(
-            last_state(idle(&mut world, 2, &met)),
+            last_state(idle(&mut world, 2, &peers)),
             Some(UP),
             "the node now has the fleet's key"
         );

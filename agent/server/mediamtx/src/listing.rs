@@ -6,9 +6,9 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use mediamtx_config::FLEET_PATH_MARK;
 use mediamtx_config::{Retention, overridden_stream};
-use mtxfleet_node::server::retention::Retentions;
 use mtxfleet_node::server::sample::{
-    AcceptedSources, OwnFile, PathSample, Protocol, ServerProblem, SessionSample, SessionState,
+    AcceptedSources, OwnFile, PathSample, Protocol, Retentions, ServerProblem, SessionSample,
+    SessionState,
 };
 use serde::Deserialize;
 use serde::de::IgnoredAny;

@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 
 use mediamtx_config::{Expiry, Retention, overridden_stream, override_path};
-use mtxfleet_node::server::retention::Retentions;
-use mtxfleet_node::server::sample::{OwnFile, ServerProblem};
+use mtxfleet_node::server::sample::{OwnFile, Retentions, ServerProblem};
 use mtxfleet_wire::UnixMillis;
 use regex_lite::Regex;
 

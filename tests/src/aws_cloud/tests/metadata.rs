@@ -158,7 +158,7 @@ fn credentials_rotate_before_they_expire() {
 #[test]
 fn injected_faults_change_the_status_codes() {
     let mut cloud = running();
-    let mut met = Vec::new();
+    let mut statuses = Vec::new();
     for fault in [
         MetadataFault::Off,
         MetadataFault::VersionOne,
@@ -178,8 +178,8 @@ fn injected_faults_change_the_status_codes() {
             Some((TOKEN_HEADER, &put.body)),
         );
 
-        met.push((put.status, get.status));
+        statuses.push((put.status, get.status));
     }
 
-    assert_eq!(met, [(403, 403), (404, 200), (200, 401)]);
+    assert_eq!(statuses, [(403, 403), (404, 200), (200, 401)]);
 }

@@ -382,16 +382,16 @@ async fn a_drain_does_not_wait_for_a_target_group_that_was_detached() {
     );
     driver.target_groups.set_state(BackendState::Drain);
 
-    let who = loop {
+    let poller = loop {
         if let Event::BalancerPolled {
-            poller: who,
+            poller,
             state: BackendState::Drain,
         } = next(&mut events).await
         {
-            break who;
+            break poller;
         }
     };
-    assert_eq!(who, "target group rtsp");
+    assert_eq!(poller, "target group rtsp");
 }
 
 #[tokio::test]
@@ -405,10 +405,10 @@ async fn target_groups_follow_the_state_and_termination_waits_for_new_connection
     let mut expect_poll = async |wanted| loop {
         match next(&mut events).await {
             Event::BalancerPolled {
-                poller: who,
+                poller,
                 state: word,
             } => {
-                assert_eq!((who.as_str(), word), ("target group rtsp", wanted));
+                assert_eq!((poller.as_str(), word), ("target group rtsp", wanted));
                 return;
             }
             Event::NewClientsExpected(left) => lag = Some(left),

@@ -10,7 +10,7 @@ use mtxfleet_wire::{KeptRecordings, Mono, RecordingReport, Role, StreamName};
 
 use super::Server;
 use crate::NodeSettings;
-use crate::server::sample::StoredStream;
+use crate::server::sample::{Retentions, StoredStream};
 
 /// The reason that a node gives for declining a scaling plan's drain while it holds recordings
 /// ([`Server::kept`]).
@@ -19,27 +19,6 @@ pub(crate) const HOLDS_RECORDINGS: &str = "it holds recordings that are not in a
 /// Recordings that are kept forever eventually fill any disk. A problem is reported when the free
 /// space will last less than this long.
 const FOREVER_WARNING: Duration = Duration::from_secs(7 * 86_400);
-
-/// How long MediaMTX keeps recordings according to its running configuration, whether the fleet
-/// settings or the operator's overrides set that.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Retentions {
-    /// The retention of streams that have no path of their own. If several regular expression paths
-    /// have different retentions, this is the longest.
-    pub default: Option<Retention>,
-    /// The streams whose retention differs from the default.
-    pub streams: BTreeMap<String, Retention>,
-}
-
-impl Retentions {
-    pub(crate) fn longest(&self) -> Option<Retention> {
-        self.streams.values().copied().chain(self.default).max()
-    }
-
-    pub fn of(&self, stream: &StreamName) -> Option<Retention> {
-        self.streams.get(stream.as_str()).copied().or(self.default)
-    }
-}
 
 impl Server {
     /// Returns what an ingestion node gossips about its recordings.

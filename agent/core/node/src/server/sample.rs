@@ -1,10 +1,11 @@
 //! The samples that the agent takes of its MediaMTX and its machine, normally once per second.
 //! Adapters produce them and deliver them to the node as events.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use mtxfleet_wire::{Mono, UnixMillis};
+use mediamtx_config::Retention;
+use mtxfleet_wire::{Mono, StreamName, UnixMillis};
 
 /// One sample of MediaMTX's state, taken through its API.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -47,10 +48,31 @@ pub struct OwnFile {
     pub trusts: String,
     /// The `recordPath` values of recordings that workers can read. `None` if unknown.
     pub recorded: Option<BTreeSet<String>>,
-    pub retentions: super::retention::Retentions,
+    pub retentions: Retentions,
     /// Whether MediaMTX runs in a time zone that differs from UTC, at least in summer.
     pub has_local_time: bool,
     pub status: FileStatus,
+}
+
+/// How long MediaMTX keeps recordings according to its running configuration, whether the fleet
+/// settings or the operator's overrides set that.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Retentions {
+    /// The retention of streams that have no path of their own. If several regular expression paths
+    /// have different retentions, this is the longest.
+    pub default: Option<Retention>,
+    /// The streams whose retention differs from the default.
+    pub streams: BTreeMap<String, Retention>,
+}
+
+impl Retentions {
+    pub(crate) fn longest(&self) -> Option<Retention> {
+        self.streams.values().copied().chain(self.default).max()
+    }
+
+    pub fn of(&self, stream: &StreamName) -> Option<Retention> {
+        self.streams.get(stream.as_str()).copied().or(self.default)
+    }
 }
 
 /// The status of the configuration file that the agent writes for MediaMTX. Empty if the agent does

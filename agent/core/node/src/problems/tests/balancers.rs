@@ -33,9 +33,9 @@ fn stopped_balancer_and_unpolled_node_are_reported() {
 fn poll_from(world: &mut World, seconds: u64, balancers: &[&str]) -> Vec<String> {
     for _ in 0..seconds {
         for name in balancers {
-            let who = format!("{name}/distribution_rtsp/me");
+            let poller = format!("{name}/distribution_rtsp/me");
             world.apply(Event::BalancerPolled {
-                poller: who,
+                poller,
                 state: BackendState::Up { weight: 100 },
             });
         }

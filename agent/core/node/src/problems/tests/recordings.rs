@@ -6,8 +6,7 @@ use mtxfleet_wire::{
 };
 
 use super::*;
-use crate::server::retention::Retentions;
-use crate::server::sample::{MachineSample, StoredStream};
+use crate::server::sample::{MachineSample, Retentions, StoredStream};
 
 const WEEK: u64 = 7 * 86_400;
 

@@ -77,8 +77,8 @@ impl World {
     }
 
     fn poll(&mut self, number: usize, node: &NodeId) {
-        let who = self.balancers[number].name.clone();
-        let state = self.agent_check_reply(&who, node);
+        let poller = self.balancers[number].name.clone();
+        let state = self.agent_check_reply(&poller, node);
         let serves = self
             .machines
             .get(node)
@@ -93,16 +93,16 @@ impl World {
         }
         known.up &= serves;
         if let Some(state) = state {
-            self.deliver(node, Event::BalancerPolled { poller: who, state });
+            self.deliver(node, Event::BalancerPolled { poller, state });
         }
     }
 
-    /// Returns the agent's reply to the agent check of the load balancer `who`. Which balancers
+    /// Returns the agent's reply to the agent check of the load balancer `poller`. Which balancers
     /// have been sent `ready` is remembered across an agent restart.
-    fn agent_check_reply(&mut self, who: &str, node: &NodeId) -> Option<BackendState> {
+    fn agent_check_reply(&mut self, poller: &str, node: &NodeId) -> Option<BackendState> {
         let machine = self.machines.get_mut(node)?;
         let agent = machine.agent.as_mut().filter(|agent| !agent.is_frozen)?;
-        let state = agent.ready_tracker.answer(who, agent.backend_state?);
+        let state = agent.ready_tracker.answer(poller, agent.backend_state?);
         machine.ready_sent_to = agent.ready_tracker.completed();
         Some(state)
     }

@@ -82,8 +82,8 @@ impl Transcript {
         all[all.len().saturating_sub(lines)..].join("\n")
     }
 
-    fn line(&mut self, now: Millis, who: &str, what: impl std::fmt::Display) {
-        let line = format!("{:>4}.{:03} {who:<7} {what}", now / 1_000, now % 1_000);
+    fn line(&mut self, now: Millis, actor: &str, what: impl std::fmt::Display) {
+        let line = format!("{:>4}.{:03} {actor:<7} {what}", now / 1_000, now % 1_000);
         writeln!(self.text, "{}", line.trim_end()).expect("writing to a String cannot fail");
     }
 
