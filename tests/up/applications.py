@@ -215,9 +215,13 @@ class Applications(Fleet):
         viewers = [self.watch(f"rtsp://{host}:8554/{name}") for name in ("held", "local")]
         first.run("undrain", "m2")
 
-        preview = first.run("drain", "m1", "--dry-run")
-        self.assertIn("camera local is pinned", preview)
-        self.assertRegex(preview, "of held .* would move")
+        def preview():
+            return first.run("drain", "m1", "--dry-run")
+
+        self.assertIn("camera local is pinned", preview())
+        # A stream that opens before its owner is known is first read through a distribution node.
+        wait_for("the viewer that moves", lambda: re.search("of held .* would move", preview()))
+        wait_for("the viewer that stays", lambda: re.search("of local .* would lose", preview()))
         summary = first.run("drain", "m1", "--force", "--wait")
         self.assertIn("local was not moved", summary)
         self.assertNotIn("timed out", summary)
