@@ -14,7 +14,10 @@ export PACKAGE MEDIAMTX_BIN LAB_WORKER MACHINES="$target/machines"
 packaging/check.sh
 if command -v lintian >/dev/null; then
     # The maintainer scripts call systemctl directly, to do offline what Debian's helper would do.
-    lintian --allow-root --fail-on error,warning --suppress-tags maintainer-script-calls-systemctl "$PACKAGE"
+    intended=maintainer-script-calls-systemctl
+    # The socket mover must start whenever the floating address does.
+    intended+=,systemd-service-file-refers-to-unusual-wantedby-target
+    lintian --allow-root --fail-on error,warning --suppress-tags "$intended" "$PACKAGE"
 else
     tests/setup/notes.sh skipped "the package's policy checks" "lintian is not installed"
 fi
