@@ -129,6 +129,9 @@ class Machine:
         layers = f"lowerdir={below},upperdir={self._folder / 'upper'},workdir={self._folder / 'work'}"
         run("mount", "-t", "overlay", "overlay", "-o", layers, str(self.root))
         (self.root / "etc/hostname").write_text(f"{self.name}\n")
+        # The link is configured from outside, so systemd-networkd would wait for it until its timeout.
+        wait_online = "/etc/systemd/system/systemd-networkd-wait-online.service.d/test.conf"
+        self.put(wait_online, "[Unit]\nConditionVirtualization=!container\n")
         for path, content in (files or {}).items():
             self.put(path, content)
         run("ip", "netns", "add", self._netns)
