@@ -81,8 +81,9 @@ impl MediaMtx {
         act: impl AsyncFnOnce(&mut Client) -> Result<T, ServerProblem>,
     ) -> Result<T, ServerProblem> {
         let acting = async { act(&mut *self.commands.lock().await).await };
-        tokio::time::timeout(self.timeout, acting)
+        let timeout = self.configuration_timeout();
+        tokio::time::timeout(timeout, acting)
             .await
-            .unwrap_or_else(|_| Err(self.timeout_error()))
+            .unwrap_or_else(|_| Err(self.timeout_error(timeout)))
     }
 }

@@ -47,7 +47,7 @@ mod tests;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU16, Ordering};
+use std::sync::atomic::{AtomicU16, AtomicU32, Ordering};
 use std::time::Duration;
 
 use hyper::Method;
@@ -84,6 +84,11 @@ const DISABLED_PROTOCOL_RETRY: Duration = Duration::from_secs(60);
 const CONFIG_POLL_INTERVAL: Duration = Duration::from_secs(5);
 const CONFIG_POLL_DELAY_PER_PATH: Duration = Duration::from_millis(50);
 
+/// MediaMTX copies its whole configuration for every request that concerns it, and finishes that
+/// work even if the client has given up. Retries after a fixed timeout would keep a busy server
+/// with many paths overloaded.
+const CONFIG_TIMEOUT_PER_PATH: Duration = Duration::from_millis(10);
+
 /// For this long after an unexpected response, a timeout is reported as that unexpected response
 /// again. After this time, a timeout means that MediaMTX is unreachable.
 const BAD_RESPONSE_MEMORY: Duration = Duration::from_secs(30);
@@ -94,7 +99,7 @@ pub struct MediaMtxSettings {
     pub api: Url,
     /// Credentials for a server whose `authInternalUsers` requires them for `action: api`.
     pub credentials: Option<Credentials>,
-    /// The timeout for one complete sample, or for one command.
+    /// The timeout for listing all paths and sessions. Other requests get extra time for each path.
     pub timeout: Duration,
 }
 
@@ -103,6 +108,8 @@ pub struct MediaMtxSettings {
 #[derive(Debug)]
 pub struct MediaMtx {
     timeout: Duration,
+    /// The number of paths at the last poll.
+    path_count: AtomicU32,
     has_credentials: bool,
     poller: Mutex<Poller>,
     commands: Mutex<Client>,
@@ -155,6 +162,7 @@ impl MediaMtx {
         let marks = watch::Sender::default();
         Ok(Self {
             timeout: settings.timeout,
+            path_count: AtomicU32::default(),
             has_credentials: settings.credentials.is_some(),
             poller: Mutex::new(Poller {
                 client: client()?,
@@ -194,51 +202,76 @@ impl MediaMtx {
     /// shortly after one. The next call starts from scratch.
     pub async fn sample(&self, clock: &Clock) -> Result<ServerSample, ServerProblem> {
         let at = clock.mono();
-        let poll = async {
-            let mut poller = self.poller.lock().await;
-            let seen = poller.poll(at).await;
-            poller.bad_response = if let Err(ServerProblem::UnexpectedResponse(why)) = &seen {
-                Some((at, why.clone()))
-            } else {
-                None
-            };
-            if seen.is_ok() {
-                let connection = poller.connection;
-                self.starts
-                    .send_if_modified(|known| std::mem::replace(known, connection) != connection);
+        let mut poller = self.poller.lock().await;
+        let answer = match self.poll(&mut poller, at).await {
+            Ok(answer) => answer,
+            // MediaMTX delays its response to wrong credentials by up to 4 s, and such a timeout
+            // must not be reported as MediaMTX being unreachable.
+            Err(timeout) => {
+                return Err(match &poller.bad_response {
+                    Some((answered, why)) if at.since(*answered) < BAD_RESPONSE_MEMORY => {
+                        ServerProblem::UnexpectedResponse(why.clone())
+                    }
+                    _ => self.timeout_error(timeout),
+                });
             }
-
-            seen
+        };
+        poller.bad_response = match &answer {
+            Err(ServerProblem::UnexpectedResponse(why)) => Some((at, why.clone())),
+            _ => None,
         };
 
-        match tokio::time::timeout(self.timeout, poll).await {
-            Ok(sample) => sample.map(|mut sample| {
-                self.tls_only_at.store(
-                    sample.own_file.tls_only_at.unwrap_or_default(),
-                    Ordering::Relaxed,
-                );
+        let mut sample = answer?;
+        let connection = poller.connection;
+        self.starts
+            .send_if_modified(|known| std::mem::replace(known, connection) != connection);
+        self.tls_only_at.store(
+            sample.own_file.tls_only_at.unwrap_or_default(),
+            Ordering::Relaxed,
+        );
 
-                if let Some(expiry) = self.expiry_for(&sample.own_file) {
-                    Arc::make_mut(&mut sample.own_file).retentions =
-                        recording_rules::retentions(&expiry);
-                }
-                let status = self.file_status.borrow();
-                if *status != FileStatus::default() {
-                    Arc::make_mut(&mut sample.own_file)
-                        .status
-                        .clone_from(&status);
-                }
-                sample
-            }),
-            // The request timed out. MediaMTX delays its response to wrong credentials by up to
-            // 4 s, and such a timeout must not be reported as MediaMTX being unreachable.
-            Err(_) => Err(match &self.poller.lock().await.bad_response {
-                Some((answered, why)) if at.since(*answered) < BAD_RESPONSE_MEMORY => {
-                    ServerProblem::UnexpectedResponse(why.clone())
-                }
-                _ => self.timeout_error(),
-            }),
+        if let Some(expiry) = self.expiry_for(&sample.own_file) {
+            Arc::make_mut(&mut sample.own_file).retentions = recording_rules::retentions(&expiry);
         }
+        let status = self.file_status.borrow();
+        if *status != FileStatus::default() {
+            Arc::make_mut(&mut sample.own_file)
+                .status
+                .clone_from(&status);
+        }
+        Ok(sample)
+    }
+
+    /// Reads the lists, and the configuration if it is due. The outer error is an expired timeout.
+    async fn poll(
+        &self,
+        poller: &mut Poller,
+        at: Mono,
+    ) -> Result<Result<ServerSample, ServerProblem>, Duration> {
+        let listed = tokio::time::timeout(self.timeout, poller.read_lists(at))
+            .await
+            .map_err(|_| self.timeout)?;
+        let Ok(sample) = listed else {
+            return Ok(listed);
+        };
+        self.path_count
+            .store(sample.paths.len() as u32, Ordering::Relaxed);
+        if poller.configured_until.is_some_and(|until| at < until) {
+            return Ok(Ok(sample));
+        }
+
+        let timeout = self.configuration_timeout();
+        let read = tokio::time::timeout(timeout, poller.read_configuration(at, &sample.paths))
+            .await
+            .map_err(|_| timeout)?;
+        Ok(read.map(|()| ServerSample {
+            own_file: Arc::clone(&poller.own_file),
+            ..sample
+        }))
+    }
+
+    fn configuration_timeout(&self) -> Duration {
+        self.timeout + CONFIG_TIMEOUT_PER_PATH * self.path_count.load(Ordering::Relaxed)
     }
 
     /// Returns whether any session count has changed since the last poll. This is much cheaper than
@@ -272,10 +305,9 @@ impl MediaMtx {
 
     /// Builds the error for a timeout. The timed-out request has been dropped together with its
     /// connection.
-    fn timeout_error(&self) -> ServerProblem {
+    fn timeout_error(&self, timeout: Duration) -> ServerProblem {
         ServerProblem::Unreachable(format!(
-            "no complete response within {:?}{}",
-            self.timeout,
+            "no complete response within {timeout:?}{}",
             // MediaMTX's `internal/auth` pauses for up to 4 s after wrong credentials.
             if self.has_credentials {
                 "; MediaMTX also delays its response if mediamtx.user or mediamtx.password is wrong"
@@ -287,7 +319,7 @@ impl MediaMtx {
 }
 
 impl Poller {
-    async fn poll(&mut self, at: Mono) -> Result<ServerSample, ServerProblem> {
+    async fn read_lists(&mut self, at: Mono) -> Result<ServerSample, ServerProblem> {
         let paths = listing::paths(&mut self.client).await?.ok_or_else(|| {
             ServerProblem::UnexpectedResponse(
                 "404 for /v3/paths/list: does mediamtx.api point at MediaMTX's control API?"
@@ -325,9 +357,6 @@ impl Poller {
             self.off_until[protocol as usize] = Some(at + DISABLED_PROTOCOL_RETRY);
         }
 
-        if self.configured_until.is_none_or(|until| at >= until) {
-            self.read_configuration(at, &paths).await?;
-        }
         Ok(ServerSample {
             at,
             paths,

@@ -156,7 +156,7 @@ pub fn mediamtx(section: &Section<'_>) -> MediaMtxSection {
     let timeout = section
         .key(
             "timeout",
-            "The timeout for one poll of MediaMTX, or for disconnecting one session.",
+            "The timeout for one poll of MediaMTX. Other requests get 10 ms more for each path.",
         )
         .duration("2s", "100ms"..="1m");
     let capacity = section

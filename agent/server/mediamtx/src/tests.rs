@@ -43,6 +43,8 @@ enum Reaction {
     /// Sends less data than `Content-Length` announces.
     Cut,
     Hang,
+    /// Responds with an empty list. From then on, the connection delays the configured paths.
+    SlowConfiguration(Duration),
     /// Sends an endless body.
     Endless,
 }
@@ -137,6 +139,7 @@ async fn mock_connection(
 ) {
     let (read, mut write) = stream.into_split();
     let mut lines = BufReader::new(read).lines();
+    let mut configuration_delay = Duration::ZERO;
     loop {
         let mut head = String::new();
         loop {
@@ -153,11 +156,20 @@ async fn mock_connection(
             _ => not_found(),
         };
         let reaction = reactions.lock().unwrap().pop_front().unwrap_or_else(usual);
+        if let Reaction::SlowConfiguration(delay) = reaction {
+            configuration_delay = delay;
+        }
+        if head.contains("/config/paths/list") && !configuration_delay.is_zero() {
+            tokio::time::sleep(configuration_delay).await;
+        }
         requests.lock().unwrap().push(head);
 
         let (status, kind, body, then_close) = match reaction {
             Reaction::Answer(status, kind, body) => (status, kind, body, false),
             Reaction::AnswerAndClose(body) => ("200 OK", "application/json", body.to_owned(), true),
+            Reaction::SlowConfiguration(_) => {
+                ("200 OK", "application/json", EMPTY.to_owned(), false)
+            }
             Reaction::Hang => return std::future::pending().await,
             Reaction::Cut => {
                 let _ = write
@@ -378,6 +390,28 @@ fn page(items: std::ops::Range<usize>, item_count: usize) -> Reaction {
 }
 
 #[tokio::test]
+async fn server_with_many_paths_gets_time_to_report_its_configuration() {
+    let timeout = Duration::from_secs(3);
+    let slow = Reaction::SlowConfiguration(timeout + Duration::from_secs(1));
+    let server = MockServer::start([page(0..500, 1000), page(500..1000, 1000), slow.clone()]).await;
+    let mediamtx = MediaMtx::new(MediaMtxSettings {
+        timeout,
+        ..settings(server.address)
+    })
+    .unwrap();
+    let clock = Clock::start();
+
+    assert_eq!(mediamtx.sample(&clock).await.unwrap().paths.len(), 1000);
+    server.next(slow);
+    assert!(mediamtx.configured().await.unwrap().is_empty());
+
+    // A server that hangs is still noticed after the short timeout.
+    server.next(Reaction::Hang);
+    let problem = mediamtx.sample(&clock).await.unwrap_err();
+    assert!(problem.to_string().ends_with("within 3s"), "{problem}");
+}
+
+#[tokio::test]
 async fn all_pages_of_a_list_are_read() {
     let server = MockServer::start([page(0..3, 5), page(3..5, 5)]).await;
     let sample = MediaMtx::new(settings(server.address))
@@ -496,9 +530,10 @@ async fn local_time_is_detected_from_a_path_and_remembered() {
         let mediamtx = MediaMtx::new(settings(server.address)).unwrap();
         let mut poller = mediamtx.poller.lock().await;
         for second in [0, 10] {
-            let seen = poller
-                .poll(Mono(Duration::from_secs(second)))
+            let seen = mediamtx
+                .poll(&mut poller, Mono(Duration::from_secs(second)))
                 .await
+                .unwrap()
                 .unwrap();
             assert_eq!(
                 seen.own_file.has_local_time,
@@ -526,9 +561,10 @@ async fn configuration_is_polled_less_often_with_many_paths() {
     let mediamtx = MediaMtx::new(settings(server.address)).unwrap();
     let mut poller = mediamtx.poller.lock().await;
     let mut takes_publishers = async |second: u64| {
-        let seen = poller
-            .poll(Mono(Duration::from_secs(second)))
+        let seen = mediamtx
+            .poll(&mut poller, Mono(Duration::from_secs(second)))
             .await
+            .unwrap()
             .unwrap();
         seen.own_file
             .accepts
