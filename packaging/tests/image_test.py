@@ -513,8 +513,7 @@ class Package(OnMachines):
             video.wait_for_more(100)
         drained = production.run(drain_every_node, fleet)
         self.assertEqual(drained.count("is out of service"), 6, drained)
-        self.assertIn("1 camera moved", drained)
-        self.assertIn("1 viewer moved", drained)
+        self.assertIn("1 camera and 1 viewer moved", drained)
         video.wait_for_more(100)
 
         frames = video.frame_numbers()
