@@ -443,6 +443,12 @@ impl<T> Splice<T> {
         }
     }
 
+    /// Returns how far apart, in ticks, two timestamps of the same frame can be. Some cameras stamp
+    /// frames for each connection separately.
+    fn timestamp_tolerance(&self) -> u64 {
+        self.rounding.max(steps::shortest(&self.tail) / 4) as u64
+    }
+
     fn remember(&mut self, known: DeliveredFrame) {
         self.tail.push_back(known);
         if self.tail.len() > TAIL {

@@ -10,6 +10,7 @@
 //! The run, segment number and file offset determine the order of frames. Clocks only choose which
 //! pieces to probe, and which piece follows a gap when no piece has matching frames.
 
+mod overlap;
 mod reading;
 
 use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
@@ -22,6 +23,7 @@ use crate::resume::alignment::{Clocks, FrameSignature, offset};
 use crate::resume::{
     DeliveredFrame, Entry, Need, ROUNDING, TAIL, repeating, shifted, timestamp_offset,
 };
+use overlap::Overlap;
 use reading::Reading;
 
 /// The number of polls that find no new frames (`Request::Rest`) before the recordings are listed
@@ -484,36 +486,15 @@ impl ReadPlanner {
                 offset(&once(&ours), &once(&theirs), clocks, rounding)
             });
 
-        let found = found.and_then(|found| {
-            let same = |seen: &PieceFrame, known: &DeliveredFrame| {
-                known.hash == seen.mark.hash
-                    && (seen.mark.time + found.ticks).abs_diff(known.time) <= rounding as u64
-            };
-            let known = |seen: &PieceFrame| tail.iter().rposition(|known| same(seen, known));
-            let (at, known) = seen
-                .iter()
-                .enumerate()
-                .rev()
-                .find_map(|(at, seen)| Some((at, known(seen)?)))?;
-
-            // If the camera stamps frames for each connection separately, later delivered frames
-            // match only by content.
-            let later = (at + 1..seen.len()).zip(&tail[known + 1..]);
-            Some(
-                match later
-                    .take_while(|(at, known)| seen[*at].mark.hash == known.hash)
-                    .last()
-                {
-                    Some((at, known)) => (at, known.time - seen[at].mark.time, known.wall),
-                    None => (at, found.ticks, tail[known].wall),
-                },
-            )
-        });
+        let found = found
+            .and_then(|found| Overlap::find(seen, tail, &self.repeating, found.ticks, rounding));
         // A camera that loops a clip has identical frames in old pieces of the recording. If the
         // machines' clocks agree, reject a match whose capture time is too old.
-        let found = found
-            .filter(|(at, _, wall)| seen[*at].wall + 2 * DRIFT >= *wall || !self.clocks_agree());
-        let Some((at, ticks, wall)) = found else {
+        let found = found.filter(|overlap| {
+            seen[overlap.recorded].wall + 2 * DRIFT >= tail[overlap.delivered].wall
+                || !self.clocks_agree()
+        });
+        let Some(overlap) = found else {
             let there = piece.to_node_time(last.wall);
             // If this piece's run (uninterrupted recording) began after the run that is being read,
             // all its frames are new. That holds even if the timestamps of the two runs overlap.
@@ -546,12 +527,12 @@ impl ReadPlanner {
             return;
         };
 
-        if self.reading.is_some() && at + 1 == seen.len() {
-            // This piece of a recording has no frames that are later than the end of the recording
-            // that is being read.
+        if self.reading.is_some() && !overlap.continues(seen, tail) {
             return;
         }
 
+        let at = overlap.recorded;
+        let wall = tail[overlap.delivered].wall;
         let begin = match self.need.fresh_decoder {
             true => seen[..=at]
                 .iter()
@@ -564,7 +545,7 @@ impl ReadPlanner {
         let clock_ahead = seen[at].wall.as_millis() as i64 - wall.as_millis() as i64;
         let entry = Entry {
             filling: self.need.filling,
-            offset: ticks,
+            offset: overlap.offset,
             by_clock: false,
             after_hole: false,
             clock_ahead,

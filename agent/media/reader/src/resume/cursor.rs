@@ -37,6 +37,7 @@ impl<T> Splice<T> {
 
     /// Adds the next frame from the recording.
     pub(crate) fn recorded(&mut self, unit: Recorded<T>) {
+        let tolerance = self.timestamp_tolerance();
         let Some(filling) = self
             .filling
             .as_mut()
@@ -59,7 +60,7 @@ impl<T> Splice<T> {
             wall,
         };
         let same = |other: &DeliveredFrame| {
-            other.hash == known.hash && other.time.abs_diff(known.time) <= self.rounding as u64
+            other.hash == known.hash && other.time.abs_diff(known.time) <= tolerance
         };
 
         let delivered = || {

@@ -242,10 +242,10 @@ impl<T> Splice<T> {
             return;
         };
         let shift = self.shift + delta;
-        let rounding = self.rounding as u64;
+        let tolerance = self.timestamp_tolerance();
         let place = |hash: u64, time: i64| {
             self.waiting()
-                .position(|live| live.hash == hash && time.abs_diff(live.time + shift) <= rounding)
+                .position(|live| live.hash == hash && time.abs_diff(live.time + shift) <= tolerance)
         };
         let found = filling.ahead.iter().enumerate();
         let found =

@@ -54,6 +54,11 @@ pub(super) fn usual(tail: &VecDeque<DeliveredFrame>) -> i64 {
     distances.get(distances.len() * 4 / 5).copied().unwrap_or(0)
 }
 
+/// Returns the shortest frame interval in ticks, or 0 before the second frame.
+pub(super) fn shortest(tail: &VecDeque<DeliveredFrame>) -> i64 {
+    distances(tail).first().copied().unwrap_or(0)
+}
+
 /// Returns the intervals between frames in display order, in ticks, sorted ascending.
 fn distances(tail: &VecDeque<DeliveredFrame>) -> Vec<i64> {
     let mut times: Vec<i64> = tail.iter().map(|known| known.time).collect();

@@ -182,6 +182,22 @@ fn frames_that_the_next_connection_stamps_differently_are_not_repeated() {
 }
 
 #[test]
+fn first_live_frame_is_not_repeated_if_the_recording_stamps_it_differently() {
+    let mut splice = after(100);
+    splice.gap(gap(99, 110, DiscontinuityKind::Lost));
+    (110..120).for_each(|n| splice.live(live(n, 0)));
+
+    take(&mut splice, 90..110, false);
+    splice.recorded(Recorded {
+        ticks: recorded(110).ticks + 150,
+        ..recorded(110)
+    });
+    (111..115).for_each(|n| splice.recorded(recorded(n)));
+
+    assert_eq!(drained(&mut splice), frames(100..120));
+}
+
+#[test]
 fn lagging_recording_with_other_timestamps_repeats_no_frame() {
     let mut splice = after(100);
     splice.lost_legs();

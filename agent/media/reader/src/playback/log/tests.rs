@@ -1024,3 +1024,52 @@ fn next_owners_recording_continues_exactly_despite_buffered_frames_loops_and_jit
         assert_eq!(first as usize + cursor.lead, 301, "{period}");
     }
 }
+
+#[test]
+fn node_that_returns_with_the_skipped_frames_does_not_rewind_the_stream() {
+    const STEP: Duration = Duration::from_millis(40);
+    // The frames after the gap came from another node, and were placed by the clock.
+    let delivered = |number: u32| DeliveredFrame {
+        hash: u64::from(number),
+        time: i64::from(number) * 3600 + 5000 * i64::from(number >= 50),
+        wall: EPOCH + STEP * number,
+    };
+    let recorded = |number: u32| PieceFrame {
+        mark: FrameSignature {
+            hash: u64::from(number),
+            time: i64::from(number) * 3600,
+        },
+        keyframe: number == 0,
+        wall: EPOCH + STEP * number,
+        at: 0,
+    };
+    let piece = |node| Piece {
+        node: NodeId::new(node).expect("valid"),
+        start: EPOCH,
+        end: None,
+        segment: Some((format!("run of {node}"), 0)),
+        ahead: Some(0),
+    };
+
+    // Without unique content, the position in the first node's recording stays unknown.
+    for (repeating, expected) in [(0..0, ("first", 60)), (0..70, ("second", 10))] {
+        let need = Need {
+            filling: 1,
+            tail: (0..40).chain(50..60).map(delivered).collect(),
+            repeating: repeating.collect(),
+            fresh_decoder: false,
+            waits: false,
+        };
+        let mut log = ReadPlanner::new(1, RATE as u32, OVER_AFTER, need, Duration::ZERO);
+
+        for (node, frames) in [("second", 50..60), ("first", 0..70)] {
+            let frames: Vec<_> = frames.map(recorded).collect();
+            log.on_index(0, &piece(node), &frames, EPOCH + STEP * 70);
+        }
+
+        let Request::Read(cursor, _) = log.next(Duration::ZERO) else {
+            panic!("no match")
+        };
+        assert_eq!((cursor.piece.node.as_str(), cursor.lead), expected);
+    }
+}
