@@ -2,6 +2,8 @@
 //! snapshots, sample frames, make common mistakes, and read many cameras in one loop.
 
 use std::path::{Path, PathBuf};
+use std::process::ExitStatus;
+use std::time::Duration;
 
 use anyhow::Result;
 use mtxfleet_tests::cluster::camera::{Camera, CameraKind};
@@ -10,6 +12,9 @@ use mtxfleet_tests::cluster::python::{Python, WHEEL};
 use mtxfleet_tests::cluster::wait::{TIMEOUT, wait_for};
 use mtxfleet_tests::cluster::{self, TestCluster};
 use mtxfleet_tests::notes;
+
+/// The longest program reads live video for most of a minute, even on an idle machine.
+const PROGRAM_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Installs the wheel, or reports a skip and returns `None` if it was not built.
 async fn python(what: &str, directory: &Path) -> Option<Python> {
@@ -31,12 +36,15 @@ fn script(name: &str) -> PathBuf {
 }
 
 async fn end_of(program: &mut Process) {
-    let ended = wait_for("the program", TIMEOUT, async || {
+    let ended = wait_for("the program", PROGRAM_TIMEOUT, async || {
         program.ended().ok_or("it runs")
     })
-    .await
-    .expect("it ends");
-    assert!(ended.success(), "{}", program.log_tail());
+    .await;
+    assert!(
+        ended.as_ref().is_ok_and(ExitStatus::success),
+        "{ended:?}\n{}",
+        program.log_tail()
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

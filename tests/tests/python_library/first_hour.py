@@ -43,8 +43,10 @@ def snapshot():
         first = stream.picture(timeout=30)
         assert first.image.ndim == 3 and stream.state == "live", stream
         with contextlib.suppress(TimeoutError):
-            stream.picture(timeout=0.001)
-            raise AssertionError("the next frame takes 40 ms, so this must time out")
+            # Any one call can find a picture that has just arrived.
+            for _ in range(50):
+                stream.picture(timeout=0.001)
+            raise AssertionError("frames are 40 ms apart, so a call must time out")
         assert stream.picture(size=(32, 18), timeout=30).image.shape == (18, 32, 3)
         begun = time.monotonic()
         second = stream.picture("gray")

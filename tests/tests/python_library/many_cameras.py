@@ -22,6 +22,13 @@ def threads():
     return [thread.name for thread in threading.enumerate() if thread.name == "mtxfleet-watch"]
 
 
+def wait_until_all_deliver(cameras):
+    """Each camera starts at its own next keyframe, so the first batches may lack some cameras."""
+    missing = set(cameras.streams)
+    while missing:
+        missing -= {picture.stream for picture in next(cameras)}
+
+
 def cameras_come_and_go():
     seen, announced, ages, without = set(), False, [], 0
     for batch in mtxfleet.watch("*", size=(64, 36), fps=5):
@@ -52,6 +59,7 @@ def cameras_come_and_go():
 
 def a_slow_program_gets_newer_pictures():
     with mtxfleet.watch(["cam2", "cam3"]) as cameras:
+        wait_until_all_deliver(cameras)
         for nth, batch in enumerate(cameras):
             if nth > 3:
                 assert all(picture.skipped > 10 for picture in batch), [picture.skipped for picture in batch]
@@ -68,8 +76,10 @@ def a_slow_program_gets_newer_pictures():
 
 
 def own_size_is_kept_and_an_offline_camera_is_no_error():
-    with mtxfleet.watch(["cam2", "cam99"], size=None, open_timeout=5) as cameras, mtxfleet.Stream("cam2", "own") as own:
-        shape, until = own.picture().image.shape, time.monotonic() + 7
+    with mtxfleet.Stream("cam2", "own") as own:
+        shape = own.picture().image.shape
+    with mtxfleet.watch(["cam2", "cam99"], size=None, open_timeout=5) as cameras:
+        until = time.monotonic() + 7
         while time.monotonic() < until:
             assert next(cameras).images.shape == (1, *shape)
 
@@ -95,12 +105,12 @@ def every_picture_once(journal):
     times = {"cam2": [], "cam3": []}
     rules = mtxfleet.Checkpoints(explicit=True, every_frames=1, journal=journal)
     for _ in range(2):
+        # Count per camera, because one camera can fill many batches before the other has opened.
+        goals = {stream: len(found) + 30 for stream, found in times.items()}
         lost = {}
-        for nth, batch in enumerate(
-            mtxfleet.watch(list(times), worker="all", checkpoints=rules, batch=8, size=(64, 36))
-        ):
+        for batch in mtxfleet.watch(list(times), worker="all", checkpoints=rules, batch=8, size=(64, 36)):
             assert len(batch) <= 8 and all(picture.skipped == 0 for picture in batch)
-            if nth > 60:
+            if all(len(times[stream]) >= goal for stream, goal in goals.items()):
                 lost = batch
                 break
             for picture in batch:
@@ -117,7 +127,7 @@ def every_picture_once(journal):
         assert lost
     for stream, found in times.items():
         steps = {round((after - before) / 3600) for before, after in itertools.pairwise(found)}
-        assert steps == {1} and len(found) > 50, (stream, len(found), steps)
+        assert steps == {1}, (stream, len(found), steps)
 
 
 async def in_asyncio():
