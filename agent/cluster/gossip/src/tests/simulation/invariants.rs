@@ -52,20 +52,18 @@ pub const STALL: Micros = 3 * SECOND;
 
 impl Bounds {
     pub const fn new(conditions: Conditions, is_strained: bool, never_seen: bool) -> Self {
-        let (suspected, cleared) = match conditions {
-            Conditions::Calm => (1_500 * MS, 2 * SECOND),
-            Conditions::Lossy => (3 * SECOND, 4 * SECOND),
-            Conditions::Starved => (25 * SECOND, 15 * SECOND),
+        let (suspected, confirmed, cleared) = match conditions {
+            // A node's last heartbeat is relayed, so it can arrive up to a second after the crash.
+            // It then restarts the probing, which takes 0.9 s.
+            Conditions::Calm => (2 * SECOND, 6 * SECOND, 2 * SECOND),
+            Conditions::Lossy => (3 * SECOND, 7_500 * MS, 4 * SECOND),
+            Conditions::Starved => (25 * SECOND, 29_500 * MS, 15 * SECOND),
         };
-        let suspected = if is_strained {
-            suspected + STRAINED
-        } else {
-            suspected
-        };
-        let confirmed = suspected + 4_500 * MS + if never_seen { NEVER_SEEN } else { 0 };
+        let strain = if is_strained { STRAINED } else { 0 };
+
         Self {
-            suspected,
-            confirmed,
+            suspected: suspected + strain,
+            confirmed: confirmed + strain + if never_seen { NEVER_SEEN } else { 0 },
             cleared,
         }
     }

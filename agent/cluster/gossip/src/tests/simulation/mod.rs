@@ -14,13 +14,15 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use invariants::{Invariant, Violation};
-use schedule::{Conditions, SECOND};
+use schedule::{Conditions, MS, Micros, SECOND};
 use world::{Defect, Outcomes, World};
 
 /// The number of node-seconds that `make test` simulates.
 const NODE_SECONDS: u64 = 8_000;
 /// Each injected defect must be detected within about this many schedules.
 const TRIES: u64 = 50;
+/// In calm conditions, all nodes must suspect 99 % of single crashes within this time.
+const SUSPICION_GOAL: Micros = 1_500 * MS;
 
 fn variable(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
@@ -134,6 +136,19 @@ fn failures_are_detected_without_false_deaths() {
             spread(&mut seen.dead_after),
         );
     }
+
+    let times = &seen[Conditions::Calm as usize].suspected_after;
+    let late = times.iter().filter(|time| **time > SUSPICION_GOAL).count();
+    assert!(
+        late * 100 <= times.len(),
+        "{late} of {} crashes were suspected too late",
+        times.len()
+    );
+}
+
+#[test]
+fn crash_is_detected_although_its_last_heartbeat_arrives_late() {
+    assert_eq!(World::new(2_405_982_243, None, false).run(), Ok(()));
 }
 
 #[test]
