@@ -106,7 +106,7 @@ async fn a_flood_of_garbage_does_not_end_gossip() {
     let mut nodes = fleet(2).await;
     all_see_all(&mut nodes).await;
     let target = nodes[0].gossip.advertised();
-    let attacker = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let attacker = UdpSocket::bind(own_address()).await.unwrap();
     let mut garbage = vec![0_u8; 1_400];
     let mut random = Random::new(1);
     for number in 0..5_000_usize {
@@ -147,7 +147,7 @@ async fn a_flood_of_garbage_does_not_end_gossip() {
 async fn replayed_datagrams_are_rejected() {
     // n2 reaches n1 through a relay that sends everything twice.
     let mut one = Node::start(settings("n1", &[])).await;
-    let relay = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let relay = UdpSocket::bind(own_address()).await.unwrap();
     let target = one.gossip.advertised();
     let mut two = Node::start(settings("n2", &[relay.local_addr().unwrap()])).await;
     let repeat = async {
@@ -198,7 +198,7 @@ async fn invalid_settings_are_rejected_with_advice() {
             .contains("nowhere")
     );
 
-    let taken = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let taken = UdpSocket::bind(own_address()).await.unwrap();
     let address = taken.local_addr().unwrap();
     assert!(
         refused(&|settings| settings.listen = address)

@@ -9,6 +9,7 @@ mod reports;
 use std::cell::Cell;
 use std::future::Future;
 use std::net::SocketAddr;
+use std::sync::atomic::AtomicU8;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
@@ -29,12 +30,24 @@ const KEY: [u8; 32] = [1; 32];
 /// The timeout for waits whose duration is not under test.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
+/// Returns port 0 on a loopback address that belongs to the calling test's thread.
+///
+/// Nodes keep sending to the port of a stopped peer. On a shared address, another test could be
+/// given that port, and the two fleets would merge.
+fn own_address() -> SocketAddr {
+    static NEXT_HOST: AtomicU8 = AtomicU8::new(1);
+    thread_local! {
+        static HOST: u8 = NEXT_HOST.fetch_add(1, Relaxed);
+    }
+    HOST.with(|host| ([127, 127, 0, *host], 0).into())
+}
+
 fn settings(node: &str, seeds: &[SocketAddr]) -> GossipSettings {
     GossipSettings {
         cluster: ClusterName::new("fleet").unwrap(),
         node: NodeId::new(node).unwrap(),
-        listen: ([127, 0, 0, 1], 0).into(),
-        advertise: ([127, 0, 0, 1], 0).into(),
+        listen: own_address(),
+        advertise: own_address(),
         keys: vec![KEY],
         seeds: seeds.iter().map(SocketAddr::to_string).collect(),
         interval: Duration::from_millis(200),
@@ -245,8 +258,7 @@ async fn with_longest_stall<T>(work: impl Future<Output = T>) -> (T, Stall) {
 }
 
 /// Asserts that `took` is within `goal`, allowing for a stall at each of a few steps. The check is
-/// skipped on an overloaded machine. The detector's simulation enforces the same limits in virtual
-/// time.
+/// skipped on an overloaded machine. The detector's simulation checks its timing in virtual time.
 #[track_caller]
 fn assert_within(goal: Duration, took: Duration, stall: Stall) {
     println!("took {took:?} of {goal:?} ({stall:?})");

@@ -237,7 +237,13 @@ async fn seeds_added_later_merge_two_fleets() {
 
 #[tokio::test]
 async fn a_name_among_the_seeds_is_looked_up() {
-    let mut one = Node::start(settings("n1", &[])).await;
+    let localhost = ([127, 0, 0, 1], 0).into();
+    let mut one = Node::start(GossipSettings {
+        listen: localhost,
+        advertise: localhost,
+        ..settings("n1", &[])
+    })
+    .await;
     let seeds = vec![
         "no-such-host.invalid:7946".to_owned(),
         "_gossip._udp.no-such-service.invalid".to_owned(),
@@ -271,7 +277,7 @@ async fn fleet_forms_without_suspicions_at_25_percent_loss() {
     let mut seeds = Vec::new();
     for number in 1..=5 {
         // Each node is reached through its own relay.
-        let relay = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let relay = UdpSocket::bind(own_address()).await.unwrap();
         let advertise = relay.local_addr().unwrap();
         let node = Node::start(GossipSettings {
             advertise,
