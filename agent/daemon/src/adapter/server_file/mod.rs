@@ -107,20 +107,18 @@ impl ServerFileWriter {
         pulls: Option<watch::Receiver<Option<DesiredPulls>>>,
         clock: Clock,
     ) -> Self {
-        let (last_validation, warnings, own_settings, down, needs_rewrite, has_users) =
-            Default::default();
         Self {
             file,
             config,
             mediamtx,
             pulls,
             clock,
-            last_validation,
-            warnings,
-            own_settings,
-            down,
-            needs_rewrite,
-            has_users,
+            last_validation: None,
+            warnings: Vec::new(),
+            own_settings: None,
+            down: 0,
+            needs_rewrite: false,
+            has_users: false,
             disk: None,
             upgrade: None,
         }
@@ -183,11 +181,21 @@ impl ServerFileWriter {
         waiting.retain(|setting| setting != NEW_BINARY);
         let access = (self.has_users && waiting.is_empty()).then(|| access_hash(&self.config()));
 
-        let upgrade = self.upgrade.as_ref().and_then(|upgrade| match &*upgrade.borrow() {
-Upgrade::None => None,
-Upgrade::Pending => { waiting.push(NEW_BINARY.to_owned()); Some("a new MediaMTX binary is installed; run `mtxfleet apply` to start it without losing frames".to_owned()) }
-Upgrade::Unusable(why) => Some(format!("the new MediaMTX binary would not start; install a supported version: {why}")),
-});
+        let upgrade = self
+            .upgrade
+            .as_ref()
+            .and_then(|upgrade| match &*upgrade.borrow() {
+                Upgrade::None => None,
+                Upgrade::Pending => {
+                    waiting.push(NEW_BINARY.to_owned());
+                    let advice = "a new MediaMTX binary is installed; run `mtxfleet apply` to \
+                                  start it without losing frames";
+                    Some(advice.to_owned())
+                }
+                Upgrade::Unusable(why) => Some(format!(
+                    "the new MediaMTX binary would not start; install a supported version: {why}"
+                )),
+            });
         let text = warnings
             .into_iter()
             .chain(why)
