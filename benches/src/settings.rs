@@ -17,6 +17,7 @@ use mtxfleet_tests::server_binary;
 use crate::measurement::Measurement;
 
 const NODES: usize = 30;
+const USERS: usize = 200;
 const CHANGES: usize = 10;
 const AT_REST: Duration = Duration::from_secs(20);
 
@@ -46,15 +47,7 @@ pub async fn run(arguments: &[String]) -> Result<()> {
     let without = sent_at_rest(&lab).await?;
     let mut text = "[access]\nopen = true\n".to_owned();
 
-    for user in 0..200 {
-        let hash = "sha256:6nHCWnpgIka0w5gkuFVniJSpb0O7m3ExnDlwCh4EUiI=";
-        writeln!(
-            text,
-            "[[access.user]]\nname = \"user{user}\"\npassword = \"{hash}\"\n\
-             watch = [\"site{user}/*\"]"
-        )?;
-    }
-
+    text.extend((0..USERS).map(user_entry));
     for camera in 0..500 {
         writeln!(
             text,
@@ -66,10 +59,9 @@ pub async fn run(arguments: &[String]) -> Result<()> {
     let file = lab.directory().join("settings.toml");
     let mut longest = Duration::ZERO;
     for (change, node) in lab.nodes.iter().take(CHANGES).enumerate() {
-        std::fs::write(
-            &file,
-            format!("{text}# {change}\n").replacen("user0", &format!("new{change}"), 1),
-        )?;
+        // Only add users. After a removal, the command would also wait for sessions to end.
+        text += &user_entry(USERS + change);
+        std::fs::write(&file, &text)?;
 
         let edit = [
             "settings",
@@ -90,7 +82,7 @@ pub async fn run(arguments: &[String]) -> Result<()> {
     }
 
     let what = format!(
-        "a change of settings with 500 cameras and 200 users, until {NODES} nodes have it; \
+        "a change of settings with 500 cameras and {USERS} users, until {NODES} nodes have it; \
          longest of {CHANGES}"
     );
     Measurement::new(what, longest.as_secs_f64(), "s", "5").print();
@@ -105,6 +97,14 @@ pub async fn run(arguments: &[String]) -> Result<()> {
     .with_baseline("without settings", without)
     .print();
     Ok(())
+}
+
+fn user_entry(number: usize) -> String {
+    let hash = "sha256:6nHCWnpgIka0w5gkuFVniJSpb0O7m3ExnDlwCh4EUiI=";
+    format!(
+        "[[access.user]]\nname = \"user{number}\"\npassword = \"{hash}\"\n\
+         watch = [\"site{number}/*\"]\n"
+    )
 }
 
 /// Returns the mean idle gossip traffic per node, in kB/s.
