@@ -1,6 +1,6 @@
 //! Measures the cost of `mtxfleet balancer`, which reads each camera once for all RTSP viewers. The
-//! baseline is HAProxy, which reads it once per viewer from the same nodes. Finally, the balancer
-//! is upgraded under a load of 100 cameras and 500 viewers.
+//! baseline is HAProxy, which reads it once per viewer from a distribution node. Finally, the
+//! balancer is upgraded under a load of 100 cameras and 500 viewers.
 //!
 //! Requires the real MediaMTX, because the mock server is not representative.
 //! `MTXFLEET_BENCH_SECONDS` sets the duration of each measurement (default 20).
@@ -205,14 +205,9 @@ async fn watched(pair: &Pair, node: SocketAddr) -> Result<()> {
         median(reader.frames().iter().filter_map(delay)) * 1e3
     });
 
-    Measurement::new(
-        "a frame from camera to viewer, through two nodes, median",
-        own,
-        "ms",
-        "5",
-    )
-    .with_baseline(PEER, peer)
-    .print();
+    Measurement::new("a frame from camera to viewer, median", own, "ms", "5")
+        .with_baseline(PEER, peer)
+        .print();
     Ok(())
 }
 

@@ -18,7 +18,7 @@ fi
 # The benchmarks in `waiting` count frames or wait for timers and use about half of two cores, so the rows of that array
 # run concurrently. Those in `computing` give the same results on any machine and use the remaining CPU time. All other
 # benchmarks run first, one at a time.
-waiting=("last_hop" "odd_cameras" "drains outage cycles failover load_step" "crashes detection camera_restarts")
+waiting=("last_hop camera_restarts" "odd_cameras" "drains outage cycles failover load_step" "crashes detection")
 computing="placement zones amplification frontier"
 
 results=$(mktemp -d)
