@@ -20,6 +20,9 @@ const MARKER: u8 = 0x80;
 /// The RTCP packet type of a sender report (RFC 3550, section 6.4.1).
 const SENDER_REPORT: u8 = 200;
 
+/// The CSRC that identifies a [preamble packet](RtpPacket::preamble).
+const PREAMBLE_CSRC: &[u8] = b"mtxp";
+
 /// The parsed header of an RTP packet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RtpHeader {
@@ -91,6 +94,30 @@ impl RtpPacket {
             payload,
             extras: None,
         }
+    }
+
+    /// Creates a packet that a node's relay sends to MediaMTX before the first frame.
+    ///
+    /// Such packets reuse sequence numbers that belong to earlier video. They are marked with a
+    /// CSRC, which MediaMTX forwards and players ignore.
+    pub fn preamble(payload: Bytes) -> Self {
+        let extras = HeaderExtras {
+            first_byte: VERSION_2 | 1,
+            before_payload: Bytes::from_static(PREAMBLE_CSRC),
+            padding: Bytes::new(),
+        };
+        Self {
+            extras: Some(Box::new(extras)),
+            ..Self::new(0, 0, false, payload)
+        }
+    }
+
+    /// Returns whether a relay created this packet with [`Self::preamble`].
+    #[inline]
+    pub fn is_preamble(&self) -> bool {
+        self.extras
+            .as_ref()
+            .is_some_and(|extras| extras.before_payload == PREAMBLE_CSRC)
     }
 
     /// Takes a packet apart without copying it. `header` must have been parsed from `packet`.

@@ -224,7 +224,7 @@ impl Numbering {
             .sequence
             .wrapping_sub(1 + nal_units(parameter_sets).count() as u16);
         let mut write = |bytes: &mut Vec<u8>, payload: &[u8]| {
-            let packet = RtpPacket::new(0, 0, false, Bytes::copy_from_slice(payload));
+            let packet = RtpPacket::preamble(Bytes::copy_from_slice(payload));
             self.write(bytes, rtp, &packet, sequence, unit.timestamp);
             sequence = sequence.wrapping_add(1);
         };
@@ -301,7 +301,7 @@ mod tests {
     use std::time::Duration;
 
     use mtxfleet_codec::RtpHeader;
-    use mtxfleet_stitch::{Stitch, StitchConfig};
+    use mtxfleet_stitch::{Output, Stitch, StitchConfig, TrackConfig, TrackId};
 
     use super::*;
 
@@ -429,5 +429,91 @@ mod tests {
         };
 
         assert_eq!(SenderReport::parse(&report), Some(expected));
+    }
+
+    /// Returns a frame of a camera that repeats I P B B, with one packet per frame.
+    fn camera_packet(number: u16) -> RtpPacket {
+        let shown = number / 4 * 4 + [0, 3, 1, 2][usize::from(number % 4)];
+        let payload = if number.is_multiple_of(4) {
+            // An aggregation packet with an SPS, a PPS and an IDR slice.
+            [
+                b"\x18\0\x02\x67\x01\0\x02\x68\x01\0\x03\x65\x88",
+                &[number as u8][..],
+            ]
+            .concat()
+        } else {
+            vec![0x41, 0x88, number as u8]
+        };
+        RtpPacket::new(number, 3_600 * u32::from(shown), true, payload.into())
+    }
+
+    /// Returns what a relay sends to MediaMTX when it starts at the camera's frame `number`.
+    fn relay_start(number: u16) -> Vec<RtpPacket> {
+        let packets = [camera_packet(number)];
+        let input = InputFrame {
+            timestamp: packets[0].timestamp,
+            ..frame(&packets, None)
+        };
+        let mut numbering = Numbering::new(1, Codec::H264, 96, 0);
+        let unit = numbering.unit(input, &[]);
+        let preamble = numbering.preamble(&unit, (0, 1), b"\0\0\0\x01\x67\x01\0\0\0\x01\x68\x01");
+
+        let bytes = Bytes::from([preamble, unit.bytes].concat());
+        packet_ranges(&bytes)
+            .map(|range| bytes.slice(range))
+            .map(|packet| RtpPacket::from_parts(&RtpHeader::parse(&packet).unwrap(), packet))
+            .collect()
+    }
+
+    /// Returns the gaps and the frame count of a reader that misses `missed` frames in a crash, and
+    /// continues at frame `next` on a node that has just started to pull the stream.
+    fn crash(missed: u16, next: u16, transparent: bool) -> (Vec<Option<u64>>, u64) {
+        let time = |number: u16| Duration::from_millis(40 * u64::from(number));
+        let video = TrackConfig {
+            codec: Codec::H264,
+            clock_rate: 90_000,
+        };
+        let config = StitchConfig {
+            transparent,
+            ..StitchConfig::default()
+        };
+        let mut stitch = Stitch::new(vec![video], config);
+
+        let old = stitch.open_leg(Duration::ZERO);
+        for number in 0..next - missed {
+            stitch.push(time(number), old, TrackId(0), camera_packet(number));
+        }
+        stitch.close_leg(time(next), old);
+
+        let new = stitch.open_leg(time(next));
+        // MediaMTX discards the empty first packet.
+        for packet in relay_start(next).into_iter().skip(1) {
+            stitch.push(time(next), new, TrackId(0), packet);
+        }
+
+        let gaps = std::iter::from_fn(|| stitch.poll())
+            .filter_map(|output| match output {
+                Output::Discontinuity(gap) => Some(gap.lost_packets),
+                _ => None,
+            })
+            .collect();
+        (gaps, stitch.counters().frames)
+    }
+
+    #[test]
+    fn preamble_does_not_hide_or_resize_a_gap_after_a_crash() {
+        for next in 20..24 {
+            for missed in [2, 0, 1, 3] {
+                let gaps = Vec::from_iter((missed > 0).then_some(Some(u64::from(missed))));
+                let expected = (gaps, u64::from(next - missed + 1));
+                for transparent in [false, true] {
+                    assert_eq!(
+                        crash(missed, next, transparent),
+                        expected,
+                        "{missed} missed before {next}"
+                    );
+                }
+            }
+        }
     }
 }

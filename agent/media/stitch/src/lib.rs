@@ -62,11 +62,13 @@
 //!
 //! # Limitations
 //! If a leg both renumbers and loses packets, the stitch may report a gap of unknown size although
-//! nothing is missing. A loss can go unreported in three cases:
+//! nothing is missing. A loss can go unreported in four cases:
 //!
 //! - The older legs are dead, the new leg is aligned on less than a full run of frames, and the
 //!   scene repeats.
 //! - A relay splits a packet for the first time in the same unit that another leg lost.
+//! - Two legs share no frame, their numbering differs by exactly the number of missing packets, and
+//!   B-frames make the step between their timestamps look normal.
 //! - While a leg joins, the camera's clock goes back and it sends an identical frame with the same
 //!   timestamp.
 

@@ -65,6 +65,12 @@ impl Stitch {
     /// ignored.
     #[inline]
     pub fn push(&mut self, now: Duration, leg: LegKey, track: TrackId, packet: RtpPacket) {
+        // The sequence numbers of a relay's preamble would hide a gap before the leg's first frame.
+        // Its parameter sets are also in the leg's SDP.
+        if packet.is_preamble() {
+            return;
+        }
+
         if let Some(track) = self.tracks.get_mut(track.0) {
             track.push(now, leg, packet, &mut self.sink);
         }
