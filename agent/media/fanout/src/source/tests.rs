@@ -5,6 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Mutex;
 use std::task::{Context, Waker};
 
+use mtxfleet_codec::RtpHeader;
 use mtxfleet_reader::Stream;
 use mtxfleet_rtsp::message::{Headers as _, Incoming, MessageReader};
 use tokio::io::AsyncWriteExt as _;
@@ -309,12 +310,14 @@ impl Client {
 
             self.may_skip_once &= skipped == 0;
             self.last = Some(sequence);
-            if data.len() == 12 {
+
+            let payload = &data[RtpHeader::parse(&data).expect("RTP").payload];
+            if payload.is_empty() {
                 received.push(Received::Empty);
                 continue;
             }
-            if matches!(data[12] & 0x1f, 7 | 8) {
-                received.push(Received::Set(data[12..].to_vec()));
+            if matches!(payload[0] & 0x1f, 7 | 8) {
+                received.push(Received::Set(payload.to_vec()));
                 continue;
             }
 
