@@ -14,12 +14,14 @@ use mtxfleet_tests::cluster::{self, TestCluster};
 use mtxfleet_tests::compare;
 use mtxfleet_tests::notes;
 use mtxfleet_tests::server_binary::ServerBinary;
-use mtxfleet_wire::Bitrate;
+use mtxfleet_wire::{Bitrate, Role};
 
 use super::{TEST_TIMEOUT, mock_binary, real};
 
 /// Frames that every worker must receive before and after the crash.
 const SETTLE_FRAMES: usize = 75;
+/// Exceeds the keyframe interval, because a relay starts its stream at the most recent keyframe.
+const OUTAGE_FRAMES: usize = 60;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn skewed_or_slow_recordings_fill_the_gap_or_report_it_on_mediamtx() {
@@ -136,38 +138,20 @@ async fn check_faulty_recordings(server: ServerBinary) -> Result<()> {
     };
 
     more(12 * 25).await?;
-    // The load balancer spreads the workers over several nodes, so kill every node that has one.
-    // The other nodes keep running.
+    // Kill every distribution node, because a worker that reconnects quickly may miss nothing.
     let killed: Vec<_> = cluster
-        .legs_of("cam1")
-        .await?
-        .into_iter()
-        .map(|(node, _)| node)
+        .of_role(Role::Distribution)
+        .map(|node| node.id.clone())
         .collect();
-    let before: Vec<_> = workers
-        .iter()
-        .map(|(_, _, worker)| worker.status().leg)
-        .collect();
-
     for node in &killed {
         cluster.node_mut(node)?.server.process.kill();
     }
 
-    // Remember for each worker that it was disconnected at some point, because it may reconnect to
-    // a remaining node immediately.
-    let mut without = vec![false; workers.len()];
-    wait_for(
-        "all legs to have been gone",
-        TEST_TIMEOUT,
-        async || -> Result<()> {
-            for ((gone, before), (_, _, worker)) in without.iter_mut().zip(&before).zip(&workers) {
-                let now = worker.status();
-                *gone |= now.leg != *before || now.legs == 0 || now.replay.is_some();
-            }
-            ensure!(without.iter().all(|gone| *gone), "not all yet: {without:?}");
-            Ok(())
-        },
-    )
+    let wanted = reference.so_far().len() + OUTAGE_FRAMES;
+    wait_for("the outage", TEST_TIMEOUT, async || -> Result<()> {
+        ensure!(reference.so_far().len() >= wanted, "it is too short");
+        Ok(())
+    })
     .await?;
 
     for node in &killed {

@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use mtxfleet_tests::cluster::browser::{Browser, Screen, TAB};
 use mtxfleet_tests::cluster::{self, programs};
 use mtxfleet_tests::notes;
@@ -118,15 +118,20 @@ async fn is_reached_by_keyboard(browser: &Browser) -> Result<()> {
         .context("no count")?;
     ensure!(controls > 8, "only {controls} controls");
 
-    browser.press(TAB, usize::try_from(controls)?).await?;
-    let missed =
+    // The page is live, so controls can appear during a pass. A further pass must reach them.
+    let unreached =
         "filter((control) => !window.reached.has(control)).map((control) => control.outerHTML)";
-    let missed: Value = browser.run(&format!("return {CONTROLS}.{missed};")).await?;
-    ensure!(
-        missed == json!([]),
-        "these controls get no focus, or show no focus outline: {missed:#}"
-    );
-    Ok(())
+    let mut missed = Value::Null;
+    for _ in 0..3 {
+        browser.press(TAB, usize::try_from(controls)?).await?;
+        missed = browser
+            .run(&format!("return {CONTROLS}.{unreached};"))
+            .await?;
+        if missed == json!([]) {
+            return Ok(());
+        }
+    }
+    bail!("these controls get no focus, or show no focus outline: {missed:#}")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
