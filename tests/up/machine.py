@@ -144,7 +144,8 @@ class Case(unittest.TestCase):
 
     def assert_every_frame(self, viewer):
         wanted = len(hashes(viewer.output())) + 10
-        wait_for("more frames", lambda: len(hashes(viewer.output())) >= wanted)
+        wait_for("more frames", lambda: len(hashes(viewer.output())) >= wanted or viewer.poll() is not None)
+        self.assertIsNone(viewer.poll(), viewer.output()[-2000:])
         sent = hashes(subprocess.check_output((*FFMPEG, "-i", self.video, *TO_HASHES), text=True))
         numbers = [sent.index(frame) if frame in sent else -1 for frame in hashes(viewer.output())]
         self.assertEqual([pair for pair in itertools.pairwise(numbers) if pair[1] != pair[0] + 1], [])

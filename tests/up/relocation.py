@@ -3,7 +3,9 @@
 import os
 import re
 import signal
+import socket
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from machine import MTXFLEET, main, wait_for
@@ -11,6 +13,7 @@ from network import NetworkCase, authority, isolate, shell
 from numbered import Camera, EventCamera, EventViewer, Viewer, harm, wait_for_frames
 
 NET_ADMIN = 1 << 12
+WITHOUT_NET_ADMIN = ("setpriv", "--bounding-set=-net_admin")
 
 
 def add_rule(host, rule):
@@ -34,6 +37,20 @@ class Clients(NetworkCase):
         print("pauses:", [round(viewer.pause, 2) for viewer in self.viewers])
         self.assertEqual({name: count for name, count in harm(self.cameras, self.viewers).items() if count}, {})
 
+    def move_while_connecting(self):
+        """No port may refuse a connection, because players such as ffmpeg give up after one failed HLS request."""
+
+        def keep_connecting(port):
+            while not move.done():
+                socket.create_connection((self.address, port), timeout=20).close()
+                time.sleep(0.05)
+
+        with ThreadPoolExecutor(5) as threads:
+            move = threads.submit(self.move)
+            attempts = {port: threads.submit(keep_connecting, port) for port in (1935, 8554, 8888, 8889)}
+        self.assertEqual({port: done.exception() for port, done in attempts.items() if done.exception()}, {})
+        return move.result()
+
     def restart_balancer(self, host):
         """A changed option makes a new proxy process take over, as in an upgrade."""
         (proxy,), (supervisor,) = host.pids("balancer-rtsp"), host.pids("balancer")
@@ -41,7 +58,7 @@ class Clients(NetworkCase):
         send([host.process.pid], signal.SIGSTOP)
         send([supervisor], signal.SIGKILL)
         wait_for("the supervisor to exit", lambda: not host.pids("balancer"))
-        process = self.spawn(*host.prefix, *command, "--threads", "1", env=host.environment)
+        process = self.spawn(*host.prefix, *WITHOUT_NET_ADMIN, *command, "--threads", "1", env=host.environment)
         self.addCleanup(process.wait, 30)
         self.addCleanup(process.terminate)
         wait_for("the old proxy to exit", lambda: proxy not in host.pids("balancer-rtsp"))
@@ -73,7 +90,7 @@ class Moves(Clients):
         self.assert_unharmed()
 
         self.restart_balancer(self.holder())
-        self.assertIn("8 clients followed", self.move())
+        self.assertIn("8 clients followed", self.move_while_connecting())
         self.assert_unharmed()
         self.assert_every_frame(player)
 
@@ -148,7 +165,7 @@ class HardNetworks(Clients):
         self.start_fleet(3)
         self.start_clients(["tcp", "udp"])
         for _ in range(3):
-            self.assertIn("6 clients followed", self.move())
+            self.assertIn("6 clients followed", self.move_while_connecting())
             self.assert_unharmed()
 
     def test_only_one_ingestion_node(self):
@@ -213,7 +230,7 @@ class Failures(Clients):
         self.start_clients(["tcp"])
         host = self.holder()
         options = ("--directory", host.files, "--socket", host.files / "mover.sock")
-        self.spawn(*host.prefix, "setpriv", "--bounding-set=-net_admin", MTXFLEET, "socket-mover", *options)
+        self.spawn(*host.prefix, *WITHOUT_NET_ADMIN, MTXFLEET, "socket-mover", *options)
 
         wait_for("the preview", lambda: "CAP_NET_ADMIN" in host.run("drain", host.name, "--balancer", "--dry-run"))
         self.assertRegex(self.move(), "2 clients disconnected\n.*CAP_NET_ADMIN")

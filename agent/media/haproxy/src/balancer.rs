@@ -194,6 +194,7 @@ impl Balancer {
                     .is_some(),
                 in_haproxy: frontends.binds().next().is_some(),
             },
+            haproxy_binds: frontends.binds().collect(),
             drain,
             relocation,
             threads,

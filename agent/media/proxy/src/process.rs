@@ -82,6 +82,8 @@ pub struct RtspSettings {
     /// The address on which to serve `/readyz` and `/livez`.
     pub health: Option<SocketAddr>,
     pub ports: Ports,
+    /// The addresses on which HAProxy listens.
+    pub haproxy_binds: Vec<SocketAddr>,
     pub drain: DrainSettings,
     pub relocation: Option<crate::relocation::RelocationSettings>,
     /// The number of media threads. The default is one per core.
@@ -104,6 +106,13 @@ impl RtspSettings {
             .map(|bind| bind.address)
             .chain(self.health)
             .chain(self.relocation.as_ref().map(|relocation| relocation.bind))
+    }
+
+    pub(super) fn client_ports(&self) -> Vec<u16> {
+        let own = self.binds.iter().map(|bind| &bind.address);
+        own.chain(&self.haproxy_binds)
+            .map(SocketAddr::port)
+            .collect()
     }
 
     pub(super) fn identity(&self) -> io::Result<String> {

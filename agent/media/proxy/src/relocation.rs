@@ -4,6 +4,7 @@
 //!   sender (draining)                           receiver
 //!   each client sends its session ----------->  opens its own connections to the nodes
 //!   all clients are ready ------------------->  raises its priority in keepalived
+//!   stops answering new connections
 //!   closes the connections that cannot move
 //!   pauses the clients, freezes the sockets ->  restores the sockets
 //!   keepalived releases the address ..........  keepalived takes it, and TCP clients resume
@@ -16,6 +17,7 @@
 
 mod receiver;
 mod sender;
+mod silent_ports;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -65,6 +67,8 @@ pub(crate) fn has_address(address: IpAddr) -> bool {
 pub(crate) struct Relocation {
     pub settings: RelocationSettings,
     pub address: IpAddr,
+    /// The TCP ports to which clients connect, including those of HAProxy.
+    pub ports: Vec<u16>,
     pub nodes: Arc<Nodes>,
     pub agents_url: String,
     pub departures: Arc<Departures>,

@@ -368,6 +368,7 @@ impl Server {
         let relocation = Arc::new(Relocation {
             settings: own,
             address,
+            ports: settings.client_ports(),
             nodes: Arc::clone(&self.gate.nodes),
             agents_url: agents_url.to_owned(),
             departures: Arc::clone(&self.gate.successor.departures),

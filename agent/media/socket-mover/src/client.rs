@@ -42,6 +42,11 @@ impl Mover {
         self.ask(&Request::Keys, &[]).await
     }
 
+    /// Makes a listener ignore connection attempts. Some kernels require `CAP_NET_ADMIN` for that.
+    pub async fn silence(&mut self, socket: BorrowedFd<'_>) -> io::Result<()> {
+        self.ask(&Request::Silence, &[socket]).await
+    }
+
     /// Saves the sockets' state. From now on, the TCP sockets drop all packets.
     pub async fn freeze(&mut self, sockets: &[BorrowedFd<'_>]) -> io::Result<Batch> {
         Ok(Batch {

@@ -43,6 +43,7 @@ pub struct Batch {
 enum Request {
     Check,
     Keys,
+    Silence,
     Freeze,
     Discard,
     Reset,

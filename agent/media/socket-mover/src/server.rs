@@ -64,6 +64,13 @@ impl Sockets {
                     let keys = tcp::check_permitted().and_then(|()| keys());
                     proxy.send_reply(&keys).await?;
                 }
+                Request::Silence => {
+                    let result = files.into_iter().map(Socket::from).try_for_each(|socket| {
+                        self.check_address(&socket)?;
+                        tcp::silence(&socket)
+                    });
+                    proxy.send_reply(&result).await?;
+                }
                 Request::Freeze => {
                     let Batch { states, data } = self.freeze_all(files);
                     proxy.send_reply(&Ok(states)).await?;

@@ -67,6 +67,20 @@ pub(crate) fn check_permitted() -> io::Result<()> {
     })
 }
 
+/// Makes a listener drop SYN packets. It must still answer other packets with a reset, because a
+/// client that has missed the end of its connection would otherwise keep waiting.
+pub(crate) fn silence(socket: &Socket) -> io::Result<()> {
+    use libc::{BPF_ABS, BPF_B, BPF_JMP, BPF_JSET, BPF_LD, BPF_RET};
+    const FLAGS_OFFSET: u32 = 13;
+    const SYN: u32 = 0x02;
+
+    let load_flags = SockFilter::new((BPF_LD | BPF_B | BPF_ABS) as u16, 0, 0, FLAGS_OFFSET);
+    let skip_unless_syn = SockFilter::new((BPF_JMP | BPF_JSET) as u16, 0, 1, SYN);
+    let discard = SockFilter::new(BPF_RET as u16, 0, 0, 0);
+    let keep = SockFilter::new(BPF_RET as u16, 0, 0, u32::MAX);
+    socket.attach_filter(&[load_flags, skip_unless_syn, discard, keep])
+}
+
 /// Stops the socket, and appends the contents of its queues to `data`.
 pub(crate) fn freeze(socket: &Socket, data: &mut Vec<u8>) -> io::Result<State> {
     // Unlike a firewall rule, a filter disappears with its socket.

@@ -37,7 +37,7 @@ pub(crate) async fn is_accepting(dir: &Path) -> bool {
 }
 
 /// Starts a graceful stop unless one is in progress. Returns whether HAProxy is still running.
-pub(super) async fn stop_gracefully(dir: &Path) -> bool {
+pub(crate) async fn stop_gracefully(dir: &Path) -> bool {
     if is_accepting(dir).await {
         signal_master(dir, Signal::USR1).await;
     }

@@ -31,6 +31,8 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(15);
 const SETTLING_TIME: Duration = Duration::from_secs(2);
 /// Lets the receiver's keepalived apply its priority, and HAProxy close its connections.
 const NOTICE_TIME: Duration = Duration::from_millis(200);
+/// How long HAProxy may finish the HTTP responses that it has started.
+const RESPONSE_TIME: Duration = Duration::from_millis(200);
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long clients may still send UDP packets here after the receiver has announced the address.
 const LATE_PACKET_TIME: Duration = Duration::from_millis(50);
@@ -247,10 +249,17 @@ impl Relocation {
         link.send_json(&(), &[]).await?;
         link.receive_reply::<()>().await?;
 
+        let _silent = self.silence_ports().await.inspect_err(|error| {
+            tracing::warn!(%error, "new connections may be refused while the address moves");
+        });
+
         tracing::info!("the other balancer is ready");
         drain
             .disconnected
             .fetch_add(haproxy::sessions(&drain.dir).await.len(), Relaxed);
+        if haproxy::stop_gracefully(&drain.dir).await {
+            sleep(RESPONSE_TIME).await;
+        }
         drain.stage.send_replace(Stage::Closed);
         haproxy::terminate(&drain.dir).await;
         sleep(NOTICE_TIME).await;
