@@ -237,6 +237,7 @@ class Failures(Clients):
         wait_for_frames(self.viewers)
 
     def test_machine_drops_off_the_network(self):
+        """The third machine must take over."""
         self.start_fleet(3)
         self.start_clients(["tcp"])
         sender = self.holder()
@@ -247,7 +248,7 @@ class Failures(Clients):
         shell(f"ip link set {receiver.link} nomaster")
         wait_for("the drain", lambda: "the balancer is drained" in sender.log())
         wait_for_frames(self.viewers)
-        self.assertEqual(harm(self.cameras, self.viewers)["disconnections"], 0, "the third machine must take over")
+        self.assertEqual(harm(self.cameras, self.viewers)["disconnections"], 0, sender.log()[-8000:])
         shell(f"ip link set {receiver.link} master br0")
         self.assertIsNot(self.holder(), sender)
 

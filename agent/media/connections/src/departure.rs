@@ -18,7 +18,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::node::{self, Encryption};
-use crate::{HandoverConnection, HandoverKind, Introduction, Load};
+use crate::{ConnectionGuard, HandoverConnection, HandoverKind, Introduction, Load};
 
 const MAX_ATTEMPTS: u32 = 3;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -103,6 +103,8 @@ impl Destination {
 pub struct Departures {
     pub current: watch::Sender<Option<Arc<Departure>>>,
     waiting: Load<Ends>,
+    /// Includes the clients that have not yet noticed the failure of an earlier departure.
+    participants: Load<Ends>,
 }
 
 impl Departures {
@@ -113,6 +115,18 @@ impl Departures {
             .filter(|ends| ends.can_follow(address))
             .map(|ends| ends.peer)
             .collect()
+    }
+
+    /// Returns the number of clients that `departure` must still wait for, and the addresses of
+    /// those that are ready.
+    pub fn progress(&self, departure: &Departure) -> (usize, BTreeSet<SocketAddr>) {
+        let participants = self.participants.counts().into_iter();
+        let ready = &departure.clients.borrow().ready;
+        let preparing = participants.filter(|(ends, _)| !ready.contains(ends));
+        (
+            preparing.count(),
+            ready.iter().map(|ends| ends.peer).collect(),
+        )
     }
 
     pub(crate) async fn connect(
@@ -126,7 +140,7 @@ impl Departures {
             let joined = current
                 .borrow_and_update()
                 .as_ref()
-                .and_then(|departure| departure.join(ends));
+                .and_then(|departure| departure.join(ends, &self.participants));
             let Some(participant) = joined else {
                 _ = current.changed().await;
                 continue;
@@ -169,16 +183,6 @@ impl Departure {
         })
     }
 
-    /// Returns the number of clients that are still preparing, and the addresses of those that are
-    /// ready.
-    pub fn progress(&self) -> (usize, BTreeSet<SocketAddr>) {
-        let clients = self.clients.borrow();
-        (
-            clients.preparing.len(),
-            clients.ready.iter().map(|ends| ends.peer).collect(),
-        )
-    }
-
     /// Pauses the clients that are ready, and returns the sockets that they submit within `limit`.
     pub async fn collect(&self, limit: Duration) -> Vec<(Ends, Vec<OwnedFd>)> {
         self.pause.cancel();
@@ -187,7 +191,7 @@ impl Departure {
         self.clients.send_replace(Clients::default()).submitted
     }
 
-    fn join(self: &Arc<Self>, ends: Ends) -> Option<Participant> {
+    fn join(self: &Arc<Self>, ends: Ends, participants: &Load<Ends>) -> Option<Participant> {
         let failures = self
             .clients
             .borrow()
@@ -210,6 +214,7 @@ impl Departure {
             departure: Arc::clone(self),
             ends,
             failures,
+            _counted: participants.add(ends),
         })
     }
 }
@@ -220,6 +225,7 @@ pub(crate) struct Participant {
     departure: Arc<Departure>,
     ends: Ends,
     failures: u32,
+    _counted: ConnectionGuard,
 }
 
 impl Participant {
@@ -268,5 +274,38 @@ impl Drop for Participant {
             clients.preparing.remove(&self.ends);
             clients.ready.remove(&self.ends);
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn second_departure_waits_for_clients_that_are_still_in_the_first() {
+        let ends = Ends {
+            local: ([127, 0, 0, 1], 8554).into(),
+            peer: ([127, 0, 0, 2], 40000).into(),
+        };
+        let [first, second] = [1, 2].map(|relocation| {
+            Departure::new(Destination {
+                balancer: ([127, 0, 0, 3], 8782).into(),
+                key: [0; 32],
+                address: ends.local.ip(),
+                relocation,
+            })
+        });
+        let departures = Departures::default();
+
+        let client = first.join(ends, &departures.participants).unwrap();
+        assert_eq!(departures.progress(&second), (1, [].into()));
+        client.set_ready();
+        assert_eq!(departures.progress(&second), (1, [].into()));
+        drop(client);
+        assert_eq!(departures.progress(&second), (0, [].into()));
+
+        let client = second.join(ends, &departures.participants).unwrap();
+        client.set_ready();
+        assert_eq!(departures.progress(&second), (0, [ends.peer].into()));
     }
 }

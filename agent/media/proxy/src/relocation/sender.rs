@@ -156,7 +156,7 @@ impl Relocation {
             sleep(POLL_INTERVAL).await;
             let file = DrainFile::read(&drain.dir)
                 .ok_or_else(|| io::Error::other("the drain was cancelled"))?;
-            let (preparing, ready) = departure.progress();
+            let (preparing, ready) = self.departures.progress(departure);
             if preparing == 0 && ready.is_empty() {
                 return Ok(());
             }
