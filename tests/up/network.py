@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -42,6 +43,9 @@ class Host(Machine):
     def has(self, address):
         return f" {address}/" in self.shell("ip address")
 
+    def count_active_machines(self):
+        return len(re.findall(r"m\d +all +active +v1\.", self.run("status")))
+
     def log(self, name="balancer"):
         return (self.files / f"logs/{name}.log").read_text()
 
@@ -70,6 +74,9 @@ class NetworkCase(Case):
         for host in others:
             host.join(first)
         self.logins = first.logins
+
+        # A machine refuses to drain until gossip has told it that the others are in service.
+        wait_for("gossip", lambda: all(host.count_active_machines() == count for host in self.fleet))
 
     def url(self, user, stream):
         return f"rtsp://{self.logins[user]}@{authority(self.address)}:8554/{stream}"
