@@ -75,7 +75,7 @@ class NetworkCase(Case):
             host.join(first)
         self.logins = first.logins
 
-        # A machine refuses to drain until gossip has told it that the others are in service.
+        # A drain is rejected if the machine does not yet list the others as active.
         wait_for("gossip", lambda: all(host.count_active_machines() == count for host in self.fleet))
 
     def url(self, user, stream):
