@@ -206,7 +206,8 @@ class Up(unittest.TestCase):
 
         machine.run("systemctl unmask mtxfleet-lb; mtxfleet up /etc/mediamtx/mediamtx.yml --yes")
         machine.run("sed -i s/--hls-bind/--hsl-bind/ /etc/mtxfleet-lb/balancer.conf; ! systemctl restart mtxfleet-lb")
-        self.assertRegex(machine.run("! systemctl status mtxfleet-lb"), "(?s)Active: failed.*--hsl-bind")
+        self.assertEqual(machine.run("systemctl is-failed mtxfleet-lb"), "failed\n")
+        wait_for("the error in the log", lambda: "--hsl-bind" in machine.run("journalctl --unit mtxfleet-lb"))
         machine.run("sed -i s/--hsl-bind/--hls-bind/ /etc/mtxfleet-lb/balancer.conf; systemctl restart mtxfleet-lb")
 
         began = time.monotonic()
