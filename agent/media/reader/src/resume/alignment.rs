@@ -73,6 +73,20 @@ pub(crate) fn only_offset(
     allowed.next().filter(|_| allowed.next().is_none())
 }
 
+/// Returns whether the second list may come after the first, with timestamps that have the same
+/// origin (modulo 2^32). The lists would then have no frame in common, whatever their content.
+pub(crate) fn may_follow(
+    ours: &[FrameSignature],
+    theirs: &[FrameSignature],
+    clocks: Clocks,
+) -> bool {
+    let difference = i64::from(clocks.expected as i32);
+    let wraps = clocks.expected - difference;
+    let newest = ours.iter().map(|mark| mark.time).max().unwrap_or(i64::MIN);
+
+    difference.abs() <= clocks.within && theirs.iter().all(|mark| mark.time + wraps > newest)
+}
+
 /// Returns the timestamp offsets between two frame lists that tie for the highest share of matching
 /// frames.
 fn best(

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use mtxfleet_stitch::arrival_jitter;
 
-use super::alignment::{Clocks, FrameSignature, Offset, offset, only_offset};
+use super::alignment::{Clocks, FrameSignature, Offset, may_follow, offset, only_offset};
 use super::cursor::ticks;
 use super::{
     COMPARED, DeliveredFrame, Filling, HASH_HISTORY, Live, Located, Out, Splice, TAIL, Undecided,
@@ -25,6 +25,10 @@ const MIN_MATCHES_WITHOUT_CLOCKS: usize = 8;
 /// A recorded frame that may match a live frame is held back until this many more recorded frames
 /// have arrived. Without a limit, a static scene would hold the frame back forever.
 const LOOK_AHEAD: usize = 16;
+
+/// Live frames have overtaken the delivered frames once this many of them have later timestamps.
+/// Fewer can result from B-frames or from bad timestamps.
+const OVERTAKING_FRAMES: usize = 16;
 
 /// When live frames are ordered by timestamp, up to one in this many may have an implausible
 /// timestamp. With more, the timestamps are not trusted.
@@ -45,6 +49,16 @@ impl<T> Splice<T> {
             return self.release();
         }
 
+        if filling.is_aligned
+            && let Some(older) = self.overtaken_at()
+        {
+            // The live frames passed the last delivered frame without matching it, so they never
+            // will.
+            self.held.drain(..older);
+            self.given_before += older as u64;
+            return self.skip_gap();
+        }
+
         match self.live_offset() {
             Some(delta) => self.meet(delta),
             None if waits && filling.abandoned => match self.repeats() {
@@ -61,6 +75,18 @@ impl<T> Splice<T> {
             Waiting::Unit(live) => Some(live),
             Waiting::Gap(_) => None,
         })
+    }
+
+    /// If the held live frames have overtaken the delivered frames, returns the index of the first
+    /// one that is newer.
+    fn overtaken_at(&self) -> Option<usize> {
+        let newest = self.tail.iter().map(|known| known.time).max()?;
+        let is_newer = |live: &Live<T>| live.time + self.shift > newest + self.rounding;
+        let newer = self.waiting().filter(|live| is_newer(live)).count();
+
+        self.waiting()
+            .position(is_newer)
+            .filter(|_| newer >= OVERTAKING_FRAMES)
     }
 
     /// Returns the offset from the held frames' timestamps to those of the delivered and recorded
@@ -138,6 +164,15 @@ impl<T> Splice<T> {
                 .filter(|found| found.unique >= self.required_matches(MIN_UNIQUE_MATCHES))
         };
         let reported = by(|live| live.wall);
+
+        // A checkpoint has so few frames that those of a static scene look unique. If the camera's
+        // timestamps may have continued, read on until the recording confirms or refutes that.
+        let has_short_history = filling.restarted && self.tail.len() < TAIL;
+        let can_read_on = !filling.abandoned && !filling.by_clock;
+        if has_short_history && can_read_on && may_follow(&ours, &theirs, reported) {
+            return None;
+        }
+
         let found =
             agreed(reported).or_else(|| filling.by_clock.then(|| agreed(by(|live| live.read)))?);
         found
@@ -255,9 +290,12 @@ impl<T> Splice<T> {
         let last_given = last_given
             .filter_map(|(behind, known)| Some((behind, place(known.hash, known.time)?)))
             .min();
+        // From the meeting point on, the recording shows that the live frames are new, even if they
+        // have the same content as delivered ones.
+        let may_be_repeated = |at: &usize| meeting.is_none_or(|(_, first_new)| *at < first_new);
         let last_given = last_given
             .map(|(behind, at)| self.extend_by_content(behind, at))
-            .or_else(|| Some((0, self.last_repeated()?)));
+            .or_else(|| Some((0, self.last_repeated().filter(may_be_repeated)?)));
         let untouched = filling.frames == 0 && meeting.is_none_or(|(at, _)| at == 0);
         let met_first = meeting
             .and_then(|(at, _)| filling.ahead.get(at))

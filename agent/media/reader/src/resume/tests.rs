@@ -3,6 +3,8 @@
 //! Frame `n` has content `n`, RTP timestamp 3600 n and capture time 40 n ms. Recordings have their
 //! own timeline and small rounding errors, as in MediaMTX.
 
+mod still_scene;
+
 use super::*;
 
 type Line = Splice<u64>;
