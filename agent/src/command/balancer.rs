@@ -21,7 +21,7 @@ use mtxfleet_proxy::srt::SrtPorts;
 use mtxfleet_wire::decode_text;
 
 use super::exit::Exit;
-use super::init::machine;
+use super::init::host;
 use super::player_ports::PlayerPorts;
 
 #[derive(Debug, clap::Args)]
@@ -267,18 +267,12 @@ impl Balancer {
             .or(self.ingestion_bind)
             .map(|bind| bind.ip())
             .filter(|ip| !ip.is_unspecified());
-        let detected = || {
-            Some(
-                bound
-                    .or_else(|| machine::default_address().ok())?
-                    .to_string(),
-            )
-        };
+        let detected = || Some(bound.or_else(|| host::default_address().ok())?.to_string());
         let given = self
             .floating_address
             .map(|address| address.to_string())
             .or_else(|| self.advertise.clone());
-        given.or_else(detected).as_deref().map(machine::url_host)
+        given.or_else(detected).as_deref().map(host::url_host)
     }
 
     fn config(self) -> anyhow::Result<Config> {

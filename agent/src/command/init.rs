@@ -30,10 +30,10 @@ use super::render::render_mediamtx;
 
 mod backup;
 mod config_dir;
+pub(super) mod host;
 pub(super) mod initial_settings;
 pub(super) mod invite;
 pub mod local;
-pub(super) mod machine;
 pub(super) mod old_server;
 pub(super) mod settings;
 
@@ -153,7 +153,7 @@ impl Init {
         // Look for a running standalone MediaMTX first. Reading another user's process needs root
         // privileges, which `plan` drops.
         let old_server = OldServer::find(Path::new("/proc"), self.advertise.as_deref());
-        let plan = self.plan(machine::has_units(), old_server)?;
+        let plan = self.plan(host::has_units(), old_server)?;
         if let Some(version) = version::installed(&plan.config.mediamtx.rendered.program)
             && let Some(problem) = version.problem()
         {
@@ -165,7 +165,7 @@ impl Init {
         }
 
         let new = config_dir::write(&plan.dir, &plan.files)?;
-        print_text(plan.summary(&new, machine::has_units()))
+        print_text(plan.summary(&new, host::has_units()))
     }
 
     fn plan(mut self, has_units: bool, old_server: Option<OldServer>) -> anyhow::Result<Plan> {
@@ -446,7 +446,7 @@ fn complete(
     let listen = match uses_instance_metadata(settings) && second_role.is_none() {
         true => settings
             .text("node.advertise")
-            .map_or_else(machine::wildcard_address, machine::listen_at),
+            .map_or_else(host::wildcard_address, host::listen_at),
         false => identify(settings)?,
     };
 
@@ -500,7 +500,7 @@ fn uses_instance_metadata(settings: &InitKeys) -> bool {
 /// listen on.
 fn identify(settings: &mut InitKeys) -> anyhow::Result<IpAddr> {
     if settings.get("node.advertise").is_none() {
-        let address = machine::address(&settings.seeds())?;
+        let address = host::address(&settings.seeds())?;
         settings.set("node.advertise", address.to_string())?;
     }
 
@@ -509,12 +509,12 @@ fn identify(settings: &mut InitKeys) -> anyhow::Result<IpAddr> {
         .text("node.advertise")
         .unwrap_or_default()
         .to_owned();
-    settings.set_default("node.id", machine::node_id(&advertise))?;
+    settings.set_default("node.id", host::node_id(&advertise))?;
 
-    for (key, value) in machine::cloud_keys(Path::new(machine::INSTANCE_DATA)) {
+    for (key, value) in host::cloud_keys(Path::new(host::INSTANCE_DATA)) {
         settings.set_default(key, value)?;
     }
-    Ok(machine::listen_at(&advertise))
+    Ok(host::listen_at(&advertise))
 }
 
 /// Returns the secret files to write. Each secret is taken from the input, reused from the

@@ -84,10 +84,10 @@ impl Fleet {
             );
             let started = started.await?.with_relay(relay_process::settings(&config));
             let started = Arc::clone(resolver.insert(Arc::new(started)));
-            let watched = Arc::clone(&started);
+            let shared_resolver = Arc::clone(&started);
             let id = node.id.clone();
             let problem = move || {
-                watched
+                shared_resolver
                     .relay_failure()
                     .map(|why| kinds::RELAY_UNAVAILABLE.found(&id, why))
             };

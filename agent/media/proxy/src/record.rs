@@ -70,7 +70,7 @@ fn record(
     publishing: &Publishing,
     near_capacity: Option<String>,
 ) -> BalancerRecord {
-    let watched = gate
+    let streams_with_viewers = gate
         .shared
         .status()
         .into_iter()
@@ -79,7 +79,7 @@ fn record(
     BalancerRecord {
         balancer: name.to_owned(),
         process: std::process::id(),
-        viewers: watched
+        viewers: streams_with_viewers
             .map(|stream| (stream.stream, stream.readers.len() as u32))
             .collect(),
         cameras: cameras

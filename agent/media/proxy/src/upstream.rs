@@ -209,11 +209,11 @@ impl Upstream {
         let nodes = &self.viewers.owners.nodes;
         let (node, access) = {
             let mut streams = self.viewers.lock();
-            let watched = streams
+            let viewed_stream = streams
                 .get_mut(&self.stream)
                 .and_then(|stream| Some((stream.viewers.last()?.access.clone(), stream)));
             let (access, stream) =
-                watched.ok_or_else(|| io::Error::other("the stream has no viewers left"))?;
+                viewed_stream.ok_or_else(|| io::Error::other("the stream has no viewers left"))?;
             let node = match requested {
                 Some(node) => {
                     stream.last = node.parse().ok().map(|node| (node, Instant::now()));

@@ -12,7 +12,7 @@ use rustix::thread::{CapabilitySet, capabilities};
 
 use super::machine::Machine;
 use super::plan::Plan;
-use crate::command::init::machine as host;
+use crate::command::init::host;
 
 pub(super) const CONFIG_FILE: &str = "keepalived.conf";
 

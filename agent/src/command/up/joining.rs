@@ -16,7 +16,7 @@ use super::plan::Plan;
 use super::{floating, nodes};
 use crate::command::api::{AgentAccess, Api};
 use crate::command::init::settings::InitKeys;
-use crate::command::init::{machine as host, parse_input};
+use crate::command::init::{host, parse_input};
 use crate::command::input;
 use crate::command::settings_change::{change, document};
 use crate::terminal::output::print_text;

@@ -10,7 +10,7 @@ use mtxfleet_import::mediamtx::listeners::{Listener, Listeners};
 use mtxfleet_wire::{NodeId, Role};
 use serde::{Deserialize, Serialize};
 
-use crate::command::init::{local, machine as host};
+use crate::command::init::{host, local};
 
 const FILE: &str = "machine.json";
 pub(super) const HEALTH_PORT: u16 = 8781;

@@ -19,7 +19,7 @@ use super::machine::{HEALTH_PORT, NODE_HLS_PORT, NODE_WEBRTC_PORT, NodePorts};
 use super::machine::{NODE_WHIP_PORT, for_publishers};
 use super::plan::Plan;
 use crate::command::init::local::local_address;
-use crate::command::init::{Init, machine as host};
+use crate::command::init::{Init, host};
 
 pub(super) const BALANCER_FILE: &str = "balancer.conf";
 pub(super) const OVERRIDES_FILE: &str = "overrides.yml";

@@ -16,8 +16,8 @@ use super::machine::{NODE_WHIP_PORT, for_publishers};
 use super::migration::{self, Migration};
 use super::previous::Previous;
 use super::{ROLES, Up, download, floating, services};
+use crate::command::init::host;
 use crate::command::init::initial_settings::InitialSettings;
-use crate::command::init::machine as host;
 use crate::command::input;
 
 pub(super) struct Plan {

@@ -11,7 +11,7 @@ use super::layout::Layout;
 use super::plan::Plan;
 use super::previous::Previous;
 use super::{DEFAULT_DRAIN_TIME, Part, Supervisor, nodes};
-use crate::command::init::machine::has_units;
+use crate::command::init::host::has_units;
 use crate::command::init::old_server::{KEPT_UNIT, Manager, UNIT_DIR};
 
 const SHUTDOWN_UNIT: &str = "mtxfleet-drain-at-shutdown";

@@ -6,7 +6,7 @@ use mtxfleet_wire::{Role, StreamView, counted};
 use super::machine::NodePorts;
 use super::plan::Plan;
 use crate::command::api::Api;
-use crate::command::init::machine::url_host;
+use crate::command::init::host::url_host;
 use crate::command::urls;
 use crate::terminal::output::print_text;
 use crate::terminal::table::Table;
