@@ -408,12 +408,15 @@ async fn decisions(
 async fn record(app: AppState) -> Result<Response, ApiError> {
     let file = Arc::clone(&app.record);
     let read = tokio::task::spawn_blocking(move || file.content()).await;
-    let Ok(Ok(record)) = read else {
-        return Err(ApiError::not_found(
+    match read.unwrap_or_else(|error| Err(error.into())) {
+        Ok(record) => record.map(json),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Err(ApiError::not_found(
             "this agent has not saved its availability history yet, which it does once a minute",
-        ));
-    };
-    record.map(json)
+        )),
+        Err(error) => Err(ApiError::unavailable(format!(
+            "cannot read the availability history: {error}"
+        ))),
+    }
 }
 
 async fn worker_records(app: AppState) -> Result<Response, ApiError> {

@@ -1214,3 +1214,19 @@ fn amplification_counts_each_pull_but_not_the_owner() {
         "{text}"
     );
 }
+
+#[tokio::test]
+async fn unreadable_availability_history_is_not_reported_as_missing() {
+    let temp_dir = tempfile::tempdir().expect("create a temporary directory");
+    let record = temp_dir.path().join("availability.json.zst");
+    let settings = HttpSettings {
+        record: record.clone(),
+        ..tokens()
+    };
+    let api = api_with(settings, Limits::default()).await;
+    assert_eq!(api.get("/v1/availability/record").await.0, 404);
+
+    std::fs::write(&record, "damaged").expect("written");
+    let (status, body) = api.get("/v1/availability/record").await;
+    assert_eq!(status, 503, "{body}");
+}
