@@ -7,6 +7,7 @@ mod tracks;
 mod checkpoints;
 mod faults;
 mod odd_cameras;
+mod panics;
 mod recordings;
 mod redis_and_agent;
 mod slow_applications;

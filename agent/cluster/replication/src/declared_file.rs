@@ -67,13 +67,19 @@ impl DeclaredFile {
                 .map(|newest| newest.text.clone())
                 .unwrap_or_default();
             let file = self.clone();
-            let node = node.clone();
+            let own = node.clone();
             let check = Arc::clone(&check);
             let polled =
-                tokio::task::spawn_blocking(move || file.poll(last, &node, &check, replicated));
-            let Ok(polled) = polled.await else { return };
+                tokio::task::spawn_blocking(move || file.poll(last, &own, &check, replicated));
 
-            last = polled;
+            last = match polled.await {
+                Ok(polled) => polled,
+                Err(error) if error.is_cancelled() => return,
+                Err(error) => LastPoll {
+                    inputs: None,
+                    problems: vec![self.refuse(&node, &error.to_string())],
+                },
+            };
             problems.send_replace(last.problems.clone());
         }
     }
@@ -90,14 +96,7 @@ impl DeclaredFile {
             .clone()
             .and_then(|declared| self.adopt(declared, check, replicated))
         {
-            let file = self.path.display().to_string();
-            tracing::error!(
-                file,
-                "the fleet settings in settings.file are invalid, so the previous settings stay \
-                 in effect:\n{error}"
-            );
-            // The error may quote a secret, and the health summary is public.
-            problems.push(kinds::CONFIG_REFUSED.found(node, file));
+            problems.push(self.refuse(node, &error));
         }
 
         let conflicts = self.current.borrow().conflicts(replicated);
@@ -109,6 +108,19 @@ impl DeclaredFile {
             inputs: Some(inputs),
             problems,
         }
+    }
+
+    /// Logs why the file's contents do not take effect, and returns the problem to report.
+    fn refuse(&self, node: &NodeId, error: &str) -> ProblemReport {
+        let file = self.path.display().to_string();
+        tracing::error!(
+            file,
+            "the fleet settings in settings.file are invalid, so the previous settings stay in \
+             effect:\n{error}"
+        );
+
+        // The error may quote a secret, and the health summary is public.
+        kinds::CONFIG_REFUSED.found(node, file)
     }
 
     /// Puts the new contents of `settings.file` (`declared`) into effect, unless they cause
@@ -135,6 +147,35 @@ impl DeclaredFile {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn panic_in_validation_is_reported_and_the_file_is_still_watched() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("declared.toml");
+        std::fs::write(&path, "log.level = \"info\"").unwrap();
+        let file = DeclaredFile::open(path.clone()).unwrap();
+        let check: Check = Arc::new(|text| {
+            assert!(!text.contains("loud"), "a bug");
+            Vec::new()
+        });
+        let (_history, history) = watch::channel(Arc::default());
+        let (problems, mut reported) = watch::channel(Vec::new());
+        let node = NodeId::new("a").unwrap();
+        tokio::spawn(file.clone().watch(node, check, history, problems));
+
+        for (level, expected) in [("loud", vec!["config_refused"]), ("warn", vec![])] {
+            std::fs::write(&path, format!("log.level = \"{level}\"")).unwrap();
+            let changed = reported.wait_for(|found| {
+                let ids = found.iter().map(|report| report.problem.as_str());
+                ids.eq(expected.iter().copied())
+            });
+            tokio::time::timeout(POLL_INTERVAL * 5, changed)
+                .await
+                .unwrap()
+                .unwrap();
+        }
+        assert!(file.apply("").contains("warn"));
+    }
 
     #[test]
     fn valid_changes_apply_and_invalid_ones_are_reported() {

@@ -344,7 +344,10 @@ impl Streams {
         );
         let why = tokio::select! {
             why = forward(&name, &mut upstream, &channel) => why,
-            Ok(why) = AbortOnDropHandle::new(tokio::spawn(supervising)) => why.to_owned(),
+            ended = AbortOnDropHandle::new(tokio::spawn(supervising)) => match ended {
+                Ok(why) => why.to_owned(),
+                Err(error) => format!("its supervisor failed: {error}"),
+            },
         };
 
         // From here on, a new viewer opens the stream again.

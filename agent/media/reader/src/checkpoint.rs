@@ -520,7 +520,8 @@ impl Store {
             Ok(Ok(Err(error))) => {
                 tracing::warn!(error = with_causes(&error), "cannot write the journal");
             }
-            Ok(_) => {}
+            Ok(Ok(Ok(None))) => {}
+            Ok(Err(error)) => tracing::warn!(%error, "cannot write the journal"),
             Err(_) => {
                 tracing::warn!(
                     "the journal's disk is not responding; writing checkpoints to Redis only \

@@ -54,11 +54,11 @@ pub trait Connector: std::fmt::Debug + Send + Sync {
     }
 
     /// Reports that a node rejected these credentials.
-    fn refused(&self, _pass: &LegCredentials) {}
+    fn refused(&self, _credentials: &LegCredentials) {}
 
     /// Whether a leg that uses these credentials should be replaced, because they may soon be
     /// revoked.
-    fn is_outdated(&self, _pass: &LegCredentials) -> bool {
+    fn is_outdated(&self, _credentials: &LegCredentials) -> bool {
         false
     }
 

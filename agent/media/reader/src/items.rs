@@ -1,10 +1,12 @@
 //! The queue between a stream's background task and the application. It delivers either every item
 //! or, with the `latest` option, only recent frames.
 
+use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use tokio::sync::{mpsc, watch};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -14,6 +16,17 @@ use crate::newest::{Kind, Newest};
 use crate::{Error, lock};
 
 pub(crate) type ItemResult = Result<Item, Error>;
+
+/// Runs a session, and queues [`Error::Task`] if it panics. Otherwise the queue would just close,
+/// and the application would take that for the normal end of the stream.
+pub(crate) async fn report_panic(
+    session: impl Future<Output = ()>,
+    to_app: mpsc::Sender<ItemResult>,
+) {
+    if AssertUnwindSafe(session).catch_unwind().await.is_err() {
+        _ = to_app.send(Err(Error::Task)).await;
+    }
+}
 
 /// The receiving end of the queue, which the application reads.
 #[derive(Debug)]
@@ -100,13 +113,20 @@ async fn fill(
     mut items: mpsc::Receiver<ItemResult>,
     lag: watch::Sender<Lag>,
 ) {
-    while let Some(item) = items.recv().await {
-        let skipped = lock(&state).put(item);
-        if skipped > 0 {
-            lag.send_modify(|lag| lag.skipped += skipped);
+    let filling = async {
+        while let Some(item) = items.recv().await {
+            let skipped = lock(&state).put(item);
+            if skipped > 0 {
+                lag.send_modify(|lag| lag.skipped += skipped);
+            }
         }
-    }
+    };
+    let has_panicked = AssertUnwindSafe(filling).catch_unwind().await.is_err();
+
     let mut state = lock(&state);
+    if has_panicked {
+        state.error = Some(Error::Task);
+    }
     state.ended = true;
     state.wake();
 }

@@ -473,7 +473,9 @@ impl Session {
         self.status.send_modify(|status| {
             (status.state, status.leg, status.legs) = (State::Closed, None, 0)
         });
-        while self.closing.join_next().await.is_some() {}
+        while let Some(closed) = self.closing.join_next().await {
+            task::output(closed);
+        }
     }
 }
 

@@ -16,7 +16,7 @@ use crate::checkpoint::{Start, Store};
 use crate::config::{CheckedConfig, StreamConfig};
 use crate::error::Error;
 use crate::frame::{Item, Track};
-use crate::items::{Items, NewestItems};
+use crate::items::{Items, NewestItems, report_panic};
 use crate::lag::Lag;
 use crate::ledger::LedgerEntry;
 use crate::leg::Described;
@@ -124,7 +124,7 @@ impl Stream {
         let events = sharing::join(&settings, &http, status_source);
         let uplink = spawn(uplink::run(settings.clone(), http.clone(), reports));
         let outlets = Outlets {
-            to_app,
+            to_app: to_app.clone(),
             reports: to_uplink,
             status: to_status,
             lag: to_lag.clone(),
@@ -134,7 +134,7 @@ impl Stream {
 
         spawn(access::check(settings.clone(), http.clone()));
         let session = Session::new(settings.clone(), http.clone(), outlets, resuming);
-        let session = spawn(session.run(events, stopped));
+        let session = spawn(report_panic(session.run(events, stopped), to_app));
         let Described { tracks, sdp } = access::opened(&settings, &http, opened).await?;
         let main_track = tracks
             .iter()
@@ -180,8 +180,8 @@ impl Stream {
     /// [`StreamConfig::latest`] is set.
     ///
     /// # Errors
-    /// [`Error::Gone`], [`Error::TracksChanged`] or [`Error::Checkpoint`]. Any error ends the
-    /// stream.
+    /// [`Error::Gone`], [`Error::TracksChanged`], [`Error::Checkpoint`], or [`Error::Task`] after
+    /// a panic in this library. Any error ends the stream.
     pub async fn next(&mut self) -> Option<Result<Item, Error>> {
         std::future::poll_fn(|context| self.poll(context, false)).await
     }
@@ -305,7 +305,8 @@ impl Stream {
         self.finish_given();
         if let Some(CheckpointWriter { stop, mut task, .. }) = self.checkpoints.take() {
             drop(stop);
-            if tokio::time::timeout(LAST_REPORTS, &mut task).await.is_err() {
+            let written = tokio::time::timeout(LAST_REPORTS, &mut task).await;
+            if !matches!(written, Ok(Ok(()))) {
                 tracing::warn!("the last checkpoint could not be written");
                 task.abort();
             }

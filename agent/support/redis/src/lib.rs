@@ -18,13 +18,13 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use futures::stream::{FuturesUnordered, StreamExt as _};
 use mtxfleet_wire::decode_pem;
 use redis::aio::{MultiplexedConnection, PubSub};
 use redis::{
     AsyncConnectionConfig, Client, ConnectionAddr, ConnectionInfo, ErrorKind,
     IntoConnectionInfo as _, RedisConnectionInfo, RedisError, RedisResult, TlsCertificates, Value,
 };
-use tokio::task::JoinSet;
 
 /// The maximum number of `MOVED` redirects to follow. More than this means that the cluster
 /// disagrees about who owns the slot.
@@ -146,11 +146,11 @@ impl Redis {
             return Ok(named);
         };
 
-        let mut queries = JoinSet::new();
+        let mut queries = FuturesUnordered::new();
         for address in addresses {
             let sentinel = with_address(&named, address)?;
             let name = name.clone();
-            queries.spawn(async move {
+            queries.push(async move {
                 let address = within(timeout, query_primary(sentinel.clone(), name)).await?;
                 let primary = with_address(&sentinel, &address)?;
                 let is_confirmed = within(timeout, is_primary(&primary)).await?;
@@ -163,11 +163,10 @@ impl Redis {
         }
 
         let mut why = ConnectError::TimedOut(timeout);
-        while let Some(answer) = queries.join_next().await {
+        while let Some(answer) = queries.next().await {
             match answer {
-                Ok(Ok(primary)) => return Ok(primary),
-                Ok(Err(error)) => why = error,
-                Err(_) => {}
+                Ok(primary) => return Ok(primary),
+                Err(error) => why = error,
             }
         }
         Err(ConnectError::Sentinels(Box::new(why)))

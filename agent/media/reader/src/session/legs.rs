@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use mtxfleet_rtsp::task;
 use mtxfleet_wire::LegId;
 
 use super::Session;
@@ -69,7 +70,9 @@ impl Session {
             self.closing.spawn(leg.close());
         }
 
-        while self.closing.try_join_next().is_some() {}
+        while let Some(closed) = self.closing.try_join_next() {
+            task::output(closed);
+        }
     }
 
     fn remove(&mut self, index: usize) -> Leg {

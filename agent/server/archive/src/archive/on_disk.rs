@@ -82,15 +82,31 @@ impl Disk {
 
     /// Scans the disk. If `full` is set, lists every directory regardless of its modification time.
     pub(super) async fn scan(&self, now: UnixMillis, full: bool) -> OwnedMutexGuard<OnDisk> {
+        self.update(move |known| known.scan(now, full)).await
+    }
+
+    /// Runs `scan` on a blocking thread. If it does not finish, the recording directory counts as
+    /// unlisted, because a partial index would tell a drain that nothing is left to upload.
+    async fn update(
+        &self,
+        scan: impl FnOnce(&mut OnDisk) + Send + 'static,
+    ) -> OwnedMutexGuard<OnDisk> {
         let mut known = self.known().await;
         let scanning = tokio::task::spawn_blocking(move || {
-            known.scan(now, full);
+            scan(&mut known);
             known
         });
+
         match scanning.await {
             Ok(known) => known,
-            // The agent is shutting down.
-            Err(_) => self.known().await,
+            Err(error) => {
+                let mut known = self.known().await;
+                let path = known.dir.clone();
+                let root = known.dirs.entry(path).or_default();
+                root.listed = None;
+                root.unlisted = Some(io::Error::other(format!("the scan failed: {error}")));
+                known
+            }
         }
     }
 
@@ -297,4 +313,27 @@ fn modified(metadata: &Metadata) -> UnixMillis {
         .ok()
         .and_then(|time| time.duration_since(UNIX_EPOCH).ok());
     UnixMillis(since.unwrap_or_default().as_millis() as u64)
+}
+
+#[cfg(test)]
+mod tests {
+    use mtxfleet_sys::clock::Clock;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn scan_that_panics_is_not_an_empty_disk() {
+        let folder = tempfile::tempdir().unwrap();
+        fs::create_dir(folder.path().join("cam1")).unwrap();
+        fs::write(folder.path().join("cam1/1.mp4"), [0]).unwrap();
+        let disk = Disk::new(folder.path().to_owned());
+
+        let unlisted = disk.update(|_| panic!("a bug")).await.unlisted();
+        assert_eq!(unlisted.len(), 1);
+        assert!(unlisted[0].contains("a bug"), "{unlisted:?}");
+
+        let known = disk.scan(Clock::wall(), false).await;
+        assert_eq!(known.unlisted(), Vec::<String>::new());
+        assert_eq!(known.all().count(), 1);
+    }
 }

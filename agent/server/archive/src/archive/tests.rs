@@ -14,7 +14,7 @@ use super::*;
 const SOON: Duration = Duration::from_millis(200);
 
 /// Returns an archive whose storage listens on `address`.
-fn archive_at(address: std::net::SocketAddr) -> Archive {
+pub(super) fn archive_at(address: std::net::SocketAddr) -> Archive {
     mtxfleet_sys::tls::install_crypto();
     let url = format!("http://{address}/recordings/berlin")
         .parse()

@@ -17,7 +17,7 @@ use mtxfleet_node::event::Event;
 use mtxfleet_sys::clock::Clock;
 use mtxfleet_wire::{StreamName, UnixMillis};
 use tokio::sync::{Semaphore, mpsc, watch};
-use tokio::task::JoinSet;
+use tokio::task::{JoinError, JoinSet};
 use tokio::time::Instant;
 
 use super::on_disk::{Disk, Recorded};
@@ -66,13 +66,33 @@ struct Shared {
     round: Mutex<Round>,
 }
 
+/// Lists a file in [`Shared::busy`] until it is dropped, so that the file is tried again even if
+/// its upload panics.
+struct BusyFile<'a> {
+    shared: &'a Shared,
+    path: &'a Path,
+}
+
+impl<'a> BusyFile<'a> {
+    fn new(shared: &'a Shared, path: &'a Path) -> Self {
+        lock(&shared.busy).insert(path.to_owned());
+        Self { shared, path }
+    }
+}
+
+impl Drop for BusyFile<'_> {
+    fn drop(&mut self) {
+        lock(&self.shared.busy).remove(self.path);
+    }
+}
+
 /// The outcome of one round of uploads.
 #[derive(Debug, Default)]
 struct Round {
     /// The number of files that the storage accepted.
     taken: usize,
     refused: BTreeSet<PathBuf>,
-    /// The first error from the storage. `file_error` is the first error from reading a file.
+    /// The first error from the storage. `file_error` is the first error of any other kind.
     storage_error: Option<String>,
     file_error: Option<String>,
 }
@@ -219,17 +239,7 @@ impl Uploads {
         }
 
         while let Some(done) = self.in_flight.try_join_next() {
-            let Ok((
-                _,
-                StreamUpload {
-                    stream, archived, ..
-                },
-            )) = done
-            else {
-                continue;
-            };
-            self.archived
-                .extend(archived.map(|archived| (stream, archived)));
+            self.collect(done);
         }
 
         // Limit the duration of the round. Progress is reported after each round, and uploading a
@@ -258,22 +268,29 @@ impl Uploads {
         while pending > 0
             && let Ok(Some(done)) = tokio::time::timeout_at(until, self.in_flight.join_next()).await
         {
-            let Ok((
-                of_turn,
-                StreamUpload {
-                    stream, archived, ..
-                },
-            )) = done
-            else {
-                continue;
-            };
-
-            pending -= usize::from(of_turn == began);
-            self.archived
-                .extend(archived.map(|archived| (stream, archived)));
+            pending -= usize::from(self.collect(done) == Some(began));
         }
 
         std::mem::take(&mut lock(&self.shared.round))
+    }
+
+    /// Stores the result of an upload task, and returns the start time of its round. A panic
+    /// becomes an error of the current round, so that the other streams are still uploaded.
+    fn collect(&mut self, done: Result<(Instant, StreamUpload), JoinError>) -> Option<Instant> {
+        match done {
+            Ok((began, upload)) => {
+                if let Some(archived) = upload.archived {
+                    self.archived.insert(upload.stream, archived);
+                }
+                Some(began)
+            }
+            Err(error) => {
+                lock(&self.shared.round)
+                    .file_error
+                    .get_or_insert_with(|| format!("an upload failed: {error}"));
+                None
+            }
+        }
     }
 }
 
@@ -315,12 +332,12 @@ impl StreamUpload {
                 break;
             }
 
-            lock(&shared.busy).insert(file.path.clone());
+            let busy = BusyFile::new(&shared, &file.path);
             let put = self.put(&file).await;
             if put.is_ok() {
                 self.disk.known().await.note_saved(&file);
             }
-            lock(&shared.busy).remove(&file.path);
+            drop(busy);
 
             let mut round = lock(&shared.round);
             match put {
@@ -406,5 +423,35 @@ fn read_segment(path: &Path, size: u64) -> io::Result<Option<Segment>> {
         })),
         Err(error) if error.kind() == io::ErrorKind::InvalidData => Ok(None),
         Err(error) => Err(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::tests::archive_at;
+    use super::*;
+
+    #[tokio::test]
+    async fn upload_that_panics_is_reported_and_releases_its_file() {
+        let folder = tempfile::tempdir().unwrap();
+        let store = mtxfleet_test_support::storage::Store::default();
+        let mut uploads = Uploads::new(
+            archive_at(store.start().await),
+            Disk::new(folder.path().to_owned()),
+            watch::channel(Pace::Normal).1,
+        );
+
+        let shared = Arc::clone(&uploads.shared);
+        let task = uploads.in_flight.spawn(async move {
+            let _busy = BusyFile::new(&shared, Path::new("cam1/1.mp4"));
+            panic!("a bug")
+        });
+        // The test's runtime has one thread, so the task runs to its end here.
+        tokio::task::yield_now().await;
+        assert!(task.is_finished());
+
+        let why = uploads.round(ENDED_AFTER).await.file_error.unwrap();
+        assert!(why.contains("a bug"), "{why}");
+        assert!(lock(&uploads.shared.busy).is_empty());
     }
 }
