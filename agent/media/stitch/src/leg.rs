@@ -315,9 +315,10 @@ impl LegTrack {
 
         // Two legs with different numbering may split any video frame differently, even if they
         // have not done so yet. Their offset is therefore known only at a frame that both have.
+        // A match in another leg's queue is not enough, because it lies beyond the gap.
         let may_have_drifted = self.assembler.codec() != Codec::Other
             && offsets.seq != history.last_seq_offset()
-            && compared_up_to != history.next_index().checked_sub(1);
+            && self.last_matched != history.next_index().checked_sub(1);
         offsets.seq_steady && !may_have_drifted && compared_up_to >= history.renumbered()
     }
 

@@ -242,3 +242,53 @@ fn check_loss_during_move_to_splitting_leg(opened_ms: u64, delay_ms: u64, close_
     );
     check(&source, &run, false);
 }
+
+/// The new leg begins inside the old leg's gap, so it shares no frame with the output. The legs
+/// split frames differently, so their sequence numbers cannot show what is missing.
+#[test]
+fn leg_that_begins_inside_a_gap_neither_hides_nor_invents_a_loss() {
+    let source = Source::new(SourceConfig {
+        seed: 18_269_607_126_173_229_895,
+        tracks: vec![Kind::H265],
+        length: Duration::from_secs(8),
+        first_sequence: 64_000,
+        first_timestamp: 0,
+        b_frames: false,
+        stills_percent: 17,
+        aggregate: false,
+        max_nal: 300,
+    });
+    let units = &source.tracks[0].units;
+    let leg = |opened, delay, spaces| Leg {
+        opened,
+        delay,
+        spaces,
+        dies: None,
+    };
+
+    for (old, new) in [
+        (Numbering::Split, Numbering::Same),
+        (Numbering::Same, Numbering::Split),
+    ] {
+        for unit in 100..130 {
+            for (missed, count) in [(0, 5), (1, 5), (1, 10), (2, 10)] {
+                let delay = ms(161);
+                let legs = [
+                    leg(ms(0), ms(0), Numbering::Same),
+                    leg(ms(2_960), ms(0), old),
+                    leg(units[unit + missed].sent + delay, delay, new),
+                ];
+                let loss = Loss {
+                    leg: 1,
+                    track: 0,
+                    unit,
+                    packet: 0,
+                    count,
+                };
+
+                let run = run(&source, &legs, &[loss], StitchConfig::default(), ms(0));
+                check(&source, &run, false);
+            }
+        }
+    }
+}
