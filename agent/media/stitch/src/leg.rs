@@ -379,6 +379,17 @@ impl LegTrack {
             && front.time + offsets.time <= last.time
     }
 
+    /// Returns whether the first access unit in this leg's queue may be one that the output has
+    /// skipped and reported as lost.
+    pub(crate) fn front_may_be_skipped(&self, history: &History) -> bool {
+        let has_gap_ahead = self.last_matched.is_some_and(|matched| {
+            history
+                .find(Some(matched), |_, emitted| !emitted.contiguous)
+                .is_some()
+        });
+        has_gap_ahead && self.lost_before_front(history).is_none()
+    }
+
     /// Returns whether this leg alone can deliver everything after the last emitted access unit.
     pub(crate) fn covers(&self) -> bool {
         self.offsets().is_some()

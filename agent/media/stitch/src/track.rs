@@ -654,6 +654,17 @@ impl Track {
             return false;
         }
 
+        // A lagging leg may deliver frames that were already reported as lost. Wait until it
+        // reaches an emitted frame, at which point they are dropped.
+        let is_catching_up = |leg: &LegTrack| {
+            let is_recent =
+                |unit: &Unit| now.saturating_sub(unit.received) < self.limits.straggler_wait;
+            leg.queue.front().is_some_and(is_recent) && leg.front_may_be_skipped(&self.history)
+        };
+        if self.legs.iter().any(is_catching_up) {
+            return false;
+        }
+
         let earlier = |a: usize, b: usize| {
             if comes_before(&self.legs[b], &self.legs[a], &self.history) {
                 b

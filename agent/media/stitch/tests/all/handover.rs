@@ -292,3 +292,56 @@ fn leg_that_begins_inside_a_gap_neither_hides_nor_invents_a_loss() {
         }
     }
 }
+
+/// The new leg opens after the output has skipped a gap. It lags, so it still delivers the skipped
+/// frames.
+#[test]
+fn frames_that_were_reported_as_lost_are_not_emitted_late() {
+    let renumbered = Numbering::Other {
+        sequence: 1,
+        timestamp: 0,
+    };
+
+    for b_frames in [false, true] {
+        let source = Source::new(SourceConfig {
+            seed: 0,
+            tracks: vec![Kind::H264],
+            length: Duration::from_secs(8),
+            first_sequence: 64_000,
+            first_timestamp: 0,
+            b_frames,
+            stills_percent: 0,
+            aggregate: false,
+            max_nal: 300,
+        });
+
+        for old in [Numbering::Same, Numbering::Split, renumbered] {
+            for unit in 100..110 {
+                for (count, delay) in [(1, 81), (1, 241), (4, 241), (4, 441)] {
+                    let opened = source.tracks[0].units[unit + count].sent + ms(1);
+                    let legs = [
+                        (ms(0), 0, Numbering::Same),
+                        (ms(1_500), 0, old),
+                        (opened, delay, Numbering::Same),
+                    ]
+                    .map(|(opened, delay, spaces)| Leg {
+                        opened,
+                        delay: ms(delay),
+                        spaces,
+                        dies: None,
+                    });
+                    let loss = Loss {
+                        leg: 1,
+                        track: 0,
+                        unit,
+                        packet: 0,
+                        count,
+                    };
+
+                    let run = run(&source, &legs, &[loss], StitchConfig::default(), ms(0));
+                    check(&source, &run, false);
+                }
+            }
+        }
+    }
+}
