@@ -43,7 +43,7 @@ pub(crate) struct LegTrack {
     /// other legs' queues instead of the output.
     ///
     /// It is set only if those legs had sequence numbers that were comparable with the output's.
-    /// This leg's numbers are then comparable too.
+    /// This leg's numbers may then be comparable too; see [`Self::seq_is_comparable`].
     pub(crate) placed: Option<u64>,
     /// When the search for this leg's position in the output began, which is the arrival time of
     /// the first access unit that had to wait for it.

@@ -85,8 +85,9 @@ impl Disk {
         self.update(move |known| known.scan(now, full)).await
     }
 
-    /// Runs `scan` on a blocking thread. If it does not finish, the recording directory counts as
-    /// unlisted, because a partial index would tell a drain that nothing is left to upload.
+    /// Runs `scan` on a blocking thread. If it panics, the recording directory is marked as
+    /// unreadable. Otherwise a drain could conclude from the partial index that every file has been
+    /// uploaded.
     async fn update(
         &self,
         scan: impl FnOnce(&mut OnDisk) + Send + 'static,
