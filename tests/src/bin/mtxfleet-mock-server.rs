@@ -40,11 +40,11 @@ async fn serve(arguments: Arguments) -> anyhow::Result<()> {
         .map_err(|error| anyhow::anyhow!("{}: {error}", arguments.config.display()))?;
     let config = Config::parse(&yaml)?;
 
-    // Agents validate a configuration by starting MediaMTX with this variable set to an address
-    // that is in use. MediaMTX parses the file and then fails to listen, so the mock does the same.
+    // Agents validate a configuration by starting MediaMTX with this variable set to an unusable
+    // address. MediaMTX parses the file and then fails to listen, so the mock does the same.
     if let Ok(address) = std::env::var("MTX_METRICSADDRESS") {
         println!("ERR listen tcp {address}");
-        anyhow::bail!("{address} is already in use");
+        anyhow::bail!("cannot listen on {address}");
     }
 
     tokio::spawn(reload_users(arguments.config, yaml, config.clone()));

@@ -18,6 +18,10 @@ use tokio::process::Command;
 /// takes much longer on a machine that serves a thousand cameras.
 const VALIDATION_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// An address without a port, on which nothing can listen. A port that the agent occupies would not
+/// do, because it becomes free if the agent exits during the validation.
+const UNUSABLE_ADDRESS: &str = "mtxfleet-validation";
+
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// MediaMTX rejected the file with this message.
@@ -32,9 +36,8 @@ pub enum Refusal {
 
 /// Validates `text` by starting a second MediaMTX with it.
 ///
-/// The first address that the second MediaMTX tries to bind is one that the agent already occupies.
-/// It therefore exits right after parsing the file, before it pulls a camera, runs a hook or
-/// deletes a recording.
+/// The first address that the second MediaMTX tries to bind is unusable. It therefore exits right
+/// after parsing the file, before it pulls a camera, runs a hook or deletes a recording.
 ///
 /// # Errors
 ///
@@ -43,13 +46,11 @@ pub async fn accepts(program: &str, text: &str) -> Result<(), Refusal> {
     let untried = |error: io::Error| {
         Refusal::NotValidated(format!("{program}: {error}; check mediamtx.program"))
     };
-    let taken = TcpListener::bind(("127.0.0.1", 0)).map_err(untried)?;
-    let address = taken.local_addr().map_err(untried)?.to_string();
     let mut command = Command::new(program);
     command
         .arg("/dev/stdin")
         .env("MTX_METRICS", "yes")
-        .env("MTX_METRICSADDRESS", &address);
+        .env("MTX_METRICSADDRESS", UNUSABLE_ADDRESS);
     command
         .env("MTX_METRICSENCRYPTION", "no")
         .env("MTX_LOGDESTINATIONS", "stdout")
@@ -78,7 +79,8 @@ pub async fn accepts(program: &str, text: &str) -> Result<(), Refusal> {
         .map_err(untried)?;
 
     let log = String::from_utf8_lossy(&output.stdout);
-    if log.contains(&address) {
+    // MediaMTX prefixes an error in the file with `ERR:`, and may quote any text from the file.
+    if log.contains(UNUSABLE_ADDRESS) && !log.contains("ERR:") {
         return Ok(());
     }
 
