@@ -7,6 +7,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use crate::auth::Auth;
+use crate::defaults;
 use crate::protocols::Protocols;
 use crate::setting::{self, InvalidSetting, invalid};
 use crate::yaml::Map;
@@ -152,7 +153,7 @@ impl Common {
         playback: Option<SocketAddr>,
     ) -> Result<Map, InvalidSetting> {
         self.check(playback)?;
-        let mut map = Map::default();
+        let mut map = defaults::global();
         map.put("logLevel", "info")
             .put("readTimeout", read_timeout)
             .put("writeTimeout", Duration::from_secs(10))

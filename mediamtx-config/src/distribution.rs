@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use crate::auth::{Action, Auth};
 use crate::common::{Common, Credential, FleetWide};
-use crate::document::Document;
+use crate::defaults;
+use crate::document::{Document, put_no_recording};
 use crate::setting::{self, InvalidSetting};
 use crate::yaml::Map;
 
@@ -155,7 +156,9 @@ impl DistributionServer {
         }
         let mut paths = Map::default();
         paths.put("~^(.+)$", path);
-        file.put("paths", paths);
+        let mut defaults = defaults::for_paths();
+        put_no_recording(&mut defaults);
+        file.put("pathDefaults", defaults).put("paths", paths);
         Ok(Document::new(HEADING, file))
     }
 

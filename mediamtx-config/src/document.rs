@@ -1,14 +1,17 @@
 //! A complete `mediamtx.yml` as a tree of settings. This module merges the operator's settings into
 //! a rendered file, and determines which changes between two files would disconnect clients.
 
+use crate::defaults::{self, is_default};
 use crate::retention::overridden_stream;
 use crate::yaml::{self, Map, Yaml};
 
+mod cleaner;
 mod expiry;
 mod fleet_paths;
 mod needs;
 mod recording;
 
+pub(crate) use cleaner::put_no_recording;
 pub use expiry::Expiry;
 pub use fleet_paths::FLEET_PATH_MARK;
 pub use needs::Need;
@@ -279,7 +282,11 @@ impl Document {
                 {
                     continue;
                 }
-                "pathDefaults" => closing(before, after).collect(),
+                recording::DELETE_AFTER => continue,
+                _ if only_states_default(&old.settings, &self.settings, key) => continue,
+                "pathDefaults" => closing(before, after)
+                    .filter(|key| !only_states_default(before, after, key))
+                    .collect(),
                 "paths" => changed(before, after).filter(|path| closes(path)).collect(),
                 _ => {
                     spared.settings.set_or_remove(key, old.settings.get(key));
@@ -347,6 +354,7 @@ fn merge(rendered: &mut Map, own: &Map, inside: &str, warnings: &mut Vec<String>
 
 fn is_significant(key: &str, value: &Yaml) -> bool {
     match value {
+        _ if defaults::global().get(key) == Some(value) => false,
         Yaml::Text(text) => !text.is_empty() && text != "no",
         // An empty list of origins is a deliberate choice. Any other empty list is only a default.
         Yaml::List(list) => !list.is_empty() || key.ends_with("AllowOrigins"),
@@ -379,6 +387,11 @@ fn reason(name: &str, is_rendered: bool) -> Option<&'static str> {
     };
 
     always.or(by_key.then_some(section))
+}
+
+/// Whether `new` sets `key` to the value that MediaMTX already uses, because `old` lacks the key.
+fn only_states_default(old: &Map, new: &Map, key: &str) -> bool {
+    old.get(key).is_none() && new.get(key).is_some_and(|value| is_default(key, value))
 }
 
 /// Returns the keys whose values differ.

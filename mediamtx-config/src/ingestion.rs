@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use crate::auth::{Action, Auth};
 use crate::common::{Common, FleetWide};
-use crate::document::Document;
+use crate::defaults;
+use crate::document::{Document, put_no_recording};
 use crate::retention::{DEFAULT_RETENTION, DEFAULT_SEGMENT, RecordingRule, Retention};
 use crate::setting::{self, InvalidSetting, invalid};
 use crate::yaml::Map;
@@ -32,6 +33,9 @@ pub struct IngestionServer {
 /// A rolling recording on disk. Files older than `delete_after` are deleted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Recording {
+    /// Whether streams are recorded and played back. If not, the other settings still apply to
+    /// existing files, and to paths that turn recording on. Default: true.
+    pub is_on: bool,
     /// The directory that contains one subdirectory per path. Default:
     /// /var/lib/mtxfleet/recordings.
     pub dir: String,
@@ -66,6 +70,7 @@ impl Recording {
 impl Default for Recording {
     fn default() -> Self {
         Self {
+            is_on: true,
             dir: "/var/lib/mtxfleet/recordings".to_owned(),
             playback: SocketAddr::from((Ipv4Addr::LOCALHOST, 9996)),
             delete_after: DEFAULT_RETENTION,
@@ -102,35 +107,41 @@ impl IngestionServer {
     /// Fails on the first invalid setting, as [`Self::render`] does.
     pub fn document(&self) -> Result<Document, InvalidSetting> {
         self.check()?;
-        let playback = self.recording.as_ref().map(|recording| recording.playback);
+        let playback = self.playback();
         let mut file = self.common.render(READ_TIMEOUT, playback)?;
         file.put("hls", false).put("webrtc", false);
 
-        let mut defaults = Map::default();
+        let mut defaults = defaults::for_paths();
         defaults
-            .put("source", "publisher")
             .put("overridePublisher", true)
             // Use this machine's clock, not the camera's. Otherwise a camera without RTCP sender
             // reports would deliver nothing, and one with a wrong clock would shift its recording.
-            .put("useAbsoluteTimestamp", false)
-            .put("record", self.recording.is_some());
+            .put("useAbsoluteTimestamp", false);
         if let Some(recording) = &self.recording {
             let pattern = format!(
                 "{}/%path/%Y-%m-%d_%H-%M-%S-%f",
                 recording.dir.trim_end_matches('/')
             );
             defaults
+                .put("record", recording.is_on)
                 .put("recordPath", pattern)
                 .put("recordFormat", "fmp4")
                 .put("recordPartDuration", PART_DURATION)
                 .put("recordSegmentDuration", recording.segment_duration)
                 .put("recordDeleteAfter", recording.delete_after);
+        } else {
+            put_no_recording(&mut defaults);
         }
 
         let mut paths = Map::default();
         paths.put("all_others", Map::default());
         file.put("pathDefaults", defaults).put("paths", paths);
         Ok(Document::new(HEADING, file))
+    }
+
+    fn playback(&self) -> Option<SocketAddr> {
+        let recording = self.recording.as_ref()?;
+        recording.is_on.then_some(recording.playback)
     }
 
     fn check(&self) -> Result<(), InvalidSetting> {
@@ -142,8 +153,11 @@ impl IngestionServer {
             ..
         } = self.common;
         let mut listeners = vec![("rtsp", rtsp), ("api", api), ("metrics", metrics)];
+        listeners.extend(
+            self.playback()
+                .map(|address| ("recording.playback", address)),
+        );
         if let Some(recording) = &self.recording {
-            listeners.push(("recording.playback", recording.playback));
             let segment = recording.segment_duration;
             setting::positive("recording.segment_duration", segment)?;
             if !recording.delete_after.is_zero() && recording.delete_after < 2 * segment {

@@ -24,6 +24,7 @@ pub mod ingestion;
 
 pub mod haproxy;
 
+mod defaults;
 mod document;
 mod network;
 mod protocols;

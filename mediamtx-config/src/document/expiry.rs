@@ -160,7 +160,7 @@ impl Document {
     }
 
     /// Replaces `key` in the path defaults, and in each path that has it.
-    fn set_everywhere(&mut self, key: &str, value: impl Fn(Option<&str>) -> Yaml) {
+    pub(super) fn set_everywhere(&mut self, key: &str, value: impl Fn(Option<&str>) -> Yaml) {
         let with = |settings: &Map, path| {
             let mut settings = settings.clone();
             settings.set(key, value(path));

@@ -56,12 +56,13 @@ impl Document {
     }
 
     /// Copies the default recording retention of `old` into this document if an operator chose it
-    /// in order to keep recordings long-term. Returns the copied retention.
+    /// in order to keep recordings long-term, or if this document sets no limit. Returns the copied
+    /// retention, unless it is the same as before.
     pub fn keep_retention_of(&mut self, old: &Self) -> Option<Retention> {
-        let retention = self
+        let own = self.retention()?;
+        let retention = old
             .retention()
-            .and(old.retention())
-            .filter(|retention| retention.is_long_term())?;
+            .filter(|old| *old != own && (old.is_long_term() || own == Retention::Forever))?;
         let kept = recording_settings(old.settings.map("pathDefaults"));
         self.settings.set(
             "pathDefaults",

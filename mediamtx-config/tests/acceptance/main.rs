@@ -9,6 +9,7 @@
 )]
 
 mod balancer;
+mod keys;
 mod players;
 mod server;
 mod support;

@@ -38,7 +38,7 @@ pub fn ingestion(folder: &TempDir) -> IngestionServer {
     server
 }
 
-fn distribution(resolver: SocketAddr) -> DistributionServer {
+pub fn distribution(resolver: SocketAddr) -> DistributionServer {
     let mut server = DistributionServer::new(fleet(), "dist-1", resolver);
     server.common.rtsp = free();
     server.common.api = free();

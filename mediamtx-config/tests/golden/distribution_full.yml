@@ -1,4 +1,12 @@
 # Distribution node of mtxfleet, for MediaMTX 1.20. Generated file, do not edit.
+logDestinations:
+  - "stdout"
+dumpPackets: false
+runOnConnect: ""
+runOnDisconnect: ""
+hlsDirectory: ""
+moqServerKey: "auto.key"
+moqServerCert: "auto.crt"
 logLevel: "info"
 readTimeout: "15s"
 writeTimeout: "10s"
@@ -42,6 +50,23 @@ webrtcAdditionalHosts:
   - "203.0.113.7"
 webrtcTrustedProxies:
   - "10.0.0.3/32"
+pathDefaults:
+  source: "publisher"
+  runOnInit: ""
+  runOnDemand: ""
+  runOnUnDemand: ""
+  runOnAvailable: ""
+  runOnUnavailable: ""
+  runOnOnline: ""
+  runOnOffline: ""
+  runOnRead: ""
+  runOnUnread: ""
+  runOnRecordSegmentCreate: ""
+  runOnRecordSegmentComplete: ""
+  record: false
+  recordPath: "./unmanaged-recordings/%path/%Y-%m-%d_%H-%M-%S-%f"
+  # Zero turns the cleaner off. It would delete files even though recording is off.
+  recordDeleteAfter: "0s"
 paths:
   "~^(.+)$":
     # The agent redirects to the stream's owner or relays the stream (distribution.source). A redirect keeps the

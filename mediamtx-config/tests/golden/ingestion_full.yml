@@ -1,4 +1,12 @@
 # Ingestion node of mtxfleet, for MediaMTX 1.20. Generated file, do not edit.
+logDestinations:
+  - "stdout"
+dumpPackets: false
+runOnConnect: ""
+runOnDisconnect: ""
+hlsDirectory: ""
+moqServerKey: "auto.key"
+moqServerCert: "auto.crt"
 logLevel: "info"
 readTimeout: "25s"
 writeTimeout: "10s"
@@ -67,6 +75,17 @@ hls: false
 webrtc: false
 pathDefaults:
   source: "publisher"
+  runOnInit: ""
+  runOnDemand: ""
+  runOnUnDemand: ""
+  runOnAvailable: ""
+  runOnUnavailable: ""
+  runOnOnline: ""
+  runOnOffline: ""
+  runOnRead: ""
+  runOnUnread: ""
+  runOnRecordSegmentCreate: ""
+  runOnRecordSegmentComplete: ""
   overridePublisher: true
   useAbsoluteTimestamp: false
   record: true

@@ -3,12 +3,12 @@
 
 use std::fmt;
 
-/// The oldest version that works in a fleet. Versions before 1.19.1 do not even start with a
+/// The oldest version that works in a fleet. Versions before 1.19.3 do not even start with a
 /// generated `mediamtx.yml`.
 pub const OLDEST_SUPPORTED: Version = Version(1, 20, 1);
 
 /// The first version that knows every key of a generated `mediamtx.yml`.
-const OLDEST_STARTING: Version = Version(1, 19, 1);
+const OLDEST_STARTING: Version = Version(1, 19, 3);
 
 /// The major and minor number of the newest version that this release was tested with.
 const NEWEST_TESTED: (u32, u32) = (1, 20);
@@ -84,8 +84,8 @@ mod tests {
         for (text, expected) in [
             ("v1.9.3", Some(Support::CannotStart)),
             ("v1.15.1 or older", Some(Support::CannotStart)),
-            ("v1.19.0\n", Some(Support::CannotStart)),
-            ("v1.19.1", Some(Support::Outdated)),
+            ("v1.19.2\n", Some(Support::CannotStart)),
+            ("v1.19.3", Some(Support::Outdated)),
             ("v1.20.1", Some(Support::Supported)),
             ("1.20.12", Some(Support::Supported)),
             ("v1.21.0-rc1", Some(Support::Untested)),

@@ -2,6 +2,7 @@
 //! MediaMTX settings (`mediamtx.overrides`).
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::Duration;
 
 use anyhow::Context as _;
 use mediamtx_config::{
@@ -67,13 +68,20 @@ pub fn compose(config: &Config) -> anyhow::Result<Composed> {
         let shown = file.display();
         let text = read_text(file).with_context(|| format!("cannot read {shown}"))?;
         own = Document::parse(&text).map_err(|problem| anyhow::anyhow!("{shown}: {problem}"))?;
+        own.move_deprecated_retention();
         warnings.extend(
             document
                 .merge(&own)
                 .into_iter()
                 .map(|line| format!("{shown}: {line}")),
         );
-        if let (Some(local), Some(fleet)) = (own.retention(), config.recording.defaults.retention)
+        if config.node.role == Role::Distribution {
+            warnings.extend(document.records_a_source().then(|| format!(
+                "{shown}: record is on, but a distribution node never deletes recordings; remove \
+                 record from that file, because ingestion nodes record every stream"
+            )));
+        } else if let (Some(local), Some(fleet)) =
+            (own.retention(), config.recording.defaults.retention)
             && local != fleet
         {
             warnings.push(format!(
@@ -84,7 +92,11 @@ pub fn compose(config: &Config) -> anyhow::Result<Composed> {
     }
 
     paths::adapt_hooks(&mut document, config, &own);
-    document.add_recording_overrides(&config.recording);
+    match config.node.role {
+        Role::Ingestion => document.add_recording_overrides(&config.recording),
+        // Both nodes of a machine may share an overrides file that sets a retention.
+        Role::Distribution => document.stop_unwanted_cleaner(),
+    }
     Ok(Composed {
         document,
         warnings,
@@ -116,15 +128,18 @@ impl Composed {
     /// A retention also disappears when a node loses the fleet settings. Without this step,
     /// MediaMTX would then delete all but the last five minutes of recordings.
     pub fn keep_retentions_of(&mut self, old: &Document, config: &Config) {
+        if config.node.role != Role::Ingestion {
+            return;
+        }
         let policy = &config.recording;
         let is_set = policy.defaults.retention.or(self.own.retention()).is_some();
         if !is_set && let Some(retention) = self.document.keep_retention_of(old) {
             self.document.add_recording_overrides(policy);
-            self.warnings.push(format!(
+            self.warnings.extend(retention.is_long_term().then(|| format!(
                 "no retention is configured any more, so this node keeps the previous retention \
                  of {retention} to avoid deleting recordings; set recording.retention with \
                  `mtxfleet settings edit`"
-            ));
+            )));
         }
 
         let overrides = old.long_term_overrides();
@@ -239,14 +254,18 @@ pub fn base_document(config: &Config) -> anyhow::Result<Document> {
                 .map_or(default.dir.clone(), |dir| dir.display().to_string());
             let playback = local_address(&mediamtx.playback, "mediamtx.playback")?;
 
-            // With an archive, the agent deletes each recording after uploading it.
-            let delete_after = if config.archive.is_some() {
+            let delete_after = if !rendered.record {
+                // Any files in the directory are not this node's rolling recording.
+                Duration::ZERO
+            } else if config.archive.is_some() {
+                // The agent deletes each recording after uploading it.
                 ARCHIVE_BUFFER
             } else {
                 default.delete_after
             };
-            let recording = rendered.record.then_some(
+            let recording = Some(
                 Recording {
+                    is_on: rendered.record,
                     dir,
                     playback,
                     delete_after,

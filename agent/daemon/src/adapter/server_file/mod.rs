@@ -256,8 +256,8 @@ impl ServerFileWriter {
         self.change_to(document, old).await
     }
 
-    /// Updates only the users. This ensures that a removed user loses access even if the rest of
-    /// the new file is invalid.
+    /// Updates only the users and the cleaner. Even if the rest of the new file is invalid, a
+    /// removed user must lose access, and MediaMTX must not delete recordings on its own.
     async fn sync_users(&mut self) -> anyhow::Result<SyncOutcome> {
         let config = self.config();
         let new = tokio::task::spawn_blocking(move || base_document(&config)).await??;
@@ -271,7 +271,8 @@ impl ServerFileWriter {
             .map_err(anyhow::Error::msg)?
             .without_marked(MARK_KEY, MARK);
         match old.with_users_of(&new) {
-            Some(document) => {
+            Some(mut document) => {
+                document.stop_unwanted_cleaner();
                 self.change_to(document, read_existing(&self.file).await?)
                     .await
             }
@@ -345,6 +346,8 @@ impl ServerFileWriter {
                 &self.server_state().await,
                 !cameras.is_empty(),
             );
+            // A deferred path has all of its old settings, including its retention.
+            document.stop_unwanted_cleaner();
 
             if old.has_settings_of(&document) && !self.needs_rewrite {
                 return Ok(SyncOutcome::Deferred(deferred));

@@ -1,6 +1,8 @@
 //! Tests the configuration file writer, mostly against the real MediaMTX. No write may disconnect a
 //! client.
 
+mod cleaner;
+
 use mediamtx_config::{Action, User};
 use mtxfleet_config::{Access, Inventory};
 use mtxfleet_mediamtx::{MediaMtxSettings, PathsByFile, Pulls};
