@@ -77,7 +77,7 @@ test: lint ## Run the checks required before a merge
 	tests/setup/notes.sh summary
 
 .PHONY: package-test
-package-test: setup deb ## Unpack the Debian package, and drain nodes with its binary while a viewer counts frames
+package-test: setup deb ## Unpack the Debian package, and check that its binary loses no frame in drains and no recording in restarts
 	@export $(CLIPPY)
 	$(CARGO) build --locked --workspace --lib --bins --tests --examples
 	$(UNPACK)

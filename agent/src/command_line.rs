@@ -62,6 +62,8 @@ pub(crate) enum Command {
     Agent(agent::Agent),
     /// Run MediaMTX in a container of its own, and restart it when the agent requests that.
     RunMediamtx(crate::command::run_mediamtx::RunMediamtx),
+    /// Correct a mediamtx.yml from before 0.3.0, with which MediaMTX deletes recordings too early.
+    StopCleaner(crate::command::stop_cleaner::StopCleaner),
     /// Generate the credentials of a Helm release and set its replica counts.
     #[command(hide = true)]
     HelmHook(crate::command::helm_hook::HelmHook),
@@ -197,6 +199,7 @@ async fn run(command: Command) -> anyhow::Result<()> {
         Command::Restore(restore) => restore.run().await,
         Command::Agent(agent) => agent.run().await,
         Command::RunMediamtx(mediamtx) => mediamtx.run().await,
+        Command::StopCleaner(command) => command.run(),
         Command::HelmHook(hook) => hook.run().await,
         Command::NodeRelay(relay) => relay.run().await,
         Command::Drain(drain) => drain.run().await,

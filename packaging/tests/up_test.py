@@ -72,7 +72,7 @@ class Up(unittest.TestCase):
     def start(self, name, *command):
         return self.stack.enter_context(beside(*command, log=self.directory / name))
 
-    def boot(self, number, files=None):
+    def boot(self, number, files=None, package=None):
         machine = Machine(machines.base(Path(os.environ.get("MACHINES", "target/machines")).resolve()), number, files)
         self.stack.callback(machine.end)
         self.stack.callback(self.save_journal, machine)
@@ -82,7 +82,7 @@ class Up(unittest.TestCase):
         wait_for("systemd", lambda: machine.tries("systemctl is-active multi-user.target"))
         if files:
             machine.run("systemctl enable --now mediamtx")
-        production.install(machine, Path(os.environ["PACKAGE"]))
+        production.install(machine, Path(package or os.environ["PACKAGE"]))
         return machine
 
     def save_journal(self, machine):
@@ -193,6 +193,41 @@ class Up(unittest.TestCase):
         self.assertEqual([pair for pair in pairs if pair[1] != pair[0] + 1], [], file.name)
         self.assertGreater(len(frames), seconds * FRAME_RATE, file.name)
         print(f"{file.name} has all {len(frames)} frames")
+
+    def test_month_of_recordings_survives_an_upgrade(self):
+        """The machine starts on PREVIOUS_PACKAGE if that is set."""
+        machine = self.boot(1, OLD_SERVER, os.environ.get("PREVIOUS_PACKAGE"))
+        machine.run("mtxfleet up /etc/mediamtx/mediamtx.yml --yes", within=120)
+        machine.run("""mtxfleet settings show | sed 's/"1d"/"30d"/' | mtxfleet settings edit --from -""")
+        wait_for("the retention", lambda: machine.tries("grep '^# retention 30d' /etc/mtxfleet/mediamtx.yml"))
+        viewer = self.watch("viewer", url(machine.address))
+
+        directory = "/var/lib/mediamtx/recordings/gate"
+        machine.run(f"install -d -o mediamtx -g mediamtx {directory}")
+        for day in range(30):
+            name = time.strftime("%Y-%m-%d_%H-%M-%S-000000.mp4", time.gmtime(time.time() - day * 86400))
+            machine.run(f"touch -d '{day} days ago' {directory}/{name}")
+        month = machine.run(f"ls {directory}")
+
+        machine.put("/root/new.deb", Path(os.environ["PACKAGE"]))
+        machine.run("dpkg --install /root/new.deb", within=120)
+        file = "/etc/mtxfleet/distribution/mediamtx.yml"
+        machine.run(f"mtxfleet stop-cleaner --check {file}")
+        self.assertIn("No settings are pending", machine.run("mtxfleet apply"))
+        self.assertEqual(self.gaps(viewer), [])
+
+        # Without an agent, the package must correct a file of 0.2.0, which had no path defaults.
+        make_old = f"sed -i '/^pathDefaults:/,/recordDeleteAfter/d' {file} && ! mtxfleet stop-cleaner --check {file}"
+        machine.run(f"systemctl stop mtxfleet@distribution mediamtx@distribution && {make_old}")
+        machine.run(f"dpkg --install /root/new.deb && mtxfleet stop-cleaner --check {file}", within=120)
+
+        # A directory in place of the temporary file makes the correction fail.
+        machine.run(f"{make_old} && mkdir {file}.new && ! systemctl start mediamtx@distribution")
+        machine.run(f"systemctl stop mediamtx@distribution && rmdir {file}.new")
+        machine.turn_off()
+        machine.boot()
+        self.wait_in_service([machine])
+        self.assertEqual(machine.run(f"ls {directory}"), month)
 
     def test_failures_on_one_machine(self):
         machine = self.boot(1, OLD_SERVER)

@@ -31,3 +31,8 @@ async fn packaged_binary_drains_both_roles_without_losing_a_frame() -> Result<()
     ));
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn month_of_recordings_survives_a_restart_of_every_process() -> Result<()> {
+    super::super::merge::up::run("keeping").await
+}

@@ -5,7 +5,7 @@ use std::time::Duration;
 use mtxfleet_tests::cluster;
 use mtxfleet_tests::notes;
 
-async fn run(script: &str) -> anyhow::Result<()> {
+pub async fn run(script: &str) -> anyhow::Result<()> {
     let _turn = cluster::turn().await;
     super::differential::run(&format!("../up/{script}.py"), &[], Duration::from_secs(600)).await
 }

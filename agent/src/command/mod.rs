@@ -43,6 +43,7 @@ pub mod settings_change;
 pub mod simulate;
 pub mod socket_mover;
 pub mod status;
+pub mod stop_cleaner;
 pub mod streams;
 pub mod undrain;
 pub mod up;

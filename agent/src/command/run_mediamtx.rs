@@ -13,6 +13,8 @@ use mtxfleet_sys::clock::Clock;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
 
+use super::stop_cleaner;
+
 /// The agent creates this file to request a restart (`mediamtx.restart_command`).
 const RESTART_FILE: &str = "restart";
 /// The container's CPU and memory usage, for the agent (`node.mediamtx_usage_file`).
@@ -46,11 +48,17 @@ impl RunMediamtx {
         stop: impl Future<Output = ()>,
     ) -> anyhow::Result<()> {
         let mut stop = pin!(stop);
-        if !self.file.exists() {
-            tracing::info!("waiting for the agent to write {}", self.file.display());
+        // The file is read-only in this container, so the agent must also correct an old one.
+        if let Err(error) = stop_cleaner::check(&self.file) {
+            let why = format!("{error:#}");
+            tracing::info!(
+                why,
+                "waiting for the agent to write {}",
+                self.file.display()
+            );
         }
 
-        while !self.file.exists() {
+        while stop_cleaner::check(&self.file).is_err() {
             tokio::select! {
                 () = &mut stop => return Ok(()),
                 () = tokio::time::sleep(CONFIG_POLL_INTERVAL) => {}
@@ -145,6 +153,25 @@ mod tests {
                 .all(|pid| !Path::new("/proc").join(pid).exists())
         );
         assert!(path.join(USAGE_FILE).exists());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn mediamtx_does_not_start_until_an_old_file_is_corrected() {
+        let directory = tempfile::tempdir().unwrap();
+        let runner = RunMediamtx {
+            program: "/no/such/program".into(),
+            ..runner(directory.path())
+        };
+        let released = include_str!("../../../tests/data/released/recordings/distribution.yml");
+        std::fs::write(&runner.file, released).unwrap();
+        let run = || runner.supervise(directory.path(), tokio::time::sleep(STOP_TIMEOUT));
+
+        run().await.expect("it should not try to start the program");
+        stop_cleaner::correct(&runner.file).unwrap();
+        assert_eq!(
+            run().await.unwrap_err().to_string(),
+            "cannot start /no/such/program"
+        );
     }
 
     #[tokio::test]

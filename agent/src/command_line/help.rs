@@ -48,7 +48,7 @@ const GROUPS: [(&str, &[&str]); 5] = [
 ];
 
 /// The commands that units, images and scripts run. Only the reference lists them.
-const HELPERS: [&str; 16] = [
+const HELPERS: [&str; 17] = [
     "before-shutdown",
     "after-boot",
     "balancer-ready",
@@ -56,6 +56,7 @@ const HELPERS: [&str; 16] = [
     "agent",
     "auth-fallback",
     "run-mediamtx",
+    "stop-cleaner",
     "node-relay",
     "local-cloud",
     "send-logs",

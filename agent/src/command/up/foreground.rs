@@ -14,6 +14,7 @@ use super::layout::Layout;
 use super::plan::Plan;
 use super::{Part, ROLES, Supervisor, floating, nodes};
 use crate::command::run_mediamtx::terminate;
+use crate::command::stop_cleaner;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A log that grows beyond this size is moved to `NAME.old`.
@@ -76,7 +77,7 @@ impl Foreground {
         // generated file.
         command.env("TZ", "UTC").env_remove("NOTIFY_SOCKET");
         for (variable, _) in
-            std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"MTX_"))
+            std::env::vars_os().filter(|(name, _)| overrides_file(&name.to_string_lossy()))
         {
             command.env_remove(variable);
         }
@@ -141,6 +142,12 @@ impl Supervisor for Foreground {
 
         match part {
             Part::Agents => ROLES.into_iter().try_for_each(|role| {
+                // Correct an old file now, while no agent writes to it and no server reads it.
+                let file = layout.node(role).join("mediamtx.yml");
+                if file.exists() {
+                    stop_cleaner::correct(&file)?;
+                }
+
                 let mut command = Command::new(&mtxfleet);
                 command
                     .args(["agent", "--config"])
@@ -225,6 +232,12 @@ impl Supervisor for Foreground {
     fn logs(&self) -> String {
         format!("The logs are in {}.", self.logs.display())
     }
+}
+
+/// Whether an environment variable must be hidden from MediaMTX. It also accepts the legacy prefix
+/// `RTSP_`, but hooks may need variables such as `RTSP_PASSWORD`.
+fn overrides_file(variable: &str) -> bool {
+    variable.starts_with("MTX_") || (variable.starts_with("RTSP_") && variable.contains("_RECORD"))
 }
 
 /// The process appends to the file, so it continues at the start after the file is truncated.
