@@ -1,7 +1,7 @@
 # Builds one image for every role. A machine learns its role at first boot (docs/deploy/images.md).
 #
 #   make deb
-#   packer build -var package=target/package/mtxfleet_0.2.0_amd64.deb -var mediamtx=/usr/local/bin/mediamtx packer/mtxfleet.pkr.hcl
+#   packer build -var package=target/package/mtxfleet_0.3.0_amd64.deb -var mediamtx=/usr/local/bin/mediamtx packer/mtxfleet.pkr.hcl
 #
 # With Debian's Packer 1.6.6, pass only this file. With a newer Packer, pass the directory (see newer.pkr.hcl).
 

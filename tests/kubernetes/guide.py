@@ -33,7 +33,7 @@ def commands(options):
         "image.repository=registry.example/mtxfleet": (
             f"image.repository={repository},image.tag={tag},redis.image={options.redis_image}{values}"
         ),
-        "image.tag=0.3.0,balancer.imageTag=0.2.0": f"image.tag={tag},balancer.imageTag={tag}",
+        "image.tag=0.4.0,balancer.imageTag=0.3.0": f"image.tag={tag},balancer.imageTag={tag}",
     }.items():
         assert original in text, f"the guide no longer contains {original}"
         text = text.replace(original, replacement)
