@@ -289,7 +289,7 @@ class Units(unittest.TestCase):
 
     def test_package_enables_restarts_and_stops_every_long_running_unit(self) -> None:
         scripts = "".join((ROOT / "packaging/debian" / name).read_text() for name in ("postinst", "prerm"))
-        scripts = scripts.replace("\\\n", "")
+        scripts = scripts.replace("\\\n", "").replace("$instance", "")
         for file in (ROOT / "packaging/systemd").glob("mtxfleet*.service"):
             unit = file.read_text()
             if "\nRestart=" in unit:
@@ -298,19 +298,41 @@ class Units(unittest.TestCase):
                 for verb in ["stop"] if file.stem == "mtxfleet-address" else verbs:
                     self.assertTrue(re.search(f" {verb} .*{file.name}", scripts), f"{verb} {file.name}")
 
+    def postinst(self, folder: str, masked: str = "none", mtxfleet: str = "") -> str:
+        """Runs the script with `folder` as /etc and with mocks of the programs that change the system."""
+        script = (ROOT / "packaging/debian/postinst").read_text()
+        for directory in ("/run/systemd/system", "/etc", "/usr/lib"):
+            script = script.replace(directory, folder)
+        programs = Path(folder, "bin")
+        programs.mkdir()
+        mocks = dict.fromkeys(("systemd-sysusers", "chown", "chmod", "sleep"), "#!/bin/sh\n")
+        for name, text in {**mocks, "systemctl": SYSTEMCTL, "mtxfleet": f"#!/bin/sh\n{mtxfleet}"}.items():
+            (programs / name).write_text(text)
+            (programs / name).chmod(0o755)
+        command = ["/bin/sh", "-c", script, "-", "configure"]
+        environment = {"PATH": f"{programs}:/usr/bin:/bin", "MASKED": masked}
+        done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60, check=False)
+        self.assertEqual(done.returncode, 0, done.stderr)
+        return done.stdout
+
     def test_masked_unit_does_not_abort_postinst(self) -> None:
         for masked in ("mtxfleet-logs.service", "mtxfleet-lb.service", "mediamtx-restart.path"):
             with tempfile.TemporaryDirectory() as folder:
-                script = (ROOT / "packaging/debian/postinst").read_text()
-                script = script.replace("/run/systemd/system", folder).replace("/etc/", f"{folder}/")
-                for name in ("systemd-sysusers", "chown", "chmod", "systemctl"):
-                    (Path(folder) / name).write_text(SYSTEMCTL if name == "systemctl" else "#!/bin/sh\n")
-                    (Path(folder) / name).chmod(0o755)
-                command, environment = ["/bin/sh", "-c", script, "-", "configure"], {"PATH": folder, "MASKED": masked}
-                done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
-                self.assertEqual(done.returncode, 0, masked)
+                calls = self.postinst(folder, masked)
                 for verb in ("enable", "try-restart"):
-                    self.assertRegex(done.stdout, f"{verb} .*mtxfleet.service")
+                    self.assertRegex(calls, f"{verb} .*mtxfleet.service")
+
+    def test_postinst_corrects_an_old_file_only_after_the_old_agent_is_gone(self) -> None:
+        for check_status, verb in (0, "try-restart"), (1, "stop"):
+            with tempfile.TemporaryDirectory() as folder:
+                node = Path(folder, "mtxfleet/distribution")
+                node.mkdir(parents=True)
+                (node / "agent.toml").touch()
+                (node / "mediamtx.yml").symlink_to(ROOT.resolve() / "tests/data/released/recordings/distribution.yml")
+                mtxfleet = f'case "$*" in check-config*) exit {check_status};; *--check*) exit 1;; *) echo "$@";; esac'
+                calls = self.postinst(folder, mtxfleet=mtxfleet)
+                self.assertRegex(calls, f"(?s){verb} mtxfleet@distribution.service.*stop-cleaner {node}/mediamtx.yml")
+                self.assertIn("try-restart mtxfleet.service", calls)
 
 
 if __name__ == "__main__":
