@@ -481,7 +481,7 @@ pub(super) struct ConfiguredPath {
     source_fingerprint: String,
     pub(super) record: Option<bool>,
     #[serde(default)]
-    record_path: String,
+    pub(super) record_path: String,
     #[serde(default)]
     record_format: String,
     #[serde(default)]

@@ -1,6 +1,7 @@
 //! Which streams the running MediaMTX records, and how long their recordings must be kept.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use mediamtx_config::{Expiry, Retention, overridden_stream, override_path};
 use mtxfleet_node::server::sample::{OwnFile, Retentions, ServerProblem};
@@ -9,6 +10,10 @@ use regex_lite::Regex;
 
 use crate::MediaMtx;
 use crate::listing::is_wildcard;
+
+/// MediaMTX's defaults for `recordPath` and `recordDeleteAfter`.
+const STOCK_PATH: &str = "./recordings/%path/%Y-%m-%d_%H-%M-%S-%f";
+const STOCK_RETENTION: Retention = Retention::For(Duration::from_secs(86_400));
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rule {
@@ -87,9 +92,11 @@ impl MediaMtx {
             let is_understood = path.name.strip_prefix('~').is_none_or(|pattern| {
                 overridden_stream(&path.name).is_some() || Regex::new(pattern).is_ok()
             });
+            // No operator chose these values. A file from before 0.3.0 may still have them.
+            let is_inherited = path.record_path == STOCK_PATH && own == Some(STOCK_RETENTION);
             let retention = by_agent
                 .or(own)
-                .filter(|_| is_understood)
+                .filter(|_| is_understood && !is_inherited)
                 .unwrap_or(Retention::Forever);
             rules.paths.insert(
                 path.name,
@@ -149,8 +156,6 @@ pub(crate) fn retentions(expiry: &Expiry) -> Retentions {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     #[test]

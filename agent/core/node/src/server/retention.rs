@@ -116,7 +116,7 @@ impl Server {
     /// Returns an explanation if, at the cameras' current bitrates, the disk is too small to keep
     /// recordings for the configured retention period.
     pub fn disk_shortage(&self, settings: &NodeSettings) -> Option<String> {
-        let stored = self.stored.as_ref()?;
+        let stored = self.stored.as_ref().filter(|_| settings.records)?;
         let free = self
             .machine
             .disk_free?

@@ -662,3 +662,19 @@ async fn recording_is_deleted_by_name_and_retention_marks_it_deletable() {
         assert!(!file.exists());
     }
 }
+
+#[tokio::test]
+async fn agent_does_not_enforce_the_default_retention_of_mediamtx() {
+    let what = "the default retention of the real MediaMTX";
+    let Some(server) = RealServer::start(what, ANY_PATH).await else {
+        return;
+    };
+    let mediamtx = MediaMtx::new(settings(server.api)).unwrap();
+    let rule = mediamtx
+        .recording_rules()
+        .await
+        .unwrap()
+        .of("cam1")
+        .unwrap();
+    assert_eq!(rule.retention, mediamtx_config::Retention::Forever);
+}

@@ -246,6 +246,9 @@ fn disk_that_cannot_hold_the_retention_is_reported() {
             disk_free: Some(free * 1_000_000_000),
             ..MachineSample::default()
         };
+        world.node.settings.records = false;
+        assert_eq!(server.disk_shortage(&world.node.settings), None);
+        world.node.settings.records = true;
         assert_eq!(
             server.disk_shortage(&world.node.settings).as_deref(),
             expected
