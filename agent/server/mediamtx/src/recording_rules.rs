@@ -92,7 +92,8 @@ impl MediaMtx {
             let is_understood = path.name.strip_prefix('~').is_none_or(|pattern| {
                 overridden_stream(&path.name).is_some() || Regex::new(pattern).is_ok()
             });
-            // No operator chose these values. A file from before 0.3.0 may still have them.
+            // A file from before 0.3.0 may inherit MediaMTX's defaults by accident. The API does not
+            // show whether an operator chose them, so the agent never enforces them.
             let is_inherited = path.record_path == STOCK_PATH && own == Some(STOCK_RETENTION);
             let retention = by_agent
                 .or(own)

@@ -255,7 +255,7 @@ pub fn base_document(config: &Config) -> anyhow::Result<Document> {
             let playback = local_address(&mediamtx.playback, "mediamtx.playback")?;
 
             let delete_after = if !rendered.record {
-                // Any files in the directory are not this node's rolling recording.
+                // The directory may hold older recordings. Keep them unless a retention is set.
                 Duration::ZERO
             } else if config.archive.is_some() {
                 // The agent deletes each recording after uploading it.

@@ -1,6 +1,6 @@
 //! Corrects a generated file with which MediaMTX would delete recordings on its own. Releases
-//! before 0.3.0 wrote such files, and MediaMTX deletes as soon as it starts, so everything that
-//! starts a server comes here first.
+//! before 0.3.0 wrote such files, and MediaMTX deletes as soon as it starts, so a file must be
+//! corrected before a server starts with it.
 
 use std::io;
 use std::path::Path;
