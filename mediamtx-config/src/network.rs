@@ -12,12 +12,60 @@ use ipnet::IpNet;
 pub struct Network(IpNet);
 
 impl Network {
+    /// Returns the two networks that contain every address.
+    pub fn all() -> [Self; 2] {
+        ["0.0.0.0/0", "::/0"].map(|text| text.parse().expect("a valid network"))
+    }
+
+    pub fn loopback() -> [Self; 2] {
+        ["127.0.0.0/8", "::1"].map(|text| text.parse().expect("a valid network"))
+    }
+
+    pub fn is_loopback(&self) -> bool {
+        Self::loopback()
+            .iter()
+            .any(|loopback| loopback.0.contains(&self.0))
+    }
+
+    pub fn is_single_address(&self) -> bool {
+        self.0.prefix_len() == self.0.max_prefix_len()
+    }
+
+    /// Returns the addresses that are in both lists.
+    pub fn intersect(first: &[Self], second: &[Self]) -> Vec<Self> {
+        let is_within =
+            |list: &[Self], inner: &Self| list.iter().any(|outer| outer.0.contains(&inner.0));
+        let shared = first
+            .iter()
+            .chain(second)
+            .filter(|network| is_within(first, network) && is_within(second, network));
+        Self::merge(shared.copied())
+    }
+
+    /// Returns the addresses of `networks` that are not in `holes`.
+    pub fn subtract(networks: &[Self], holes: &[Self]) -> Vec<Self> {
+        holes.iter().fold(networks.to_vec(), |networks, hole| {
+            networks
+                .iter()
+                .flat_map(|network| network.without(hole))
+                .collect()
+        })
+    }
+
+    /// Sorts networks, and drops those that another one contains.
+    pub fn merge(networks: impl IntoIterator<Item = Self>) -> Vec<Self> {
+        let mut networks = Vec::from_iter(networks);
+        networks.sort_by_key(|network| network.0);
+        networks.dedup_by(|next, kept| kept.0.contains(&next.0));
+        networks
+    }
+
     pub fn contains(&self, address: IpAddr) -> bool {
         self.0.contains(&address.to_canonical())
     }
 
     /// Returns the smallest set of networks that covers this network except for `hole`.
-    pub fn without(&self, hole: &Self) -> Vec<Self> {
+    fn without(&self, hole: &Self) -> Vec<Self> {
         if hole.0.contains(&self.0) {
             return Vec::new();
         }

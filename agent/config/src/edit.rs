@@ -65,6 +65,23 @@ pub fn has(tables: &ArrayOfTables, name: &str) -> bool {
     tables.iter().any(|table| is_named(table, name))
 }
 
+/// The key of the entries that give users the control API. They are stored apart from
+/// `access.user`, where older agents would reject another permission.
+pub const API_USERS: &str = "applications.api_user";
+
+/// Changes a user's password for the control API. Returns false if the user has no such permission.
+pub fn set_api_password(
+    document: &mut DocumentMut,
+    name: &str,
+    hash: &str,
+) -> anyhow::Result<bool> {
+    let entries = tables(document, API_USERS)?;
+    for entry in entries.iter_mut().filter(|entry| is_named(entry, name)) {
+        entry["password"] = toml_edit::value(hash);
+    }
+    Ok(has(entries, name))
+}
+
 /// The permission keys of a user. Each key lists the streams that it applies to.
 pub const PERMISSIONS: [&str; 3] = ["publish", "watch", "recordings"];
 

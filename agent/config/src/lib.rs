@@ -424,6 +424,13 @@ fn sections(
         &root.table("access"),
         cluster.as_ref().is_some_and(|cluster| cluster.strict) && !applications.plain_http_auth,
     );
+    let external_networks = mtxfleet_auth::ExternalNetworks::read(&root.table("external_networks"));
+    // A reload must notice the difference between an empty list and a missing key.
+    root.note("external_networks", &format!("{external_networks:?}"));
+    let access = access.map(|access| Access {
+        external_networks,
+        ..access
+    });
     let mediamtx_table = root.table("mediamtx");
     let mut mediamtx = mediamtx::mediamtx(&mediamtx_table);
     if let Some(webrtc) = mediamtx

@@ -51,7 +51,9 @@ const LIVE_KEYS: [(&[&str], ApplyFn); 12] = [
             live.applications.unlisted_paths = new.applications.unlisted_paths;
         },
     ),
-    (&["access"], |live, new| live.access.clone_from(&new.access)),
+    (&["access", "external_networks"], |live, new| {
+        live.access.clone_from(&new.access)
+    }),
     (&["balancer.addresses", "balancer.names"], |live, new| {
         live.balancer.names.clone_from(&new.balancer.names);
         live.balancer.addresses.clone_from(&new.balancer.addresses);

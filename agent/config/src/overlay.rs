@@ -14,7 +14,7 @@ use super::section::{Reader, plain};
 /// change the settings could run commands on every machine, or exfiltrate any file that the agent
 /// can read. Paths can name them, but only those that `applications.allowed_values` lists take
 /// effect.
-pub const FLEET_KEYS: [&str; 38] = [
+pub const FLEET_KEYS: [&str; 39] = [
     "access.balancers",
     "access.http",
     "access.jwks",
@@ -41,6 +41,7 @@ pub const FLEET_KEYS: [&str; 38] = [
     "cluster.tls",
     "distribution",
     "drain",
+    "external_networks",
     "http.token",
     "http.worker_token",
     "ingestion",

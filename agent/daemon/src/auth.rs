@@ -139,6 +139,11 @@ impl AuthService {
             .reconfigure(config.access.as_ref(), fleet_credentials(config));
         self.authenticator
             .set_grant_keys(config.cluster.accepted_keys().cloned().collect());
+        let Keys {
+            workers, operators, ..
+        } = keys(config, None);
+        self.authenticator
+            .set_balancer_tokens([workers, operators].concat());
         Ok(())
     }
 

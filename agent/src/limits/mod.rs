@@ -6,7 +6,7 @@ const PAGE: &str = include_str!("../../../docs/ref/limits.md");
 
 /// For each row of the page: part of its text, the source that defines the limit, and snippets that
 /// this source must contain.
-const LIMITS: [(&str, &str, &[&str]); 27] = [
+const LIMITS: [(&str, &str, &[&str]); 30] = [
     (
         "Connections to each listen address of the HTTP API | 1,536 in total, and 768 from one \
          client address |",
@@ -33,13 +33,46 @@ const LIMITS: [(&str, &str, &[&str]); 27] = [
         &["from_secs(15)", "MIN_PROGRESS_BYTES: usize = 64 * 1024;"],
     ),
     (
-        "Size of an HTTP request body | 64 KiB, or 256 KiB for status reports from workers and \
-         balancers |",
-        include_str!("../../server/api/src/commands.rs"),
+        "Size of an HTTP request body | 64 KiB, also at the control API |",
+        concat!(
+            include_str!("../../server/api/src/commands.rs"),
+            include_str!("../../server/control/src/server.rs")
+        ),
         &[
             "const MAX_BODY_BYTES: usize = 64 * 1024;",
-            "4 * MAX_BODY_BYTES",
+            "const MAX_BODY_BYTES: usize = 64 << 10;",
         ],
+    ),
+    (
+        "Size of a request that carries fleet settings | 2 MiB |",
+        include_str!("../../server/api/src/fleet_settings.rs"),
+        &[
+            "MAX_TEXT_BYTES: usize = 1 << 20;",
+            "MAX_BODY_BYTES: usize = 2 * MAX_TEXT_BYTES;",
+        ],
+    ),
+    (
+        "| 2 KiB for a balancer's state, 16 KiB for a grant, 256 KiB for status records, session \
+         checks and forwarded API calls, and 4 MiB for a list of clients |",
+        concat!(
+            include_str!("../../server/api/src/access.rs"),
+            include_str!("../../server/api/src/balancers.rs"),
+            include_str!("../../server/api/src/commands.rs"),
+            include_str!("../../server/control/src/server.rs")
+        ),
+        &[
+            "MAX_REPORT_BYTES: usize = 2048;",
+            "MAX_GRANT_BYTES: usize = 16 * 1024;",
+            "ReportedRecords, { 4 * MAX_BODY_BYTES }",
+            "MAX_CHECK_BYTES: usize = 256 * 1024;",
+            "MAX_CALL_BYTES: usize = 4 * MAX_BODY_BYTES;",
+            "MAX_CLIENT_LIST_BYTES: usize = 4 << 20;",
+        ],
+    ),
+    (
+        "Total size of the bodies that the control API is processing | 512 KiB |",
+        include_str!("../../server/control/src/server.rs"),
+        &["MAX_PARSED_BYTES: usize = 8 * MAX_BODY_BYTES;"],
     ),
     (
         "Subscribers to `/v1/events` | 1,024 in total, and 512 from one client address |",
@@ -85,11 +118,12 @@ const LIMITS: [(&str, &str, &[&str]); 27] = [
         ],
     ),
     (
-        "Concurrent password checks for recordings from one client address | 4, where a failed \
-         check counts for 2 s |",
-        include_str!("../../server/api/src/auth.rs"),
+        "from one client address | 4, where a failed check counts for 2 s | Further checks wait in \
+         a queue. If 64 are waiting",
+        include_str!("../../server/api/src/auth/guesses.rs"),
         &[
-            "const MAX_ATTEMPTS_PER_ADDRESS: usize = 4;",
+            "const MAX_CONCURRENT: usize = 4;",
+            "const MAX_WAITING: usize = 64;",
             "const FAILURE_DELAY: Duration = Duration::from_secs(2);",
         ],
     ),

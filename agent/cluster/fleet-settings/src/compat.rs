@@ -27,6 +27,7 @@ pub const NEWER_SECTIONS: &[&str] = &[
     "applications",
     "paths",
     "path_defaults",
+    "external_networks",
 ];
 
 const MARK: &str = "#@";
@@ -303,6 +304,15 @@ mod tests {
         );
         assert_eq!(hide(&hidden), hidden);
         assert_eq!(reveal(hidden), format!("{CAMERA}{RECORDING}"));
+    }
+
+    #[test]
+    fn released_external_networks_are_read_and_stay_hidden_from_older_agents() {
+        let stored =
+            include_str!("../../../../tests/data/released/settings/external-networks.toml");
+        let text = reveal(stored.to_owned());
+        assert!(text.contains("\n[external_networks]\nhls = "), "{text}");
+        assert_eq!(hide(&text), stored);
     }
 
     #[test]

@@ -191,6 +191,9 @@ pub const CLIENT_LIST_PATH: &str = "/v1/control/clients";
 pub struct ClientList {
     pub balancer: String,
     pub clients: Vec<ListedClient>,
+    /// The query parameter that marks the balancer's own connections. Older balancers have none.
+    #[serde(default)]
+    pub proof: Option<String>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]

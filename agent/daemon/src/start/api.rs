@@ -18,7 +18,7 @@ use crate::adapter::forwarder::Forwarder;
 use crate::adapter::revocation::{self, Revoker};
 use crate::adapter::systemd::Systemd;
 use crate::adapter::webhook::Webhooks;
-use crate::adapter::{frames_lost, unauthenticated};
+use crate::adapter::{frames_lost, open_access, unauthenticated};
 use crate::auth;
 use crate::auth::AuthService;
 use crate::event_loop::adapters::{Api, Fleet, Server};
@@ -51,6 +51,8 @@ impl Api {
         let authenticator = &auth.authenticator;
         wiring.metrics.register_collector(authenticator.collector());
         wiring.finders.push(authenticator.finder(node.id.clone()));
+        let open_access = wiring.watch(open_access::problems);
+        wiring.add_problem_source(open_access);
         wiring.finders.push(unauthenticated::watch(
             node.id.clone(),
             Arc::clone(mediamtx),

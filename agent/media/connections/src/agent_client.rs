@@ -4,10 +4,10 @@
 use std::collections::HashMap;
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
-use mtxfleet_tls::{Trusted, trusting};
+use mtxfleet_tls::{Trusted, proof, trusting};
 use mtxfleet_wire::decode_text;
 use reqwest::{Method, RequestBuilder};
 use serde::Serialize;
@@ -23,6 +23,7 @@ const MAX_CLIENTS: usize = 8;
 #[derive(Debug, Default)]
 pub struct AgentClient {
     worker_token_file: Option<PathBuf>,
+    proof: OnceLock<String>,
     clients: Mutex<HashMap<String, reqwest::Client>>,
 }
 
@@ -30,12 +31,39 @@ impl AgentClient {
     pub fn new(worker_token_file: Option<PathBuf>) -> Self {
         Self {
             worker_token_file,
-            clients: Mutex::default(),
+            ..Self::default()
         }
     }
 
     pub const fn has_token(&self) -> bool {
         self.worker_token_file.is_some()
+    }
+
+    /// Returns the worker token. The file is read each time, because the token can be replaced.
+    ///
+    /// # Errors
+    /// Fails if there is no token file, or if it cannot be read.
+    pub fn token(&self) -> io::Result<String> {
+        let file = self
+            .worker_token_file
+            .as_ref()
+            .ok_or_else(|| io::Error::other("the balancer has no worker token"))?;
+        let tokens = std::fs::read(file).and_then(decode_text)?;
+        Ok(tokens
+            .split_whitespace()
+            .next()
+            .unwrap_or_default()
+            .to_owned())
+    }
+
+    /// Returns the query parameter that marks the balancer's own connections. It stays the same when
+    /// the token is replaced, because open connections keep it.
+    pub fn proof(&self) -> Option<&str> {
+        if self.proof.get().is_none() {
+            let token = self.token().ok().filter(|token| !token.is_empty())?;
+            _ = self.proof.set(proof::own_connection(&token));
+        }
+        self.proof.get().map(String::as_str)
     }
 
     /// Posts `body` as JSON with the worker token, and parses the response.
@@ -51,17 +79,9 @@ impl AgentClient {
         body: &impl Serialize,
         timeout: Duration,
     ) -> io::Result<T> {
-        let file = self
-            .worker_token_file
-            .as_ref()
-            .ok_or_else(|| io::Error::other("the balancer has no worker token"))?;
-
-        // The file is read each time, because the token can be replaced.
-        let tokens = std::fs::read(file).and_then(decode_text)?;
-        let token = tokens.split_whitespace().next().unwrap_or_default();
         send(
             self.request(Method::POST, node, path)?
-                .bearer_auth(token)
+                .bearer_auth(self.token()?)
                 .json(body)
                 .timeout(timeout),
         )

@@ -46,7 +46,7 @@ type Lookup = Arc<OnceCell<Option<TicketView>>>;
 
 #[derive(Debug)]
 pub struct Tickets {
-    agents: AgentClient,
+    pub agents: AgentClient,
     requests: Semaphore,
     grants: grants::Grants,
     recent: Mutex<HashMap<(NodeId, BasicCredentials), (Instant, Lookup)>>,

@@ -166,6 +166,7 @@ impl Balancer {
             DrainFile::remove(&dir).map_err(failed)?;
         }
 
+        let warmer = HlsWarmer::new(&frontends, worker_token_file.clone())?;
         let rtsp_settings = RtspSettings {
             name: frontends.name.clone(),
             agents: agents.clone(),
@@ -207,7 +208,7 @@ impl Balancer {
             renewed: certificate.clone(),
             certificate,
             agents: Agents::new(&agents, token)?,
-            warmer: HlsWarmer::new(&frontends)?,
+            warmer,
             hashes_ids: program.hashes_ids(),
             program,
             rtsp: Process::new(rtsp, &dir, rtsp_settings),

@@ -6,8 +6,11 @@
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::PathBuf;
 use std::time::Duration;
 
+use mtxfleet_connections::AgentClient;
+use mtxfleet_tls::proof;
 use mtxfleet_wire::{Mono, StreamName};
 use reqwest::{RequestBuilder, StatusCode};
 use tokio::task::JoinSet;
@@ -33,6 +36,7 @@ pub struct HlsWarmer {
     /// The query string of the requests that open HLS streams in advance. Its `warm` parameter
     /// tells agents not to count the request as a viewer.
     query: String,
+    agents: AgentClient,
     next: Option<Mono>,
 }
 
@@ -41,7 +45,10 @@ impl HlsWarmer {
     ///
     /// # Errors
     /// Fails if the HTTP client cannot be created.
-    pub fn new(frontends: &Frontends) -> Result<Option<Self>, reqwest::Error> {
+    pub fn new(
+        frontends: &Frontends,
+        worker_token_file: Option<PathBuf>,
+    ) -> Result<Option<Self>, reqwest::Error> {
         let Some((bind, _)) = frontends.hls else {
             return Ok(None);
         };
@@ -66,6 +73,7 @@ impl HlsWarmer {
             client: client.build()?,
             hls: format!("{scheme}://{}", SocketAddr::new(ip, bind.port())),
             query: format!("warm={}", frontends.name),
+            agents: AgentClient::new(worker_token_file),
             next: None,
         }))
     }
@@ -85,9 +93,13 @@ impl HlsWarmer {
     }
 
     pub fn open(&self, streams: BTreeSet<StreamName>) {
+        let mut query = self.query.clone();
+        if let Ok(token) = self.agents.token() {
+            query += &format!("&{}", proof::own_connection(&token));
+        }
         let ask = |stream: StreamName| {
             self.client
-                .get(format!("{}/{stream}/index.m3u8?{}", self.hls, self.query))
+                .get(format!("{}/{stream}/index.m3u8?{query}", self.hls))
         };
         let mut requests: Vec<_> = streams.into_iter().map(ask).collect();
         tokio::spawn(async move {
@@ -124,7 +136,9 @@ mod tests {
             hls,
             ..Frontends::default()
         };
-        let mut warmer = HlsWarmer::new(&frontends).unwrap().expect("HLS is served");
+        let mut warmer = HlsWarmer::new(&frontends, None)
+            .unwrap()
+            .expect("HLS is served");
         assert_eq!(
             warmer.hls, "http://127.0.0.1:9888",
             "a wildcard address is reached through loopback"

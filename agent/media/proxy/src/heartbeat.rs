@@ -140,6 +140,7 @@ impl<'a> Heartbeat<'a> {
         let list = ClientList {
             balancer: self.settings.name.clone(),
             clients,
+            proof: self.nodes.tickets.agents.proof().map(str::to_owned),
         };
 
         // The agent notices a missing list, and repeats a kick.

@@ -146,7 +146,7 @@ pub async fn run(settings: RtspSettings, dir: &Path) -> io::Result<()> {
     if let Some(ports) = settings.srt {
         let srt = Arc::new(Srt::new(
             ports,
-            nodes.watch(),
+            Arc::clone(nodes),
             server.admission.clone(),
             connections.clone(),
             Arc::clone(&server.gate.unprotected),

@@ -4,6 +4,10 @@
 //! (draft-sharabayko-srt, section 4.3.1). The proxy therefore answers the first packet, the
 //! induction, itself. It then asks the chosen node for a cookie, puts that into the conclusion, and
 //! forwards everything else unchanged.
+//!
+//! SRT has no PROXY protocol. With `--send-proxy`, the caller's address goes into its stream ID.
+
+mod stream_id;
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::io;
@@ -15,14 +19,17 @@ use std::time::Duration;
 use mtxfleet_connections::node::Node;
 use mtxfleet_connections::udp::shared_socket;
 use mtxfleet_connections::{Admission, ClientKind, Fallback, Slot, Unprotected};
+use mtxfleet_tls::proof;
 use mtxfleet_wire::{Role, rendezvous_score};
 use serde::{Deserialize, Serialize};
 use tokio::net::UdpSocket;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+use self::stream_id::StreamId;
 use crate::connections::Connections;
 use crate::drain::Stage;
+use crate::nodes::Nodes;
 
 const HANDSHAKE_BYTES: usize = 64;
 const DESTINATION: Range<usize> = 12..16;
@@ -33,7 +40,6 @@ const SOURCE: Range<usize> = 40..44;
 const COOKIE: Range<usize> = 44..48;
 const INDUCTION: [u8; 4] = [0, 0, 0, 1];
 const CONCLUSION: [u8; 4] = [0xff; 4];
-const STREAM_ID_EXTENSION: u16 = 5;
 const MAX_PACKET_BYTES: usize = 2048;
 /// Both sides send a keepalive every second.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -66,7 +72,7 @@ impl SrtPorts {
 
 pub(crate) struct Srt {
     ports: SrtPorts,
-    nodes: watch::Receiver<Arc<Vec<Node>>>,
+    nodes: Arc<Nodes>,
     admission: Admission,
     connections: Connections,
     unprotected: Arc<Unprotected>,
@@ -77,7 +83,7 @@ pub(crate) struct Srt {
 impl Srt {
     pub(crate) fn new(
         ports: SrtPorts,
-        nodes: watch::Receiver<Arc<Vec<Node>>>,
+        nodes: Arc<Nodes>,
         admission: Admission,
         connections: Connections,
         unprotected: Arc<Unprotected>,
@@ -125,7 +131,9 @@ impl Srt {
     }
 
     fn admit(self: &Arc<Self>, caller: UdpSocket, conclusion: Vec<u8>) {
-        let (publishes, stream) = parse_stream_id(&stream_id(&conclusion).unwrap_or_default());
+        let StreamId {
+            publishes, stream, ..
+        } = StreamId::of(&conclusion).unwrap_or_default();
         let Some(slot) = self.admission.admit(if publishes {
             ClientKind::Camera
         } else {
@@ -141,12 +149,27 @@ impl Srt {
                 let _listed = srt
                     .unprotected
                     .add(Fallback::new(&stream, publishes, "it uses SRT"));
-                forward(&caller, &node, cookie, conclusion, &slot).await
+                forward(
+                    &caller,
+                    &node,
+                    cookie,
+                    srt.address_of(&caller),
+                    conclusion,
+                    &slot,
+                )
+                .await
             };
             if let Err(error) = slot.supervise(serving).await {
                 tracing::info!(?stream, %error, "an SRT session has ended");
             }
         });
+    }
+
+    /// Returns the query parameter that tells the node's agent the caller's address.
+    fn address_of(&self, caller: &UdpSocket) -> Option<String> {
+        let address = self.nodes.proxied_address(caller.peer_addr().ok()?)?;
+        let token = self.nodes.tickets.agents.token().ok()?;
+        Some(proof::client_address(&token, address.ip()))
     }
 
     /// Returns a socket to the first node that answers an induction, with that node's cookie.
@@ -163,6 +186,7 @@ impl Srt {
         };
         let mut nodes: Vec<Node> = self
             .nodes
+            .watch()
             .borrow()
             .iter()
             .filter(|node| node.role == role && node.is_open)
@@ -208,6 +232,7 @@ async fn forward(
     caller: &UdpSocket,
     node: &UdpSocket,
     cookie: Vec<u8>,
+    address: Option<String>,
     mut packet: Vec<u8>,
     slot: &Slot,
 ) -> io::Result<()> {
@@ -215,6 +240,9 @@ async fn forward(
         loop {
             if is_handshake(&packet, CONCLUSION) {
                 packet[COOKIE].copy_from_slice(&cookie);
+                if let Some(address) = &address {
+                    stream_id::add_parameter(&mut packet, address)?;
+                }
             }
             node.send(&packet).await?;
             packet.resize(MAX_PACKET_BYTES, 0);
@@ -237,39 +265,4 @@ async fn forward(
 
 fn is_handshake(packet: &[u8], kind: [u8; 4]) -> bool {
     packet.len() >= HANDSHAKE_BYTES && packet.starts_with(&[0x80, 0]) && packet[KIND] == kind
-}
-
-/// The ID is stored in 32-bit words whose bytes are reversed.
-fn stream_id(conclusion: &[u8]) -> Option<String> {
-    let mut extensions = conclusion.get(HANDSHAKE_BYTES..)?;
-    loop {
-        let (&[a, b, c, d], rest) = extensions.split_first_chunk()?;
-        let (content, rest) = rest.split_at_checked(4 * usize::from(u16::from_be_bytes([c, d])))?;
-        if u16::from_be_bytes([a, b]) == STREAM_ID_EXTENSION {
-            return String::from_utf8(
-                content
-                    .chunks(4)
-                    .flat_map(|word| word.iter().rev())
-                    .copied()
-                    .take_while(|byte| *byte != 0)
-                    .collect(),
-            )
-            .ok();
-        }
-        extensions = rest;
-    }
-}
-
-/// Returns whether the caller publishes, and its stream, from either of MediaMTX's two formats.
-fn parse_stream_id(id: &str) -> (bool, String) {
-    let (action, stream) = match id.strip_prefix("#!::") {
-        Some(pairs) => ["m=", "r="]
-            .map(|key| pairs.split(',').find_map(|pair| pair.strip_prefix(key)))
-            .into(),
-        None => (id.split(':').next(), id.split(':').nth(1)),
-    };
-    (
-        action == Some("publish"),
-        stream.unwrap_or_default().to_owned(),
-    )
 }

@@ -56,10 +56,15 @@ impl Access {
             .login
             .clone()
             .map(|(user, password)| Credentials { user, password });
+        // With one of these parameters, a drain would overlook the connection that all viewers share.
+        let query = self
+            .query
+            .split('&')
+            .filter(|pair| !pair.starts_with("pull=") && !pair.starts_with("warm="));
         LegCredentials {
             id: self.id(),
             login,
-            query: self.query.clone(),
+            query: Vec::from_iter(query).join("&"),
         }
     }
 }
@@ -243,6 +248,10 @@ impl Upstream {
         } else if let Some(login) = access.login {
             let (user, password) = nodes.credentials_at(Some(address), login).await;
             leg_credentials.login = Some(Credentials { user, password });
+        }
+        if let Some(proof) = nodes.tickets.agents.proof() {
+            let query = &mut leg_credentials.query;
+            query.extend([if query.is_empty() { "" } else { "&" }, proof]);
         }
 
         let socket = node::open(

@@ -175,7 +175,12 @@ async fn guard(
             // different stream when the request is forwarded to another agent. That agent does not
             // authorize the user again.
             let stream = path_name(&stream).map_err(ApiError::bad)?;
-            let from = head.extensions.get().map(|Remote(address)| *address);
+            let peer = head.extensions.get().map(|Remote(address)| *address);
+            // A balancer's client on loopback may be a reverse proxy.
+            let from = auth
+                .forwarded(&head.headers, peer)
+                .filter(|client| !client.is_loopback())
+                .or(peer);
             auth.recordings(
                 &head.headers,
                 head.uri.query().unwrap_or_default(),

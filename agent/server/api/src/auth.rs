@@ -9,13 +9,13 @@
 //! | recordings | yes, with a warning | yes (in strict mode, only streams it may read) | yes | streams the user may play |
 //! | encrypted settings | no | no | yes | no |
 
+mod guesses;
 pub(crate) mod visitor;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
-use std::time::Duration;
 
 use axum::http::{HeaderMap, header};
 use base64::Engine as _;
@@ -24,15 +24,10 @@ use mtxfleet_auth::{AuthRequest, Authenticator, Network};
 use mtxfleet_sys::metrics;
 use mtxfleet_wire::{CREDENTIALS_HEADER, QUERY_HEADER, StreamName};
 use sha2::{Digest, Sha256};
-use tokio::sync::Semaphore;
 
+use self::guesses::GuessLimit;
 use super::error::ApiError;
 use super::metrics::Collector;
-
-/// The maximum number of concurrent credential checks per client address. A failed check holds its
-/// slot for [`FAILURE_DELAY`], as in MediaMTX, which slows down password guessing.
-const MAX_ATTEMPTS_PER_ADDRESS: usize = 4;
-const FAILURE_DELAY: Duration = Duration::from_secs(2);
 
 /// The accepted tokens for each kind of client. Several can be valid at once, so that a token can
 /// be rotated without downtime.
@@ -55,8 +50,7 @@ pub struct Auth {
     tokens: RwLock<Vec<(Principal, Token)>>,
     authenticator: Option<Arc<Authenticator>>,
     strict: RwLock<Option<Vec<Network>>>,
-    /// One semaphore for each client address that has a credential check in progress.
-    tries: Mutex<HashMap<Option<IpAddr>, Arc<Semaphore>>>,
+    pub(super) guesses: GuessLimit,
     counts: Mutex<BTreeMap<(EndpointGroup, Principal, bool), u64>>,
     /// Whether the warning about a worker using the operator token has been logged.
     warned: AtomicBool,
@@ -143,7 +137,7 @@ impl Auth {
             authenticator: keys.authenticator.clone(),
             strict: RwLock::new(keys.strict.clone()),
             tokens: RwLock::new(tokens(keys)),
-            tries: Mutex::default(),
+            guesses: GuessLimit::default(),
             counts: Mutex::default(),
             warned: AtomicBool::new(false),
         }
@@ -193,6 +187,14 @@ impl Auth {
         self.has_token_for(Principal::Operator) || self.has_token_for(Principal::Worker)
     }
 
+    /// Returns the client's address, if `peer` is in `access.balancers` and passes one on.
+    pub(super) fn forwarded(&self, headers: &HeaderMap, peer: Option<IpAddr>) -> Option<IpAddr> {
+        self.authenticator
+            .as_ref()?
+            .is_balancer(peer?)
+            .then(|| forwarded_for(headers))?
+    }
+
     /// Checks that the request may play the recordings of `stream`.
     pub(super) async fn recordings(
         &self,
@@ -228,7 +230,13 @@ impl Auth {
                 Principal::User
             }
             (Principal::Unknown, Some(authenticator))
-                if self.is_user(authenticator, &question(), from).await =>
+                if self
+                    .guesses
+                    .check(
+                        self.guesses.client(headers, from),
+                        authenticator.allows_local(&question()),
+                    )
+                    .await =>
             {
                 Principal::User
             }
@@ -281,10 +289,7 @@ impl Auth {
         let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
         let is_balancer =
             from.is_some_and(|from| balancers.iter().any(|network| network.contains(from)));
-        let from = text("x-forwarded-for")
-            .filter(|_| is_balancer)
-            .and_then(|forwarded| forwarded.parse().ok())
-            .or(from);
+        let from = forwarded_for(headers).filter(|_| is_balancer).or(from);
         let mut asked = AuthRequest {
             action: "read".to_owned(),
             ..playback_request(credential(headers, CREDENTIALS_HEADER), from, stream)
@@ -304,7 +309,12 @@ impl Auth {
         if if is_first {
             authenticator.allows_local(&asked).await
         } else {
-            self.is_user(authenticator, &asked, from).await
+            self.guesses
+                .check(
+                    self.guesses.client(headers, from),
+                    authenticator.allows_local(&asked),
+                )
+                .await
         } {
             return Ok(());
         }
@@ -325,42 +335,6 @@ impl Auth {
             .unwrap_or_else(PoisonError::into_inner)
             .entry((group, principal, allowed))
             .or_default() += 1;
-    }
-
-    async fn is_user(
-        &self,
-        authenticator: &Authenticator,
-        question: &AuthRequest,
-        from: Option<IpAddr>,
-    ) -> bool {
-        self.limit_guesses(from, authenticator.allows_local(question))
-            .await
-    }
-
-    /// Runs a check of credentials within the limit for the client's address.
-    async fn limit_guesses(&self, from: Option<IpAddr>, check: impl Future<Output = bool>) -> bool {
-        let tries = {
-            let mut tries = self.tries.lock().unwrap_or_else(PoisonError::into_inner);
-            tries.retain(|_, tries| Arc::strong_count(tries) > 1);
-            let new = || Arc::new(Semaphore::new(MAX_ATTEMPTS_PER_ADDRESS));
-            Arc::clone(
-                tries
-                    .entry(from.map(|address| address.to_canonical()))
-                    .or_insert_with(new),
-            )
-        };
-        let Ok(permit) = tries.acquire_owned().await else {
-            return false;
-        };
-
-        let is_user = check.await;
-        if !is_user {
-            tokio::spawn(async move {
-                tokio::time::sleep(FAILURE_DELAY).await;
-                drop(permit);
-            });
-        }
-        is_user
     }
 
     fn has_token_for(&self, principal: Principal) -> bool {
@@ -449,7 +423,8 @@ impl Auth {
                 authenticator.allows_api(access, &request).await
             }
             (Principal::Unknown, Some(authenticator)) => {
-                self.limit_guesses(from, authenticator.allows_api(access, &request))
+                self.guesses
+                    .check(from, authenticator.allows_api(access, &request))
                     .await
             }
             _ => false,
@@ -491,6 +466,16 @@ fn tokens(keys: Keys) -> Vec<(Principal, Token)> {
     };
     let ours = of(Principal::Operator, keys.operators).chain(of(Principal::Worker, keys.workers));
     ours.chain(of(Principal::Agent, keys.agents)).collect()
+}
+
+fn forwarded_for(headers: &HeaderMap) -> Option<IpAddr> {
+    let address: IpAddr = headers
+        .get("x-forwarded-for")?
+        .to_str()
+        .ok()?
+        .parse()
+        .ok()?;
+    Some(address.to_canonical())
 }
 
 /// Splits an authorization header into its scheme and value.

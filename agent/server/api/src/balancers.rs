@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use axum::Json;
 use axum::http::StatusCode;
+use axum::{Extension, Json};
 use mtxfleet_sys::clock::Clock;
 use mtxfleet_wire::{
     BalancerDrainCommand, BalancerReply, BalancerRequest, BalancerState, BalancerStatus,
@@ -21,6 +21,7 @@ use super::api::{RequiredAuth, Routes};
 use super::commands::JsonBody;
 use super::error::ApiError;
 use super::routes::AppState;
+use super::serve::Remote;
 
 /// A balancer that has not reported for this long counts as not responding. Balancers report once
 /// per second.
@@ -67,8 +68,12 @@ pub(super) fn add_to(api: &mut Routes) {
 
 async fn report(
     app: AppState,
+    remote: Option<Extension<Remote>>,
     JsonBody(status): JsonBody<BalancerStatus, MAX_REPORT_BYTES>,
 ) -> Json<BalancerReply> {
+    if let Some(Extension(Remote(address))) = remote {
+        app.auth.guesses.note_balancer(address);
+    }
     Json(BalancerReply {
         wants_sessions: app.mounted.wants_sessions(),
         owners_change: has_rival_owners(&app.now()),

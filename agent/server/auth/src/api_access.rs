@@ -29,18 +29,13 @@ impl Authenticator {
         if named.is_empty() {
             return access.is_external && self.is_external_user(request, true).await;
         }
+        if self.rules().expired_users.contains(&request.user) {
+            return false;
+        }
 
-        let is_in_network = |user: &ApiUser| {
-            user.networks.is_empty()
-                || request.address().is_some_and(|address| {
-                    user.networks
-                        .iter()
-                        .any(|network| network.contains(address))
-                })
-        };
         let hashes = named
             .into_iter()
-            .filter(|user| is_in_network(user))
+            .filter(|user| user.networks.is_empty() || request.is_from(&user.networks))
             .map(|user| user.password.clone())
             .collect();
         !self

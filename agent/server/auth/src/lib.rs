@@ -13,6 +13,8 @@
 //! Linux passes each connection to one of them.
 
 mod api_access;
+mod external;
+mod external_networks;
 #[doc(hidden)]
 pub mod fuzzing;
 mod go_regex;
@@ -33,18 +35,16 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::Duration;
 
 pub use api_access::{ApiAccess, ApiUser};
+pub use external_networks::ExternalNetworks;
 pub use mediamtx_config::Network;
 use mtxfleet_config_reader::{ClusterKey, Credentials};
 use mtxfleet_node::problems::kinds;
 use mtxfleet_sys::last_error::{Finder, LastError};
 use mtxfleet_sys::metrics;
 use mtxfleet_sys::metrics::Collector;
-use mtxfleet_wire::{
-    Attempt, BasicCredentials, GRANT_PREFIX, Mono, NodeId, REFUSED_PARAMETER, Refusals,
-};
+use mtxfleet_wire::{Attempt, BasicCredentials, Mono, NodeId, Refusals};
 pub use request::AuthRequest;
-use reqwest::header::CONTENT_TYPE;
-use reqwest::{StatusCode, redirect};
+use reqwest::redirect;
 pub use server::AuthListener;
 pub use settings::{Access, JwtSettings};
 use tokio::time::Instant;
@@ -75,6 +75,7 @@ const MAX_CONCURRENT_LOCAL_CHECKS: usize = 2;
 pub struct Authenticator {
     rules: RwLock<Arc<Rules>>,
     grant_keys: RwLock<Vec<ClusterKey>>,
+    balancer_tokens: RwLock<Vec<String>>,
     client: reqwest::Client,
     /// The client for fetching the JSON Web Key Set. Unlike `client`, it honours proxy settings.
     jwks: reqwest::Client,
@@ -92,6 +93,8 @@ struct Rules {
     users: Vec<User>,
     has_access_section: bool,
     balancers: Vec<Network>,
+    external_networks: ExternalNetworks,
+    expired_users: Vec<String>,
     /// The URL at which MediaMTX reaches this authenticator, if external authentication is
     /// configured.
     own_url: Option<String>,
@@ -119,7 +122,7 @@ impl Authenticator {
         // Bypass proxies, which must not see passwords.
         let client = builder()
             .no_proxy()
-            .redirect(redirect::Policy::custom(follow_redirect))
+            .redirect(redirect::Policy::custom(external::follow_redirect))
             .build()?;
 
         // Password hashing must not use every core. Leave one for video, even during a flood of
@@ -128,6 +131,7 @@ impl Authenticator {
         let authenticator = Self {
             rules: RwLock::default(),
             grant_keys: RwLock::default(),
+            balancer_tokens: RwLock::default(),
             client,
             jwks: builder().build()?,
             verifier: Verifier::new(spare_cores.clamp(1, MAX_CONCURRENT_CHECKS)),
@@ -166,6 +170,8 @@ impl Authenticator {
             users: access.users.iter().map(User::from).collect(),
             has_access_section,
             balancers: access.balancers.clone(),
+            external_networks: access.external_networks.clone(),
+            expired_users: access.expired_users.clone(),
             own_url: access
                 .needs_http_auth()
                 .then(|| format!("http://{}/", access.auth_listen)),
@@ -359,92 +365,6 @@ impl Authenticator {
         self.rules().own_url.clone()
     }
 
-    async fn is_external_user(&self, request: &AuthRequest, is_local: bool) -> bool {
-        request.parameter(REFUSED_PARAMETER).is_none()
-            && (self.has_token(request).await || self.ask_auth_server(request, is_local).await)
-    }
-
-    /// Whether the request has a password that is valid in the fleet, even if not for this stream
-    /// or action.
-    async fn has_fleet_password(&self, request: &AuthRequest, is_local: bool) -> bool {
-        let rules = self.rules();
-        let is_internal = |member: &Credentials| {
-            password::constant_time_eq(member.password.as_bytes(), request.password.as_bytes())
-        };
-        if request.password.starts_with(GRANT_PREFIX) || rules.fleet.iter().any(is_internal) {
-            return true;
-        }
-
-        let entries = rules
-            .users
-            .iter()
-            .filter(|entry| entry.name == request.user);
-        let hashes = entries.filter_map(|entry| entry.password.clone()).collect();
-        !self
-            .verifier_for(is_local)
-            .matching(hashes, &request.password)
-            .await
-            .is_empty()
-    }
-
-    async fn has_token(&self, request: &AuthRequest) -> bool {
-        match &self.rules().tokens {
-            Some((_, tokens)) if !request.token.is_empty() => tokens.allow(request).await,
-            _ => false,
-        }
-    }
-
-    async fn ask_auth_server(&self, request: &AuthRequest, is_local: bool) -> bool {
-        self.rules().http.is_some()
-            && !self.has_fleet_password(request, is_local).await
-            && self.send_to_auth_server(request).await
-    }
-
-    /// The caller must have checked that the request has no password of the fleet.
-    async fn send_to_auth_server(&self, request: &AuthRequest) -> bool {
-        let Some((http, last_error)) = self.rules().http.clone() else {
-            return false;
-        };
-
-        let Ok(body) = serde_json::to_vec(request) else {
-            return false;
-        };
-
-        let answer = self
-            .client
-            .post(http)
-            .header(CONTENT_TYPE, "application/json")
-            .body(body)
-            .send()
-            .await;
-        let answer = answer.and_then(|answer| match answer.status() {
-            // These statuses come from a proxy that cannot reach the authentication server.
-            StatusCode::BAD_GATEWAY
-            | StatusCode::SERVICE_UNAVAILABLE
-            | StatusCode::GATEWAY_TIMEOUT => answer.error_for_status(),
-            _ => Ok(answer),
-        });
-
-        match answer {
-            Ok(answer) => {
-                last_error.note(None);
-                answer.status().is_success()
-            }
-            Err(error) => {
-                self.counts.unanswered.fetch_add(1, Ordering::Relaxed);
-                // Omit the URL from the error, because it may contain a secret.
-                let error = mtxfleet_wire::with_causes(&error.without_url());
-                tracing::warn!(
-                    error,
-                    "the authentication server (access.http) is not responding, so its users \
-                     are rejected"
-                );
-                last_error.note(Some(error));
-                false
-            }
-        }
-    }
-
     /// Returns a callback that reports problems for the health summary: an unreachable
     /// authentication or key server, and clients that are rejected repeatedly.
     pub fn finder(self: &Arc<Self>, node: NodeId) -> Finder {
@@ -493,30 +413,6 @@ impl Authenticator {
             ]
         })
     }
-}
-
-/// Follows only redirects that repeat the request at the same server, with the same path apart from
-/// a final slash. Any other target could be a sign-in page, whose status 200 would admit the
-/// client.
-fn follow_redirect(attempt: redirect::Attempt<'_>) -> redirect::Action {
-    let repeats_request = matches!(
-        attempt.status(),
-        StatusCode::TEMPORARY_REDIRECT | StatusCode::PERMANENT_REDIRECT
-    );
-    let endpoint = |url: &Url| (url.origin(), url.path().trim_end_matches('/').to_owned());
-    let is_same_endpoint =
-        matches!(attempt.previous(), [first] if endpoint(first) == endpoint(attempt.url()));
-    if repeats_request && is_same_endpoint {
-        return attempt.follow();
-    }
-
-    if !repeats_request {
-        return attempt.stop();
-    }
-    let status = attempt.status().as_u16();
-    attempt.error(format!(
-        "the server redirects with status {status}; set access.http to the final URL"
-    ))
 }
 
 metrics! {

@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use mediamtx_config::Network;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -20,6 +21,9 @@ pub struct AuthRequest {
     pub action: String,
     #[serde(default)]
     pub path: String,
+    /// Whether `ip` may be that of a proxy, so that it matches no list of networks.
+    #[serde(skip)]
+    pub is_proxied: bool,
     #[serde(flatten)]
     pub rest: serde_json::Map<String, serde_json::Value>,
 }
@@ -40,13 +44,25 @@ impl AuthRequest {
     }
 
     pub(super) fn address(&self) -> Option<IpAddr> {
-        self.ip.parse().ok()
+        self.ip.parse().ok().filter(|_| !self.is_proxied)
+    }
+
+    pub(super) fn is_from(&self, networks: &[Network]) -> bool {
+        self.address()
+            .is_some_and(|address| networks.iter().any(|network| network.contains(address)))
+    }
+
+    pub(super) fn text(&self, field: &str) -> &str {
+        self.rest
+            .get(field)
+            .and_then(Value::as_str)
+            .unwrap_or_default()
     }
 
     /// Returns a query parameter as MediaMTX reads a token. The parameter must occur once, and the
     /// query must have no semicolon and no invalid escape.
     pub(super) fn parameter(&self, name: &str) -> Option<String> {
-        let query = self.rest.get("query")?.as_str()?;
+        let query = self.text("query");
         let is_escape =
             |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
         if query.contains(';') || !query.split('%').skip(1).all(is_escape) {

@@ -1,8 +1,6 @@
 //! Matches users and permissions the same way as MediaMTX does (`internal/auth/manager.go`,
 //! v1.20.1).
 
-use std::net::IpAddr;
-
 use mediamtx_config::Network;
 
 use super::{AuthRequest, go_regex};
@@ -86,12 +84,7 @@ impl User {
     }
 
     pub(super) fn matches_client(&self, request: &AuthRequest) -> bool {
-        let is_in_network = |address: IpAddr| {
-            self.networks
-                .iter()
-                .any(|network| network.contains(address))
-        };
         (self.password.is_none() || self.name == request.user)
-            && (self.networks.is_empty() || request.address().is_some_and(is_in_network))
+            && (self.networks.is_empty() || request.is_from(&self.networks))
     }
 }

@@ -18,7 +18,7 @@ use mtxfleet_sys::rfc3339;
 use mtxfleet_wire::{Role, UnixMillis};
 use url::Url;
 
-use super::password;
+use super::{ExternalNetworks, password};
 
 /// The `[access]` section.
 #[derive(Debug, Clone)]
@@ -27,6 +27,7 @@ pub struct Access {
     pub users: Vec<User>,
     pub http: Option<Url>,
     pub tokens: Option<JwtSettings>,
+    pub external_networks: ExternalNetworks,
     pub auth_listen: SocketAddr,
     pub balancers: Vec<Network>,
     /// Additional web origins whose pages may play streams. If this is unset, a fleet in strict
@@ -34,6 +35,8 @@ pub struct Access {
     pub origins: Option<Vec<String>>,
     /// The time at which the next password expires.
     pub next_expiry: Option<UnixMillis>,
+    /// The users whose entries have all expired. They lose the control API too.
+    pub expired_users: Vec<String>,
     /// True if the node has not received the fleet settings yet. It admits no client until it has
     /// them.
     pub is_provisional: bool,
@@ -64,6 +67,8 @@ impl Access {
             balancers,
             origins: None,
             next_expiry: None,
+            expired_users: Vec::new(),
+            external_networks: ExternalNetworks::default(),
             is_provisional,
         }
     }
@@ -93,6 +98,26 @@ impl Access {
         self.users
             .iter()
             .any(|user| user.user == "any" && user.ips.is_empty() && may(user))
+    }
+
+    /// Returns the networks from which a client without credentials may perform the action on at
+    /// least one stream.
+    pub fn anonymous_networks(&self, action: Action) -> Vec<Network> {
+        let may = |user: &&User| {
+            user.user == "any"
+                && user
+                    .permissions
+                    .iter()
+                    .any(|permission| permission.action == action)
+        };
+        let networks = |user: &User| match &user.ips[..] {
+            [] => Network::all().to_vec(),
+            ips => ips
+                .iter()
+                .filter_map(|network| network.parse().ok())
+                .collect(),
+        };
+        self.users.iter().filter(may).flat_map(networks).collect()
     }
 
     /// Returns the source networks of all users, excluding the load balancers' addresses.
@@ -240,10 +265,15 @@ pub fn access(section: &Section<'_>, is_strict: bool) -> Option<Access> {
         .filter_map(|(_, until)| *until)
         .filter(|until| *until > now)
         .min();
-    let good = users
+    let (valid, expired): (Vec<_>, Vec<_>) = users
         .into_iter()
-        .filter(|(_, until)| until.is_none_or(|until| until > now));
-    let mut users: Vec<User> = good.map(|(user, _)| user).collect();
+        .partition(|(_, until)| until.is_none_or(|until| until > now));
+    let mut users: Vec<User> = valid.into_iter().map(|(user, _)| user).collect();
+    let expired_users = expired
+        .into_iter()
+        .map(|(entry, _)| entry.user)
+        .filter(|name| users.iter().all(|entry| entry.user != *name))
+        .collect();
     if open == Some(true) {
         users.extend(Access::allow_all().users);
     }
@@ -272,6 +302,8 @@ pub fn access(section: &Section<'_>, is_strict: bool) -> Option<Access> {
         balancers,
         origins,
         next_expiry,
+        expired_users,
+        external_networks: ExternalNetworks::default(),
         is_provisional: false,
     })
 }
@@ -397,7 +429,9 @@ fn user(
         return None;
     }
 
-    let ips = without(&networks, balancers);
+    // A balancer that does not forward client addresses would otherwise get every client admitted
+    // under its own address.
+    let ips = Network::subtract(&networks, balancers);
     if ips.is_empty() && !networks.is_empty() {
         section.refuse(
             "networks",
@@ -436,19 +470,6 @@ fn user(
         permissions,
     };
     Some((user, until))
-}
-
-/// Removes the balancers' addresses from `networks`. Otherwise a balancer that does not forward
-/// client addresses would get every client admitted under the balancer's own address.
-fn without(networks: &[Network], balancers: &[Network]) -> Vec<Network> {
-    balancers
-        .iter()
-        .fold(networks.to_vec(), |networks, balancer| {
-            networks
-                .iter()
-                .flat_map(|network| network.without(balancer))
-                .collect()
-        })
 }
 
 /// Converts a stream pattern, in which `*` matches any characters, to MediaMTX's path syntax. A

@@ -17,6 +17,7 @@ use tokio::sync::Mutex;
 
 use super::*;
 
+mod addresses;
 mod grants;
 
 const FLEET: &str = "0123456789abcdef0123456789abcdef";
@@ -25,7 +26,11 @@ fn authenticator(access: &str) -> Arc<Authenticator> {
     install_crypto();
     let text = format!("[access]\n{access}");
     let read = section::read(&text, "agent.toml", |root| {
-        settings::access(&root.table("access"), false)
+        let external_networks = ExternalNetworks::read(&root.table("external_networks"));
+        settings::access(&root.table("access"), false).map(|access| Access {
+            external_networks,
+            ..access
+        })
     });
     let access = read.unwrap_or_else(|errors| panic!("{errors}"));
     let fleet = Credentials {
@@ -53,6 +58,28 @@ async fn serve(router: Router) -> String {
     let url = format!("http://{}", listener.local_addr().unwrap());
     tokio::spawn(async move { axum::serve(listener, router).await });
     url
+}
+
+#[tokio::test]
+async fn expired_user_loses_the_control_api() {
+    let password = password::hash("s3cret").unwrap();
+    let user = ApiUser {
+        name: "anna".to_owned(),
+        password: password.clone(),
+        networks: Vec::new(),
+    };
+    let api = ApiAccess {
+        users: vec![user],
+        is_external: false,
+    };
+    for (year, expected) in [(2001, false), (2999, true)] {
+        let authenticator = authenticator(&format!(
+            "[[access.user]]\nname = 'anna'\npassword = '{password}'\nwatch = ['*']\n\
+             until = '{year}-01-01T00:00:00Z'"
+        ));
+        let request = auth_request("api", "", "10.0.0.9", "anna", "s3cret");
+        assert_eq!(authenticator.allows_api(&api, &request).await, expected);
+    }
 }
 
 #[tokio::test]

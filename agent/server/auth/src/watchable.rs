@@ -92,7 +92,9 @@ impl Authenticator {
     }
 
     async fn is_allowed_externally(&self, request: &AuthRequest, may_ask_server: bool) -> bool {
-        self.has_token(request).await || may_ask_server && self.send_to_auth_server(request).await
+        self.rules().external_networks.allow(request)
+            && (self.has_token(request).await
+                || may_ask_server && self.send_to_auth_server(request).await)
     }
 
     /// Whether `access.balancers` lists the address, so that it may report its clients' addresses.

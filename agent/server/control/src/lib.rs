@@ -5,7 +5,7 @@
 //! | Ports, access and routes | `server`, `v3`, `playback`, `reply` |
 //! | Requests between agents | `peers` |
 //! | Reading and changing paths | `configured`, `edit`, `writer` |
-//! | Lists for the whole fleet | `streams`, `sessions`, `recordings`, `metrics` |
+//! | Lists for the whole fleet | `streams`, `sessions`, `own_connections`, `recordings`, `metrics` |
 //! | Behaviour of paths | `demand`, `hooks`, `remux` |
 #![expect(missing_debug_implementations, reason = "the parts hold secrets")]
 
@@ -14,6 +14,7 @@ mod demand;
 mod edit;
 pub mod hooks;
 mod metrics;
+mod own_connections;
 mod peers;
 mod playback;
 mod recordings;
@@ -35,7 +36,7 @@ use mtxfleet_mediamtx::{MediaMtx, Warmer};
 use mtxfleet_paths::Paths;
 use mtxfleet_sys::agent_credentials::AgentCredentials;
 use mtxfleet_wire::StreamName;
-use tokio::sync::{broadcast, mpsc, watch};
+use tokio::sync::{Semaphore, broadcast, mpsc, watch};
 
 /// What this crate needs from the agent.
 pub struct Parts {
@@ -52,6 +53,8 @@ pub struct Parts {
 struct Control {
     parts: Parts,
     client: reqwest::Client,
+    /// Has one permit for each byte of a request body.
+    bodies: Semaphore,
     configured: configured::Cache,
     writes: mpsc::Sender<writer::Queued>,
     balancers: sessions::Balancers,
@@ -74,6 +77,7 @@ pub fn start(
         client: parts.credentials.client().build()?,
         parts,
         writes,
+        bodies: Semaphore::new(server::MAX_PARSED_BYTES),
         configured: Default::default(),
         balancers: Default::default(),
         streams: Default::default(),

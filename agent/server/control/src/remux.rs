@@ -64,8 +64,9 @@ impl Control {
             let login = config.cluster.key.fleet_credentials();
             for stream in streams {
                 let url = format!(
-                    "{scheme}://{address}/{stream}/index.m3u8?warm={}",
-                    config.node.id
+                    "{scheme}://{address}/{stream}/index.m3u8?warm={}&{}",
+                    config.node.id,
+                    mtxfleet_tls::proof::own_connection(&login.password)
                 );
                 requested.entry(stream).or_insert_with(|| {
                     tokio::spawn(

@@ -24,7 +24,13 @@ use crate::{Control, hooks, peers, playback};
 pub(crate) type Shared = State<Arc<Control>>;
 type Answer = Result<Json<Value>, Error>;
 
-const MAX_BODY_BYTES: usize = 4 << 20;
+/// Parsed JSON can take a hundred times the memory of its text. A path with every key has 4 KiB.
+const MAX_BODY_BYTES: usize = 64 << 10;
+/// The total size of the bodies that are being processed. Further requests wait.
+pub(crate) const MAX_PARSED_BYTES: usize = 8 * MAX_BODY_BYTES;
+/// An agent forwards an application's change together with the name of its path.
+const MAX_CALL_BYTES: usize = 4 * MAX_BODY_BYTES;
+const MAX_CLIENT_LIST_BYTES: usize = 4 << 20;
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 const BIND_RETRY_DELAY: Duration = Duration::from_millis(250);
 
@@ -90,7 +96,13 @@ async fn api(State(control): Shared, request: Request, may_be_anonymous: bool) -
     };
     admit(&control, &head, anonymous).await?;
 
-    control.v3(&head, &read(body).await?).await.map(Json)
+    let body = read(body, MAX_BODY_BYTES).await?;
+    let _share = control
+        .bodies
+        .acquire_many(body.len() as u32)
+        .await
+        .map_err(Error::unavailable)?;
+    control.v3(&head, &body).await.map(Json)
 }
 
 async fn metrics(State(control): Shared, head: Parts) -> Result<String, Error> {
@@ -123,25 +135,41 @@ async fn from_agent(State(control): Shared, head: Parts, body: Body) -> Answer {
     if !control.parts.host.is_agent(&head) {
         return Err(Error::unauthorized());
     }
-    control.answer(parse(body).await?).await.map(Json)
+    control
+        .answer(parse(body, MAX_CALL_BYTES).await?)
+        .await
+        .map(Json)
 }
 
 async fn from_balancer(State(control): Shared, head: Parts, body: Body) -> Answer {
     if !control.parts.host.is_worker(&head) {
         return Err(Error::unauthorized());
     }
-    Ok(Json(control.balancers.update(parse(body).await?).into()))
+    Ok(Json(
+        control
+            .balancers
+            .update(parse(body, MAX_CLIENT_LIST_BYTES).await?)
+            .into(),
+    ))
 }
 
-async fn parse<T: DeserializeOwned>(body: Body) -> Result<T, Error> {
-    serde_json::from_slice(&read(body).await?).map_err(Error::bad)
+async fn parse<T: DeserializeOwned>(body: Body, max_bytes: usize) -> Result<T, Error> {
+    serde_json::from_slice(&read(body, max_bytes).await?).map_err(Error::bad)
 }
 
-async fn read(body: Body) -> Result<Bytes, Error> {
-    tokio::time::timeout(BODY_TIMEOUT, axum::body::to_bytes(body, MAX_BODY_BYTES))
+async fn read(body: Body, max_bytes: usize) -> Result<Bytes, Error> {
+    tokio::time::timeout(BODY_TIMEOUT, axum::body::to_bytes(body, max_bytes))
         .await
         .map_err(Error::bad)?
-        .map_err(Error::bad)
+        .map_err(|_| {
+            Error::new(
+                StatusCode::PAYLOAD_TOO_LARGE,
+                format!(
+                    "the request body exceeds {} KiB, or the connection broke",
+                    max_bytes >> 10
+                ),
+            )
+        })
 }
 
 async fn allow_origins(State(control): Shared, request: Request, next: Next) -> Response {

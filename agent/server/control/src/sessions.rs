@@ -5,12 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use mtxfleet_node::server::sample::Protocol;
-use mtxfleet_wire::{BalancerState, ClientList, ListedClient, NodeId, StreamName, WorkerId};
+use mtxfleet_tls::proof::is_proof;
+use mtxfleet_wire::{BalancerState, ClientList, ListedClient, NodeId, StreamName};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use crate::Control;
+use crate::own_connections::{OwnConnections, is_of_balancer};
 use crate::peers::Call;
 use crate::reply::{Error, Reply, elements, ok, text};
 
@@ -135,6 +137,7 @@ pub(crate) struct Balancers(watch::Sender<BTreeMap<String, Report>>);
 struct Report {
     at: Instant,
     clients: Vec<ListedClient>,
+    proof: Option<String>,
     kicked: BTreeSet<String>,
 }
 
@@ -145,6 +148,7 @@ impl Balancers {
         ClientList {
             balancer,
             mut clients,
+            proof,
         }: ClientList,
     ) -> Vec<String> {
         // These values end up in hook commands, and any worker has the token for this report.
@@ -168,6 +172,7 @@ impl Balancers {
                     Report {
                         at: Instant::now(),
                         clients,
+                        proof,
                         kicked,
                     },
                 );
@@ -196,6 +201,7 @@ impl Balancers {
 impl Control {
     /// Returns each protocol's sessions, in the order of `protocols`.
     pub(crate) async fn local_sessions(&self, protocols: &[Protocol]) -> Reply {
+        let own = OwnConnections::new(&self.config());
         let mut lists = Vec::new();
         for kind in protocols
             .iter()
@@ -203,7 +209,7 @@ impl Control {
             .collect::<Vec<_>>()
         {
             let mut items = self.local_list(kind.list).await?;
-            items.retain(|item| item["state"] != "idle" && !is_internal(item));
+            items.retain(|item| item["state"] != "idle" && !own.contains(item));
             lists.push(items);
         }
         Ok(lists.into())
@@ -256,22 +262,20 @@ impl Control {
                     }
                 })
                 .await?;
-            for client in self
-                .balancers
-                .0
-                .borrow()
-                .get(&name)
-                .iter()
-                .flat_map(|report| &report.clients)
-            {
-                add_client(&mut sessions, &name, client);
+            if let Some(report) = self.balancers.0.borrow().get(&name) {
+                sessions.retain(|session| {
+                    !is_of_balancer(&session.item, &name, report.proof.as_deref())
+                });
+                for client in &report.clients {
+                    add_client(&mut sessions, &name, client);
+                }
             }
         }
 
         for session in &mut sessions {
-            let own = text(&session.item, "query")
-                .split('&')
-                .filter(|pair| !pair.starts_with(mtxfleet_wire::GRANT_PARAMETER));
+            let own = text(&session.item, "query").split('&').filter(|pair| {
+                !pair.starts_with(mtxfleet_wire::GRANT_PARAMETER) && !is_proof(pair)
+            });
             session.item["query"] = own.collect::<Vec<_>>().join("&").into();
             session.item["user"] = text(&session.item, "user").split(".ticket-").next().into();
         }
@@ -405,21 +409,4 @@ fn add_client(sessions: &mut Vec<Session>, balancer: &str, client: &ListedClient
         place: Place::Balancer(balancer.to_owned()),
         item,
     });
-}
-
-/// Whether a node or a balancer reads with this session.
-fn is_internal(item: &Value) -> bool {
-    let marks = |(key, value): (&str, &str)| match key {
-        "pull" | "warm" => true,
-        "worker" => {
-            WorkerId::new(value.replace("%7E", "~")).is_ok_and(|worker| worker.balancer().is_some())
-        }
-        _ => false,
-    };
-    item["state"] != "publish"
-        && (item["user"] == "fleet"
-            || text(item, "query")
-                .split('&')
-                .filter_map(|pair| pair.split_once('='))
-                .any(marks))
 }

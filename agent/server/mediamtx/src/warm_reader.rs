@@ -56,7 +56,10 @@ impl WarmReader {
             .credentials
             .clone()
             .map(|login| (login.user, login.password));
-        let url = format!("rtsp://{rtsp}/{stream}?warm={node}");
+        let mut url = format!("rtsp://{rtsp}/{stream}?warm={node}");
+        if let Some((_, password)) = &login {
+            url += &format!("&{}", mtxfleet_tls::proof::own_connection(password));
+        }
         let mut client = Client::new(Socket::Tcp(connection), &url, login, "mtxfleet");
         client.assume_basic_auth();
 

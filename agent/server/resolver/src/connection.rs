@@ -304,8 +304,9 @@ impl Connection {
 
         shared.counters().redirects += 1;
         let location = format!(
-            "Location: {server}/{stream}?pull={}\r\n",
-            shared.settings.node
+            "Location: {server}/{stream}?pull={}&{}\r\n",
+            shared.settings.node,
+            mtxfleet_tls::proof::own_connection(&shared.settings.credentials.password)
         );
         self.write(cseq, "302 Found", &location).await
     }

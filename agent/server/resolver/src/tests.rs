@@ -8,6 +8,9 @@ use tokio::time::Instant;
 
 use super::*;
 
+/// The proof is that of the password `secret`. Nodes of other releases must compute the same.
+const PULL_QUERY: &str = "pull=d1&mtxfleet-own=a5d598b9c137ee432ff3a77d";
+
 mod between_real_servers;
 mod relaying;
 
@@ -119,7 +122,7 @@ async fn known_stream_is_redirected_to_its_owner() {
     );
     assert!(
         found.contains(&format!(
-            "\r\nLocation: rtsp://{first}/site/cam1?pull=d1\r\n"
+            "\r\nLocation: rtsp://{first}/site/cam1?{PULL_QUERY}\r\n"
         )),
         "{found}"
     );
@@ -128,7 +131,9 @@ async fn known_stream_is_redirected_to_its_owner() {
     for path in ["cam2?user=x", "cam2/", "%63am2"] {
         let found = ask(&mut client, &describe(path)).await;
         assert!(
-            found.contains(&format!("\r\nLocation: rtsp://{second}/cam2?pull=d1\r\n")),
+            found.contains(&format!(
+                "\r\nLocation: rtsp://{second}/cam2?{PULL_QUERY}\r\n"
+            )),
             "{found}"
         );
     }
@@ -311,7 +316,9 @@ async fn tls_only_owner_gets_an_rtsps_redirect() {
     let mut client = connect(&resolver).await;
     let found = ask(&mut client, &describe("cam1")).await;
     assert!(
-        found.contains(&format!("\r\nLocation: rtsps://{tls}/cam1?pull=d1\r\n")),
+        found.contains(&format!(
+            "\r\nLocation: rtsps://{tls}/cam1?{PULL_QUERY}\r\n"
+        )),
         "{found}"
     );
     assert!(
@@ -393,7 +400,9 @@ async fn password_is_never_sent_in_plain_text_to_a_tls_only_owner() {
     let mut client = connect(&resolver).await;
     let found = ask(&mut client, &describe("secure")).await;
     assert!(
-        found.contains(&format!("\r\nLocation: rtsps://{at}/secure?pull=d1\r\n")),
+        found.contains(&format!(
+            "\r\nLocation: rtsps://{at}/secure?{PULL_QUERY}\r\n"
+        )),
         "{found}"
     );
 

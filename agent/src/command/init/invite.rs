@@ -16,10 +16,11 @@ use crate::command::output::print_text;
 use crate::command::up::joining;
 
 /// Sections that are identical on every node. `cameras` applies only to ingestion nodes.
-const SHARED: [&str; 11] = [
+const SHARED: [&str; 12] = [
     "cluster",
     "registry",
     "access",
+    "external_networks",
     "cameras",
     "drain",
     "orchestrator",

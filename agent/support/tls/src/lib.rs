@@ -1,8 +1,9 @@
 //! TLS between a fleet's machines without a certificate authority. Every node derives the same
 //! certificates from the cluster key, and advertises their fingerprints in encrypted gossip.
-//! Clients pin those fingerprints.
+//! Clients pin those fingerprints. [`proof`] identifies those machines where TLS cannot.
 
 mod identity;
+pub mod proof;
 mod trust;
 
 use rustls::pki_types::CertificateDer;

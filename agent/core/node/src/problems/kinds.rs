@@ -670,6 +670,34 @@ kinds! {
     OPEN_TO_ALL = "open_to_all", Warning, 0,
         "Anyone can publish without authentication.",
         "mtxfleet require-auth";
+    /// An entry without a name in `[[access.user]]` has `recordings`, and is not limited to
+    /// loopback or to single addresses. A migration with version 0.2.0 could create such an entry
+    /// for a server whose playback port was private.
+    /// Impact: Those clients can download recordings at the playback, HLS, WebRTC and agent ports.
+    /// Diagnosis: Look for the anonymous entries.
+    /// $ mtxfleet user list
+    /// Fix: Remove `recordings` from those entries, or the whole entry if it has no other
+    /// permission. Give your application [a user](users.md#add-a-user), or an entry whose
+    /// `networks` lists only its own address.
+    /// $ mtxfleet settings edit
+    RECORDINGS_OPEN = "recordings_open", Warning, 0,
+        "Clients on the network can download recordings without authentication.",
+        "mtxfleet settings edit, to remove recordings from each [[access.user]] without a name";
+    /// The control API listens on the network, and `applications.anonymous_api` is not limited to
+    /// loopback or to single addresses.
+    /// Impact: Those clients can read camera passwords, change paths and delete recordings.
+    /// Diagnosis: Check the node's file. With `mtxfleet up --foreground`, it is in that command's
+    /// directory.
+    /// $ grep -E 'api_listen|anonymous_api' /etc/mtxfleet/agent.toml
+    /// Fix: List only your application's addresses in `anonymous_api`. Or remove that key, and give
+    /// the application a user with `mtxfleet user add backend --api`. Then reload the agent, and
+    /// change the cameras' passwords if outsiders could reach the port.
+    /// $ mtxfleet reload
+    API_OPEN = "api_open", Warning, 0,
+        "Clients on the network can use the control API and read camera passwords without \
+         authentication.",
+        "on NAME: mtxfleet reload, after you limit applications.anonymous_api in agent.toml to \
+         your application's addresses";
     /// The client connected before the fleet started to require authentication.
     /// Impact: The client will be refused when it reconnects.
     /// Diagnosis: The status output lists the affected clients.

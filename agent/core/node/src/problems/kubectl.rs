@@ -111,6 +111,14 @@ fn helm_change(remedy: &str) -> Option<&'static str> {
             &kinds::WEBHOOK_FAILS,
             "the correct url of the [[webhook]] entry in settings.extra",
         ),
+        (
+            &kinds::RECORDINGS_OPEN,
+            "no recordings for anonymous users in settings.access",
+        ),
+        (
+            &kinds::API_OPEN,
+            "only single addresses for applications.anonymous_api in nodes.config",
+        ),
         (&kinds::CLIENTS_HIDDEN, "NAME in settings.access.balancers"),
         (
             &kinds::INVENTORIES_DIFFER,

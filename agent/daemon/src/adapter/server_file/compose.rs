@@ -317,7 +317,9 @@ fn rtsps(config: &Config, rtsp: SocketAddr) -> RtspEncryption {
 
 /// Returns true if access can depend on the client's IP address.
 fn depends_on_client_address(access: &Access) -> bool {
-    access.http.is_some() || access.users.iter().any(|user| !user.ips.is_empty())
+    access.http.is_some()
+        || access.external_networks.depend_on_address()
+        || access.users.iter().any(|user| !user.ips.is_empty())
 }
 
 fn local_address(url: &Url, key: &str) -> anyhow::Result<SocketAddr> {

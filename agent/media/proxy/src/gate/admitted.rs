@@ -17,8 +17,8 @@ use crate::upstream::Access;
 /// How far a viewer may fall behind if it asks for `?latest` without a value.
 const DEFAULT_LATEST: Duration = Duration::from_secs(2);
 
-/// The query parameters that mark a client as a worker or as another node.
-const NON_VIEWER_PARAMETERS: [&str; 4] = ["worker", "leg", "pull", "warm"];
+/// The query parameters that mark a client as one that moves between nodes by itself.
+const NON_VIEWER_PARAMETERS: [&str; 2] = ["worker", "leg"];
 
 /// A viewer that is served from the balancer's own copy of a stream. It is sent to a new process in
 /// an upgrade, so the field names must not change.
@@ -147,7 +147,8 @@ mod tests {
             ("", true),
             ("token=worker", true),
             ("worker=a&leg=b", false),
-            ("token=x&pull=d1", false),
+            ("pull=d1&leg=b", false),
+            ("pull=1&warm=1", true),
         ] {
             assert_eq!(is_viewer(&target(query)), expected, "{query}");
         }

@@ -20,7 +20,8 @@ pub(crate) struct Visitor {
     authenticator: Arc<Authenticator>,
     /// A request for playback that does not name a stream yet.
     request: AuthRequest,
-    address: Option<IpAddr>,
+    /// The address under which password guesses are counted.
+    client: Option<IpAddr>,
     /// The balancer's ports and the protocol of this one, as a query string.
     pub ports: String,
 }
@@ -40,9 +41,15 @@ impl FromRequestParts<Arc<App>> for Visitor {
             .extensions
             .get()
             .map(|Remote(address)| address.to_canonical());
-        let forwarded = text("x-forwarded-for")
-            .filter(|_| peer.is_some_and(|peer| authenticator.is_balancer(peer)));
-        let address = forwarded.and_then(|client| client.parse().ok()).or(peer);
+        let address = app.auth.forwarded(&head.headers, peer).or(peer);
+        let client = app.auth.guesses.client(&head.headers, address);
+        if app.auth.guesses.has_long_queue(client) {
+            return Err(ApiError::new(
+                StatusCode::TOO_MANY_REQUESTS,
+                "too many sign-ins from your address are waiting; try again in a minute",
+            ));
+        }
+
         let request = playback_request(
             credential(&head.headers, header::AUTHORIZATION.as_str()),
             address,
@@ -58,7 +65,7 @@ impl FromRequestParts<Arc<App>> for Visitor {
             auth: Arc::clone(&app.auth),
             authenticator,
             request,
-            address,
+            client,
             ports: text("mtxfleet-ports").unwrap_or_default().to_owned(),
         })
     }
@@ -98,7 +105,7 @@ impl Visitor {
             found = self.authenticator.watchable(&request, streams).await;
             found != Watchable::Refused || !self.has_credentials()
         };
-        self.auth.limit_guesses(self.address, check).await;
+        self.auth.guesses.check(self.client, check).await;
 
         match found {
             Watchable::Streams(streams) => Ok(streams),
@@ -115,12 +122,19 @@ impl Visitor {
     pub(crate) async fn may_play(&self, stream: &StreamName) -> Result<(), ApiError> {
         let request = AuthRequest {
             path: stream.to_string(),
+            // A local reverse proxy for HLS must not reach recordings that are limited to loopback.
+            is_proxied: self
+                .request
+                .ip
+                .parse()
+                .is_ok_and(|ip: IpAddr| ip.is_loopback()),
             ..self.request.clone()
         };
         if self.authenticator.has_access_section()
             && self
                 .auth
-                .is_user(&self.authenticator, &request, self.address)
+                .guesses
+                .check(self.client, self.authenticator.allows_local(&request))
                 .await
         {
             return Ok(());

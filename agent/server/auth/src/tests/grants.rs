@@ -2,6 +2,7 @@
 
 use axum::response::Redirect;
 use mtxfleet_sys::clock::Clock;
+use mtxfleet_wire::GRANT_PREFIX;
 use mtxfleet_wire::{GrantRequest, GrantView, UnixMillis};
 
 use super::*;

@@ -35,7 +35,7 @@ async fn sent(api: &MediaMtx) -> u64 {
     let sessions = api.sample(&Clock::start()).await.unwrap().sessions;
     sessions
         .iter()
-        .filter(|s| s.query == "warm=d2" && s.state == SessionState::Read)
+        .filter(|s| s.query.starts_with("warm=d2") && s.state == SessionState::Read)
         .map(|s| s.outbound_bytes)
         .sum()
 }

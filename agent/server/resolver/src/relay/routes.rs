@@ -8,6 +8,7 @@ use mtxfleet_fanout::{Source, SourceConfig};
 use mtxfleet_node::effect::StreamOwner;
 use mtxfleet_reader::{Connector, Credentials, LegCredentials, NodeConnection, Owner};
 use mtxfleet_rtsp::Socket;
+use mtxfleet_tls::proof;
 use mtxfleet_wire::{NodeId, StreamName};
 use tokio::sync::watch;
 
@@ -92,8 +93,13 @@ impl Connector for OwnerConnector {
                 )),
                 None => Socket::Tcp(connect(&route.rtsp).await?),
             };
+            let login = self.0.borrow().credentials.clone();
             let leg_credentials = LegCredentials {
-                login: self.0.borrow().credentials.clone(),
+                query: login
+                    .iter()
+                    .map(|login| proof::own_connection(&login.password))
+                    .collect(),
+                login,
                 ..LegCredentials::default()
             };
 

@@ -114,7 +114,7 @@ async fn reader_gets_media_through_the_redirect() {
         .iter()
         .find(|s| s.state == SessionState::Read)
         .unwrap();
-    assert_eq!(pull.query, "pull=d1");
+    assert_eq!(pull.query, PULL_QUERY);
 }
 
 /// During a rotation of the cluster key, the two servers have different certificates.

@@ -185,7 +185,7 @@ async fn streams_beyond_the_limit_are_redirected() {
     wait_for("two relayed", async || resolver.counters().relayed == 2).await;
     let found = ask(&mut connect(&resolver).await, &describe("c")).await;
     assert!(
-        found.contains(&format!("\r\nLocation: rtsp://{at}/c?pull=d1\r\n")),
+        found.contains(&format!("\r\nLocation: rtsp://{at}/c?{PULL_QUERY}\r\n")),
         "{found}"
     );
     assert_eq!(resolver.counters().relay_full, 1);
@@ -200,7 +200,9 @@ async fn stream_of_an_unpinned_tls_only_owner_is_redirected() {
     resolver.set_owners(vec![through_tls("cam1", "i1", "127.10.0.1:8322")]);
     let found = ask(&mut connect(&resolver).await, &describe("cam1")).await;
     assert!(
-        found.contains("\r\nLocation: rtsps://127.10.0.1:8322/cam1?pull=d1\r\n"),
+        found.contains(&format!(
+            "\r\nLocation: rtsps://127.10.0.1:8322/cam1?{PULL_QUERY}\r\n"
+        )),
         "{found}"
     );
 
