@@ -30,7 +30,8 @@ impl RequireAuth {
     pub async fn run(self) -> anyhow::Result<()> {
         let api = Api::new(&self.access)?;
         let current = api.settings(None).await?;
-        let was_open = is_open(&current, &document(&current)?)?;
+        let mut settings = document(&current)?;
+        let was_open = is_open(&current, &settings)? || remove_open_entries(&mut settings);
         let report = unauthenticated_clients(&api).await?;
         let shown = if report.is_empty() {
             "All connected clients are authenticated.\n"
@@ -57,6 +58,7 @@ impl RequireAuth {
                 document["access"] = toml_edit::table();
             }
             document["access"]["open"] = value(false);
+            remove_open_entries(document);
             Ok(())
         };
         let ((), rollout) = change(&api, "authentication required", close).await?;
@@ -70,6 +72,25 @@ impl RequireAuth {
             "New connections now require authentication. {rollout}{until}\n"
         ))
     }
+}
+
+/// Removes the entries that admit any client from any address, such as those from a migration.
+/// Returns whether there were any.
+fn remove_open_entries(settings: &mut DocumentMut) -> bool {
+    let users = settings.get_mut("access").and_then(|access| {
+        access
+            .as_table_mut()?
+            .get_mut("user")?
+            .as_array_of_tables_mut()
+    });
+    users.is_some_and(|users| {
+        let before = users.len();
+        users.retain(|user| {
+            let networks = user.get("networks").and_then(|list| list.as_array());
+            user.contains_key("name") || networks.is_some_and(|list| !list.is_empty())
+        });
+        users.len() < before
+    })
 }
 
 /// Returns a table of the unauthenticated clients on all nodes, followed by the nodes that could
@@ -135,6 +156,14 @@ fn confirmed() -> anyhow::Result<bool> {
 mod tests {
     use super::*;
     use crate::command::settings_change::tests::agent;
+
+    #[tokio::test]
+    async fn anonymous_entry_is_kept_only_if_it_has_networks() {
+        let kept = "[access]\nopen = false\n[[access.user]]\nnetworks = ['::1']\nwatch = ['*']\n";
+        let (access, text) = agent(&format!("{kept}[[access.user]]\npublish = ['*']\n")).await;
+        RequireAuth { yes: true, access }.run().await.unwrap();
+        assert_eq!(*text.lock().unwrap(), kept);
+    }
 
     #[tokio::test]
     async fn unresponsive_node_does_not_block_close() {

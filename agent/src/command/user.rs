@@ -1,8 +1,12 @@
 //! `mtxfleet user` manages the users that may publish and watch streams. Users are stored in the
 //! fleet settings, so they apply to all nodes.
 
+mod list;
+
 use anyhow::{Context as _, anyhow, ensure};
-use mtxfleet_config::edit::{PERMISSIONS, describe_permissions, has, is_named, tables, text};
+use mtxfleet_config::edit::{
+    API_USERS, PERMISSIONS, describe_permissions, has, is_named, set_api_password, tables, text,
+};
 use mtxfleet_config::{password, units};
 use mtxfleet_sys::clock::Clock;
 use mtxfleet_sys::rfc3339;
@@ -13,8 +17,8 @@ use toml_edit::{Array, DocumentMut, Table, value};
 use super::api::{AgentAccess, Api};
 use super::output::print_text;
 use super::revoked::Ended;
-use super::settings_change::{change, document};
-use super::{input, table, urls};
+use super::settings_change::change;
+use super::{input, urls};
 
 /// The alphabet of generated passwords. It omits look-alike characters, and is safe in URLs and
 /// camera forms.
@@ -39,6 +43,9 @@ pub enum User {
         /// Streams whose recordings the user may play. Can be repeated.
         #[arg(long, value_name = "STREAMS")]
         recordings: Vec<String>,
+        /// Let the user use the control API, which shows camera passwords and changes all paths.
+        #[arg(long)]
+        api: bool,
         /// Read an existing password from standard input instead of generating one. A `sha256:` or
         /// `argon2:` hash from a mediamtx.yml also works.
         #[arg(long)]
@@ -75,6 +82,7 @@ impl User {
                 publish,
                 watch,
                 recordings,
+                api,
                 password_stdin,
                 access,
             } => {
@@ -87,10 +95,11 @@ impl User {
                     &name,
                     given.transpose()?,
                     [publish, watch, recordings],
+                    api,
                 )
                 .await
             }
-            Self::List(access) => list(&access).await,
+            Self::List(access) => list::run(&access).await,
             Self::Remove { name, access } => remove(&access, &name).await,
             Self::Password { name, keep, access } => rotate_password(&access, &name, &keep).await,
         }
@@ -102,9 +111,11 @@ async fn add(
     name: &str,
     given: Option<String>,
     permissions: [Vec<String>; 3],
+    has_api: bool,
 ) -> anyhow::Result<()> {
+    let has_streams = permissions.iter().any(|streams| !streams.is_empty());
     ensure!(
-        permissions.iter().any(|streams| !streams.is_empty()),
+        has_streams || has_api,
         "user {name} needs at least one permission; pass an option such as `--publish \
          '{name}/*'` or `--watch '*'`"
     );
@@ -119,14 +130,19 @@ async fn add(
     let fleet = api.fleet().await?;
     let add = |current: &SettingsView, document: &mut DocumentMut| {
         let was_open = is_open(current, document)? && !is_waiting(&fleet, current);
-        let users = tables(document, "access.user")?;
         ensure!(
-            !has(users, name),
+            !exists(document, name)?,
             "user {name} already exists; run `mtxfleet user password {name}` to give it a new \
              password"
         );
 
-        users.push(entry(name, &hash, &permissions));
+        let users = tables(document, "access.user")?;
+        users.extend(has_streams.then(|| entry(name, &hash, &permissions)));
+        if has_api {
+            mtxfleet_auth::settings::name(name).map_err(anyhow::Error::msg)?;
+            warn_of_own_api_users(current);
+            tables(document, API_USERS)?.push(entry(name, &hash, &Default::default()));
+        }
         if was_open {
             // Keep the fleet open, so that adding the first user does not lock out clients without
             // credentials.
@@ -136,7 +152,9 @@ async fn add(
     };
 
     let (was_open, rollout) = change(&api, &format!("user {name} added"), add).await?;
-    let mut text = format!("{name} may {}.", describe_permissions(&permissions));
+    let mut rights = Vec::from_iter(has_streams.then(|| describe_permissions(&permissions)));
+    rights.extend(has_api.then(|| "use the control API".to_owned()));
+    let mut text = format!("{name} may {}.", rights.join(", and "));
     text += &match given {
         Some(_) => " ".to_owned(),
         None => {
@@ -154,48 +172,17 @@ async fn add(
     print_text(text)
 }
 
-async fn list(access: &AgentAccess) -> anyhow::Result<()> {
-    let current = Api::new(access)?.settings(None).await?;
-    let mut shown = table::Table::new(&["USER", "PUBLISHES", "WATCHES", "RECORDINGS", "PASSWORD"]);
-    for user in tables(&mut document(&current)?, "access.user")?.iter() {
-        let name = text(user, "name")
-            .unwrap_or("(anonymous, by network)")
-            .to_owned();
-        let [publishes, watches, recordings] =
-            permissions_of(user).map(|streams| streams.join(", "));
-        let until = text(user, "until").map(|until| format!("until {until}"));
-        shown.row(vec![
-            name,
-            publishes,
-            watches,
-            recordings,
-            until.unwrap_or_default(),
-        ]);
-    }
-
-    if current.own.iter().any(|key| key == "access") {
-        eprintln!(
-            "note: this node defines its own users in agent.toml, so the users listed here do \
-             not apply to it"
-        );
-    }
-    print_text(shown)
-}
-
 async fn remove(access: &AgentAccess, name: &str) -> anyhow::Result<()> {
     let api = Api::new(access)?;
     let remove = |current: &SettingsView, document: &mut DocumentMut| {
         let is_open = is_open(current, document)?;
-        let users = tables(document, "access.user")?;
-        ensure!(
-            has(users, name),
-            "there is no user {name}; run `mtxfleet user list` to see all users"
-        );
-
-        users.retain(|user| !is_named(user, name));
+        require_user(current, document, name)?;
+        for key in ["access.user", API_USERS] {
+            tables(document, key)?.retain(|user| !is_named(user, name));
+        }
         // Removing the last user must not turn authentication off.
         if document["access"].get("open").is_none() {
-            document["access"]["open"] = value(false);
+            document["access"]["open"] = value(is_open);
         }
         Ok(is_open)
     };
@@ -223,6 +210,8 @@ async fn rotate_password(access: &AgentAccess, name: &str, keep: &str) -> anyhow
     let until = end.to_rfc3339();
     let renew = |current: &SettingsView, document: &mut DocumentMut| {
         is_open(current, document)?;
+        require_user(current, document, name)?;
+        let has_api = set_api_password(document, name, &hash)?;
         let users = tables(document, "access.user")?;
         // A user can have several passwords. The newest is in an entry without an expiry, or else
         // in the last entry.
@@ -230,11 +219,7 @@ async fn rotate_password(access: &AgentAccess, name: &str, keep: &str) -> anyhow
             .iter()
             .filter(|user| is_named(user, name))
             .max_by_key(|user| !user.contains_key("until"));
-        let newest = newest
-            .with_context(|| {
-                format!("there is no user {name}; run `mtxfleet user list` to see all users")
-            })?
-            .clone();
+        let newest = newest.cloned().unwrap_or_default();
         let is_replaced = |user: &Table| {
             !user.contains_key("until") || text(user, "password") == text(&newest, "password")
         };
@@ -256,17 +241,22 @@ async fn rotate_password(access: &AgentAccess, name: &str, keep: &str) -> anyhow
         users.retain(|user| !keep.is_zero() || !is_named(user, name));
         new.iter_mut()
             .for_each(|new| new["password"] = value(&hash));
+        let streams = ["publish", "watch"]
+            .map(|key| Vec::from_iter(new.iter().flat_map(|entry| strings(entry, key))));
         users.extend(new);
-        Ok(permissions_of(&newest))
+        Ok((streams, has_api))
     };
 
     let began = Instant::now();
-    let ([publishes, watches, _], rollout) =
+    let (([publishes, watches], has_api), rollout) =
         change(&api, &format!("password of {name} changed"), renew).await?;
     let mut text = format!("{name} has a new password. It is shown only once:\n");
     text += &connection_details(&api, name, &secret, &publishes, &watches).await;
 
     if !keep.is_zero() {
+        if has_api {
+            text += "The control API accepts only the new password from now on, because --keep does not apply to it.\n";
+        }
         return print_text(format!(
             "{text}The old password is valid until {until}. Clients that still use it are then \
              disconnected.\n{rollout}\n"
@@ -327,16 +317,41 @@ pub fn entry(name: &str, hash: &str, permissions: &[Vec<String>; 3]) -> Table {
 
 /// Returns the user's streams for each of [`PERMISSIONS`].
 fn permissions_of(user: &Table) -> [Vec<String>; 3] {
-    PERMISSIONS.map(|right| {
-        let streams = user
-            .get(right)
-            .and_then(|streams| streams.as_array())
-            .into_iter()
-            .flatten();
-        streams
-            .filter_map(|streams| Some(streams.as_str()?.to_owned()))
-            .collect()
-    })
+    PERMISSIONS.map(|right| strings(user, right))
+}
+
+fn strings(user: &Table, key: &str) -> Vec<String> {
+    let list = user.get(key).and_then(|list| list.as_array());
+    list.into_iter()
+        .flatten()
+        .filter_map(|item| Some(item.as_str()?.to_owned()))
+        .collect()
+}
+
+fn exists(document: &mut DocumentMut, name: &str) -> anyhow::Result<bool> {
+    Ok(has(tables(document, "access.user")?, name) || has(tables(document, API_USERS)?, name))
+}
+
+fn require_user(
+    current: &SettingsView,
+    document: &mut DocumentMut,
+    name: &str,
+) -> anyhow::Result<()> {
+    ensure!(
+        exists(document, name)?,
+        "there is no user {name}; run `mtxfleet user list` to see all users"
+    );
+    warn_of_own_api_users(current);
+    Ok(())
+}
+
+fn warn_of_own_api_users(current: &SettingsView) {
+    if current.own.iter().any(|key| key == API_USERS) {
+        eprintln!(
+            "warning: this command does not cover the control API, because agent.toml has its own \
+             [[{API_USERS}]] entries; run `mtxfleet settings adopt` to move them to the fleet settings"
+        );
+    }
 }
 
 /// Generates a random password for a user.
@@ -353,8 +368,8 @@ pub fn new_password() -> anyhow::Result<String> {
         .collect())
 }
 
-/// Returns a URL with credentials for each stream, or only the password if the user can only play
-/// recordings.
+/// Returns a URL with credentials for each stream, or only the password if the user can neither
+/// publish nor watch.
 async fn connection_details(
     api: &Api,
     name: &str,
@@ -423,6 +438,7 @@ mod tests {
                 "gate",
                 None,
                 [vec!["gate".to_owned()], Vec::new(), Vec::new()],
+                false,
             )
             .await
             .expect("added");
@@ -430,6 +446,41 @@ mod tests {
                 mtxfleet_config::saved::closed::is_closed(&settings.lock().expect("not poisoned")),
                 waits
             );
+        }
+    }
+
+    #[tokio::test]
+    async fn commands_cover_the_control_api() {
+        for watch in [vec!["*".to_owned()], Vec::new()] {
+            let (access, settings) = agent("[access]\nopen = false\n").await;
+            let permissions = [Vec::new(), watch, Vec::new()];
+            let add = async || {
+                add(
+                    &access,
+                    "anna",
+                    Some("old".to_owned()),
+                    permissions.clone(),
+                    true,
+                )
+                .await
+            };
+            let opens_api = || {
+                let mut document = settings.lock().unwrap().parse().unwrap();
+                let entries = tables(&mut document, API_USERS).unwrap();
+                Vec::from_iter(
+                    entries
+                        .iter()
+                        .map(|entry| password::verify(text(entry, "password").unwrap(), "old")),
+                )
+            };
+
+            add().await.unwrap();
+            add().await.expect_err("the user exists");
+            assert_eq!(opens_api(), [true]);
+            rotate_password(&access, "anna", "1h").await.unwrap();
+            assert_eq!(opens_api(), [false]);
+            remove(&access, "anna").await.unwrap();
+            assert_eq!(*settings.lock().unwrap(), "[access]\nopen = false\n");
         }
     }
 
