@@ -17,10 +17,12 @@ mod text;
 #[cfg(test)]
 mod tests;
 
+use mediamtx_config::Network;
 use toml_edit::Value;
 
 use self::camera::CameraEntry;
 use self::mediamtx::Options;
+use self::mediamtx::surroundings::Surroundings;
 
 /// The maximum number of rows or paths in a file. It is more than the cameras that fit in the fleet
 /// settings.
@@ -51,13 +53,24 @@ pub struct Source {
     pub errors: Vec<String>,
 }
 
+impl Source {
+    /// Whether nodes must know the addresses of a balancer's clients.
+    pub fn depends_on_addresses(&self) -> bool {
+        let has_entries = |value: &Value| value.as_array().is_some_and(|list| !list.is_empty());
+        self.users.iter().any(|user| !user.networks.is_empty())
+            || self.settings.iter().any(|(key, value)| {
+                *key == "access.http" || key.starts_with("external_networks.") && has_entries(value)
+            })
+    }
+}
+
 /// An imported user, before it becomes an `[[access.user]]` table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UserEntry {
     /// The name and the password, which is plain text or a hash. `None` for clients without
     /// credentials.
     pub credentials: Option<(String, String)>,
-    pub networks: Vec<String>,
+    pub networks: Vec<Network>,
     /// The stream patterns for `publish`, `watch` and `recordings`.
     pub permissions: [Vec<String>; 3],
 }
@@ -68,17 +81,17 @@ pub struct UserEntry {
 /// Fails if the file as a whole cannot be read. Problems with single entries are in
 /// [`Source::errors`].
 pub fn read(bytes: &[u8], options: Options) -> Result<Source, String> {
-    read_with(bytes, options, &[])
+    read_with(bytes, options, &Surroundings::default())
 }
 
-/// Like [`read`], for a server that runs with these environment variables.
+/// Like [`read`], for a server about which more than its file is known.
 ///
 /// # Errors
 /// Fails if the file as a whole cannot be read.
 pub fn read_with(
     bytes: &[u8],
     options: Options,
-    environment: &[(String, String)],
+    surroundings: &Surroundings,
 ) -> Result<Source, String> {
     let text::Decoded { text, is_guessed } = text::decode(bytes)?;
     if text.trim().is_empty() {
@@ -92,7 +105,7 @@ pub fn read_with(
     }
 
     let mut source = if mediamtx::is_config(&text) {
-        mediamtx::read(&text, options, environment)?
+        mediamtx::read(&text, options, surroundings)?
     } else {
         spreadsheet::read(&text)?
     };

@@ -6,12 +6,16 @@ mod differences;
 mod environment;
 pub mod listeners;
 mod paths;
+mod reach;
 pub mod retention;
 mod server_keys;
+pub mod surroundings;
 mod users;
 
 use mediamtx_config::{Document, Map, Yaml};
 
+use self::reach::Reach;
+use self::surroundings::Surroundings;
 use super::{MAX_ENTRIES, Source};
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -44,7 +48,7 @@ pub(super) fn is_config(text: &str) -> bool {
 pub(super) fn read(
     text: &str,
     options: Options,
-    variables: &[(String, String)],
+    surroundings: &Surroundings,
 ) -> Result<Source, String> {
     if Document::is_rendered(text) {
         return Err(
@@ -55,7 +59,11 @@ pub(super) fn read(
     }
 
     let mut source = Source::default();
-    let document = environment::apply(Document::parse(text)?, variables, &mut source.notes)?;
+    let document = environment::apply(
+        Document::parse(text)?,
+        &surroundings.variables,
+        &mut source.notes,
+    )?;
     let root = document.settings();
     check_size(root)?;
 
@@ -64,17 +72,26 @@ pub(super) fn read(
     retention::import(root, &paths, options, &mut source);
     if !options.is_own_settings {
         users::import(root, &paths, options, &mut source);
+        server_keys::import(root, options, &mut source);
         match listeners::Listeners::read(root) {
-            Ok(found) => {
+            Ok(mut found) => {
+                source.notes.extend(surroundings.move_to_host(&mut found));
                 if options.takes_ports {
                     applications::import(root, &paths, &found, options, &mut source);
                 }
+                let reach = Reach {
+                    root,
+                    paths: &paths,
+                    listeners: &found,
+                    surroundings,
+                    has_hooks: source.applications.has_hooks(),
+                };
+                reach.apply(!options.takes_ports, &mut source);
                 differences::report(root, &paths, &found, options, &mut source);
                 source.listeners = Some(found);
             }
             Err(problem) => source.errors.push(problem),
         }
-        server_keys::import(root, options, &mut source);
     }
     Ok(source)
 }

@@ -5,7 +5,7 @@
 use std::collections::HashMap;
 
 use anyhow::bail;
-use mtxfleet_config::edit::set_path;
+use mtxfleet_config::edit::{API_USERS, set_api_password, set_path};
 use mtxfleet_config::edit::{PERMISSIONS, describe_permissions, item_at, same, tables, text};
 use mtxfleet_config::url_secrets::HIDDEN;
 use mtxfleet_config::{password, units, url_secrets};
@@ -97,9 +97,12 @@ fn apply_applications(
             verb: "add",
             kind: "user",
             name: text(&table, "name").unwrap_or_default().to_owned(),
-            details: "may use the control API".to_owned(),
+            details: format!(
+                "may use the control API{}",
+                describe_networks(&user.networks)
+            ),
         });
-        tables(document, "applications.api_user")?.push(table);
+        tables(document, API_USERS)?.push(table);
     }
 
     let paths = &applications.paths;
@@ -338,10 +341,16 @@ fn apply_users(
             .filter(|table| text(table, "name") == name.as_deref())
             .cloned()
             .collect();
-        let new = entries
-            .iter()
-            .map(|entry| user_table(entry, &old))
-            .collect::<anyhow::Result<Vec<_>>>()?;
+        // Entries with the same password share its hash, because a ticket stands for one hash.
+        let mut new: Vec<Table> = Vec::new();
+        for entry in &entries {
+            let same = entries
+                .iter()
+                .zip(&new)
+                .find(|(earlier, _)| earlier.credentials == entry.credentials);
+            let known = same.map_or(&old[..], |(_, table)| std::slice::from_ref(table));
+            new.push(user_table(entry, known)?);
+        }
         let exists = |new: &Table| old.iter().any(|old| differences(old, new).is_empty());
 
         if new.iter().all(exists) && (name.is_none() || old.len() == new.len()) {
@@ -357,7 +366,14 @@ fn apply_users(
             (is_replaced && !keeps_password).then(|| "replaces the current password".to_owned()),
         );
         all.retain(|table| !is_replaced || text(table, "name") != name.as_deref());
-        all.extend(new);
+        all.extend(new.clone());
+        if let Some((name, hash)) = name
+            .as_deref()
+            .zip(text(&new[0], "password"))
+            .filter(|_| is_replaced && !keeps_password)
+        {
+            set_api_password(document, name, hash)?;
+        }
 
         let verb = if is_replaced { "change" } else { "add" };
         let name = name.unwrap_or_else(|| "(no credentials)".to_owned());
@@ -373,12 +389,19 @@ fn apply_users(
 }
 
 fn describe_user(user: &UserEntry) -> String {
-    let from = if user.networks.is_empty() {
-        String::new()
-    } else {
-        format!(", only from {}", user.networks.join(", "))
-    };
-    format!("may {}{from}", describe_permissions(&user.permissions))
+    format!(
+        "may {}{}",
+        describe_permissions(&user.permissions),
+        describe_networks(&user.networks)
+    )
+}
+
+/// Returns the end of a sentence about a permission. It is empty if there is no limit.
+pub fn describe_networks(networks: &[impl ToString]) -> String {
+    match &Vec::from_iter(networks.iter().map(ToString::to_string))[..] {
+        [] => String::new(),
+        networks => format!(", only from {}", networks.join(", ")),
+    }
 }
 
 /// Builds a user's table. If a hash in `old` matches the password, it is reused. A new hash would
@@ -397,7 +420,8 @@ fn user_table(user: &UserEntry, old: &[Table]) -> anyhow::Result<Table> {
         );
     }
 
-    for (key, list) in [("networks", &user.networks)]
+    let networks = Vec::from_iter(user.networks.iter().map(ToString::to_string));
+    for (key, list) in [("networks", &networks)]
         .into_iter()
         .chain(PERMISSIONS.into_iter().zip(&user.permissions))
     {

@@ -356,7 +356,15 @@ fn take_over(file: &str, variables: &[(&str, &str)]) -> Source {
         takes_ports: true,
         ..Options::default()
     };
-    read_with(file.as_bytes(), options, &variables).expect("valid")
+    read_with(
+        file.as_bytes(),
+        options,
+        &Surroundings {
+            variables,
+            ..Surroundings::default()
+        },
+    )
+    .expect("valid")
 }
 
 #[test]

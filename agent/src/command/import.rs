@@ -4,6 +4,7 @@
 pub(super) mod old_recordings;
 
 use std::fmt::Write as _;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use anyhow::{Context as _, anyhow, ensure};
@@ -23,7 +24,7 @@ use super::init::local;
 use super::output::print_text;
 use super::settings_change::{change, document};
 use super::table::Table;
-use super::up::previous::environment_of;
+use super::up::surroundings::{self, OpenPorts};
 use super::{camera, input, user};
 
 /// The size limit for an imported file. It is far more than needed for the number of cameras that
@@ -56,6 +57,8 @@ pub struct Import {
     /// /etc/mtxfleet/agent.toml].
     #[arg(long)]
     config: Option<PathBuf>,
+    #[command(flatten)]
+    open_ports: OpenPorts,
     #[command(flatten)]
     access: AgentAccess,
 }
@@ -112,7 +115,9 @@ impl Import {
             is_own_settings,
             ..Options::default()
         };
-        let mut source = mtxfleet_import::read_with(&bytes, options, &environment_of(&self.file))
+        let node_address = fleet.as_ref().and_then(loopback_address);
+        let surroundings = surroundings::of(&self.file, node_address, &self.open_ports).await?;
+        let mut source = mtxfleet_import::read_with(&bytes, options, &surroundings)
             .map_err(|problem| anyhow!("cannot import {file}: {problem}"))?;
 
         let apply = |source: &Source, current: &SettingsView, document: &mut DocumentMut| {
@@ -268,6 +273,16 @@ impl Import {
         *item = value(all);
         Ok(Some(change))
     }
+}
+
+/// Returns a node's address if the whole fleet is on loopback.
+fn loopback_address(fleet: &FleetView) -> Option<IpAddr> {
+    let addresses = fleet
+        .members
+        .iter()
+        .filter_map(|member| member.facts.as_ref())
+        .map(|facts| Some(facts.rtsp.parse::<SocketAddr>().ok()?.ip()).filter(IpAddr::is_loopback));
+    addresses.collect::<Option<Vec<_>>>()?.pop()
 }
 
 pub(super) fn report(

@@ -16,10 +16,12 @@ pub(super) mod layout;
 mod machine;
 mod migration;
 mod nodes;
+mod open_ports;
 mod plan;
-pub(super) mod previous;
+mod previous;
 mod services;
 mod summary;
+pub(super) mod surroundings;
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -79,6 +81,8 @@ pub struct Up {
     /// Directory that holds the old server's recordings [default: from recordPath].
     #[arg(long, value_name = "DIRECTORY", requires = "file")]
     recordings: Option<PathBuf>,
+    #[command(flatten)]
+    open_ports: surroundings::OpenPorts,
     /// Where to download MediaMTX if it is missing. A mirror must have the same layout.
     #[arg(long, value_name = "URL", env = "MTXFLEET_MEDIAMTX_RELEASES", default_value = download::RELEASES)]
     mediamtx_releases: String,

@@ -37,6 +37,10 @@ impl Applications {
             .for_each(|pin| *pin = node.into());
     }
 
+    pub fn has_hooks(&self) -> bool {
+        !self.allowed_values().is_empty()
+    }
+
     /// Returns the commands, files and local sources that the nodes must allow.
     pub fn allowed_values(&self) -> Vec<String> {
         let restricted = self

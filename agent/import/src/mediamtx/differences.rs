@@ -17,16 +17,27 @@ pub(super) fn report(
 ) {
     let mut note =
         |applies: bool, message: &str| source.notes.extend(applies.then(|| message.to_owned()));
-    let has_private_port = [
+    let has_address_rule = source.users.iter().any(|user| {
+        !user.networks.is_empty()
+            && user.permissions[..2]
+                .iter()
+                .any(|streams| !streams.is_empty())
+    });
+    let stream_ports = [
         Some(listeners.rtsp),
         listeners.rtmp,
         listeners.hls,
         listeners.webrtc,
         listeners.srt,
-    ]
-    .iter()
-    .flatten()
-    .any(|listener| listener.ip.is_some());
+    ];
+    let are_mixed = stream_ports
+        .iter()
+        .flatten()
+        .any(|listener| listener.ip != listeners.rtsp.ip);
+    let may_play = source
+        .users
+        .iter()
+        .any(|user| !user.permissions[2].is_empty());
     let is_external = source
         .settings
         .iter()
@@ -37,15 +48,20 @@ pub(super) fn report(
         "Clients cannot use MoQ or RTSP multicast.",
     );
     note(
-        has_private_port && options.pins_local_sources,
-        "The old server had RTSP turned off or listened only on some addresses. Nodes also \
-         accept clients on their own ports at this machine's address, so protect those with a \
-         firewall.",
+        are_mixed && options.pins_local_sources && !source.users.is_empty(),
+        "The old server had RTSP turned off, or kept only some protocols private. A client that could \
+         publish or watch over one protocol can do so over all of them at the nodes' own ports. To \
+         prevent that, protect those ports with a firewall.",
     );
     note(
-        is_external && listeners.playback.is_none(),
-        "Agents serve recordings to every client to which your authentication server grants the \
-         action playback.",
+        has_address_rule && listeners.srt.is_some(),
+        "A user that is limited to networks cannot use SRT through a balancer. Such a client must \
+         connect to a node's own SRT port.",
+    );
+    note(
+        may_play && listeners.playback.is_none(),
+        "The playback server was off, but users with the permission playback can now download \
+         recordings from the agents.",
     );
     note(
         options.takes_ports && listeners.webrtc.is_some(),

@@ -14,6 +14,12 @@ pub struct Listener {
     pub port: u16,
 }
 
+impl Listener {
+    pub fn is_private(self) -> bool {
+        self.ip.is_some_and(|ip| ip.is_loopback())
+    }
+}
+
 impl std::fmt::Display for Listener {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         SocketAddr::new(self.ip.unwrap_or([0; 4].into()), self.port).fmt(f)
@@ -51,12 +57,8 @@ impl Default for Listeners {
 impl Listeners {
     pub(super) fn read(root: &Map) -> Result<Self, String> {
         let listener = |protocol: &str, key: &str, default: &str| {
-            let is_on = root
-                .get(protocol)
-                .map_or(!["api", "playback", "metrics"].contains(&protocol), is_set)
-                && !root.get(&format!("{protocol}Disable")).is_some_and(is_set);
             let address = text(root.get(key)).unwrap_or(default);
-            (is_on && !address.is_empty())
+            (is_on(root, protocol) && !address.is_empty())
                 .then(|| {
                     parse(address).ok_or_else(|| {
                         format!("{key}: {address:?} is not an address such as :8554")
@@ -71,6 +73,18 @@ impl Listeners {
                 current
             }
         };
+        // In strict mode only the TLS port was open, so its host decides who may connect.
+        let plain = |protocol: &str, encryption: &str, default: &str| {
+            let plain = listener(protocol, &format!("{protocol}Address"), default)?;
+            if text(root.get(encryption)) != Some("strict") {
+                return Ok::<_, String>(plain);
+            }
+            let tls = listener(protocol, &format!("{protocol}sAddress"), default)?;
+            Ok(plain.zip(tls).map(|(plain, tls)| Listener {
+                ip: tls.ip.or(plain.ip),
+                ..plain
+            }))
+        };
         let hosts = list(
             root.get("webrtcAdditionalHosts")
                 .or(root.get("webrtcICEHostNAT1To1IPs")),
@@ -79,11 +93,13 @@ impl Listeners {
 
         Ok(Self {
             // A balancer needs an RTSP port, so keep it private if the old server had none.
-            rtsp: listener("rtsp", "rtspAddress", ":8554")?.unwrap_or(Listener {
-                ip: Some([127, 0, 0, 1].into()),
-                port: 8554,
-            }),
-            rtmp: listener("rtmp", "rtmpAddress", ":1935")?,
+            rtsp: plain("rtsp", either("encryption", "rtspEncryption"), ":8554")?.unwrap_or(
+                Listener {
+                    ip: Some([127, 0, 0, 1].into()),
+                    port: 8554,
+                },
+            ),
+            rtmp: plain("rtmp", "rtmpEncryption", ":1935")?,
             hls: listener("hls", "hlsAddress", ":8888")?,
             webrtc: listener("webrtc", "webrtcAddress", ":8889")?,
             webrtc_udp: listener(
@@ -110,24 +126,55 @@ impl Listeners {
         })
     }
 
+    /// Returns the ports at which clients are authenticated, with the prefix of their MediaMTX keys.
+    pub fn services(&self) -> impl Iterator<Item = (&'static str, Listener)> + use<> {
+        Vec::from_iter(
+            self.clone()
+                .services_mut()
+                .map(|(name, listener)| (name, *listener)),
+        )
+        .into_iter()
+    }
+
+    pub(super) fn services_mut(&mut self) -> impl Iterator<Item = (&'static str, &mut Listener)> {
+        self.named()
+            .filter_map(|(name, listener)| Some((name?, listener)))
+    }
+
+    pub fn all_mut(&mut self) -> impl Iterator<Item = &mut Listener> {
+        self.named().map(|(_, listener)| listener)
+    }
+
+    /// A port that only carries the media of an existing session has no name.
+    fn named(&mut self) -> impl Iterator<Item = (Option<&'static str>, &mut Listener)> {
+        [
+            (Some("rtsp"), Some(&mut self.rtsp)),
+            (Some("rtmp"), self.rtmp.as_mut()),
+            (Some("hls"), self.hls.as_mut()),
+            (Some("webrtc"), self.webrtc.as_mut()),
+            (Some("srt"), self.srt.as_mut()),
+            (Some("playback"), self.playback.as_mut()),
+            (Some("api"), self.api.as_mut()),
+            (Some("metrics"), self.metrics.as_mut()),
+            (None, self.webrtc_udp.as_mut()),
+            (None, self.webrtc_tcp.as_mut()),
+            (None, self.rtp.as_mut()),
+        ]
+        .into_iter()
+        .filter_map(|(name, listener)| Some((name, listener?)))
+    }
+
+    /// Whether hooks can read and publish at `localhost:$RTSP_PORT`.
+    pub fn has_local_rtsp(&self) -> bool {
+        self.rtsp.ip.is_none() || self.rtsp.is_private()
+    }
+
     /// Returns the same ports for another machine. Where these listeners name `own`, the address of
     /// this machine, the other machine uses all of its addresses. A port that is private to this
     /// machine stays private there.
     #[must_use]
     pub fn for_other_machine(mut self, own: Option<IpAddr>) -> Self {
-        let optional = [
-            &mut self.rtmp,
-            &mut self.hls,
-            &mut self.webrtc,
-            &mut self.webrtc_udp,
-            &mut self.webrtc_tcp,
-            &mut self.rtp,
-            &mut self.srt,
-            &mut self.api,
-            &mut self.playback,
-            &mut self.metrics,
-        ];
-        for listener in optional.into_iter().flatten().chain([&mut self.rtsp]) {
+        for listener in self.all_mut() {
             listener.ip = listener
                 .ip
                 .filter(|ip| ip.is_loopback() && Some(*ip) != own);
@@ -135,6 +182,12 @@ impl Listeners {
         self.webrtc_hosts.clear();
         self
     }
+}
+
+pub(super) fn is_on(root: &Map, service: &str) -> bool {
+    root.get(service)
+        .map_or(!["api", "playback", "metrics"].contains(&service), is_set)
+        && !root.get(&format!("{service}Disable")).is_some_and(is_set)
 }
 
 pub(super) fn allows_transport(root: &Map, transport: &str) -> bool {
@@ -146,7 +199,7 @@ pub(super) fn allows_transport(root: &Map, transport: &str) -> bool {
             .any(|item| text(Some(item)) == Some(transport))
 }
 
-fn parse(address: &str) -> Option<Listener> {
+pub fn parse(address: &str) -> Option<Listener> {
     if let Some(port) = address.strip_prefix(':') {
         return Some(Listener {
             ip: None,

@@ -53,8 +53,8 @@ const REPORTED: [(&str, Differs, &str); 7] = [
         "apiTrustedProxies playbackTrustedProxies rtspTrustedProxies rtmpTrustedProxies \
          hlsTrustedProxies webrtcTrustedProxies",
         is_set,
-        "A client behind these proxies has the proxy's address. Check any access rule that \
-         depends on addresses.",
+        "A client behind these proxies has the proxy's address, so access rules that depend on \
+         addresses leave out these proxies.",
     ),
     (
         "authHTTPFingerprint authJWTJWKSFingerprint",

@@ -1,5 +1,5 @@
-//! Turns MediaMTX's authentication settings into `[access]`. No client gains a permission that it
-//! did not have.
+//! Turns MediaMTX's authentication settings into `[access]`. `reach` then limits each permission
+//! to the clients that could use it.
 
 use mediamtx_config::{Map, Network, Yaml};
 use mtxfleet_auth::settings::{name as check_user_name, streams as check_streams};
@@ -111,10 +111,11 @@ fn import_api_account(root: &Map, account: &Account<'_>, options: Options, sourc
             .applications
             .anonymous_api
             .extend(["0.0.0.0/0", "::/0"].map(str::to_owned)),
-        Ok(user) => source
-            .applications
-            .anonymous_api
-            .extend(user.into_iter().flat_map(|user| user.networks)),
+        Ok(user) => source.applications.anonymous_api.extend(
+            user.into_iter()
+                .flat_map(|user| user.networks)
+                .map(|network| network.to_string()),
+        ),
         Err(problem) => source
             .errors
             .push(format!("user {}: {problem}", account.user)),
@@ -162,7 +163,7 @@ fn import_accounts(
         Ok(accounts) => accounts,
         Err(problem) => return source.errors.push(format!("authInternalUsers: {problem}")),
     };
-    for mut account in accounts {
+    for account in accounts {
         if options.takes_ports && root.get("metrics").is_some_and(is_set) {
             import_metrics_account(root, &account, options, source);
         }
@@ -181,12 +182,6 @@ fn import_accounts(
                 continue;
             }
         }
-        // Without a playback server, this permission had no effect.
-        if account.user == "any" && !root.get("playback").is_some_and(is_set) {
-            account
-                .permissions
-                .retain(|(action, _)| *action != "playback");
-        }
 
         match convert(&account, options, &mut source.skipped) {
             Ok(Some(user)) => add(&mut source.users, user),
@@ -201,7 +196,7 @@ fn import_accounts(
 }
 
 /// Merges entries that differ only in their permissions.
-fn add(users: &mut Vec<UserEntry>, new: UserEntry) {
+pub(super) fn add(users: &mut Vec<UserEntry>, new: UserEntry) {
     let Some(same) = users
         .iter_mut()
         .find(|user| user.credentials == new.credentials && user.networks == new.networks)
@@ -369,16 +364,13 @@ fn convert(
         }
     }
 
-    let networks = ips.iter().map(|ip| {
-        text(Some(ip))
-            .unwrap_or_default()
-            .parse::<Network>()
-            .map(|network| network.to_string())
-    });
+    let networks = ips
+        .iter()
+        .map(|ip| text(Some(ip)).unwrap_or_default().parse::<Network>());
     let mut networks = networks.collect::<Result<Vec<_>, _>>()?;
-    let covers = |all: &str| networks.iter().any(|network| network == all);
-    let is_everywhere = networks.is_empty() || covers("0.0.0.0/0") || covers("::/0");
-    if covers("0.0.0.0/0") && covers("::/0") {
+    let covers = Network::all().map(|all| networks.contains(&all));
+    let is_everywhere = networks.is_empty() || covers.contains(&true);
+    if covers == [true; 2] {
         networks.clear();
     }
 

@@ -139,6 +139,13 @@ pub(crate) fn interfaces() -> Vec<(String, sysinfo::IpNetwork)> {
     .collect()
 }
 
+/// Returns each address of [`interfaces`] with its subnet.
+pub(crate) fn subnets() -> impl Iterator<Item = (IpAddr, mediamtx_config::Network)> {
+    interfaces()
+        .into_iter()
+        .filter_map(|(_, network)| Some((network.addr, network.to_string().parse().ok()?)))
+}
+
 pub(crate) fn has_address(ip: IpAddr) -> bool {
     UdpSocket::bind((ip, 0)).is_ok()
 }

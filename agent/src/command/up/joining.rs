@@ -6,7 +6,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, ensure};
 use mtxfleet_config::edit::item_at;
-use mtxfleet_import::mediamtx::listeners::Listeners;
+use mtxfleet_import::mediamtx::listeners::{Listener, Listeners};
 use mtxfleet_wire::{FleetView, NodeId};
 use serde::{Deserialize, Serialize};
 
@@ -32,6 +32,9 @@ struct Header {
     agents: Vec<String>,
     address: Option<IpAddr>,
     listeners: Listeners,
+    /// The ports that the inviting machine binds to one of its addresses. `listeners` omits those
+    /// addresses, because older releases would try to bind them.
+    bound: Vec<Listener>,
     /// The text of the machine's own MediaMTX settings.
     overrides: Option<String>,
 }
@@ -46,6 +49,12 @@ pub(crate) fn header(directory: &Path, agents: Vec<String>) -> anyhow::Result<St
                 .filter(|file| file.exists())
                 .map(std::fs::read_to_string)
                 .transpose()?,
+            bound: machine
+                .listeners
+                .services()
+                .map(|(_, listener)| listener)
+                .filter(|listener| listener.ip.is_some())
+                .collect(),
             listeners: machine
                 .listeners
                 .for_other_machine(machine.advertise.parse().ok()),
@@ -125,6 +134,19 @@ impl Invitation {
         may_rename: bool,
     ) -> anyhow::Result<Machine> {
         machine.listeners = self.header.listeners.clone();
+        let own = host::listen_at(&machine.advertise);
+        for listener in machine
+            .listeners
+            .all_mut()
+            .filter(|listener| listener.ip.is_none())
+        {
+            let bound = self
+                .header
+                .bound
+                .iter()
+                .find(|bound| bound.port == listener.port);
+            listener.ip = bound.and_then(|bound| counterpart(bound.ip?, own));
+        }
         machine.address = self.header.address.filter(|address| {
             floating::interface(*address)
                 .inspect_err(|error| {
@@ -186,6 +208,18 @@ impl Invitation {
         );
         Ok(None)
     }
+}
+
+/// Returns the address that stands for another machine's bind address on this machine, whose nodes
+/// listen on `own`.
+fn counterpart(theirs: IpAddr, own: IpAddr) -> Option<IpAddr> {
+    let neighbours = host::subnets().filter(|(_, subnet)| subnet.contains(theirs));
+    let nearest = neighbours
+        .map(|(address, _)| address)
+        .min_by_key(|address| *address != own);
+    nearest
+        .or(Some(own))
+        .filter(|address| !address.is_unspecified())
 }
 
 /// Adds this machine to `access.balancers` if the fleet uses that key. Otherwise its clients would

@@ -122,6 +122,14 @@ impl Machine {
         SocketAddr::new(host::listen_at(&self.advertise), port)
     }
 
+    /// Returns the address of a node's RTSP port. Hooks read and publish at `localhost:$RTSP_PORT`.
+    pub(super) fn node_rtsp(&self, port: u16, has_hooks: bool) -> SocketAddr {
+        match has_hooks && self.listeners.has_local_rtsp() {
+            true => self.public(Listener { ip: None, port }),
+            false => self.internal(port),
+        }
+    }
+
     /// Returns the address of a port for this machine only.
     pub(super) fn private(&self, port: u16) -> SocketAddr {
         SocketAddr::new(self.loopback().unwrap_or(Ipv4Addr::LOCALHOST.into()), port)

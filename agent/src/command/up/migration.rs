@@ -1,7 +1,6 @@
 //! Builds the settings of a new fleet, from an old server's file if there is one, and takes over
 //! that server's recordings.
 
-use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow, ensure};
@@ -12,14 +11,13 @@ use mtxfleet_import::mediamtx::Options;
 use mtxfleet_import::mediamtx::listeners::Listeners;
 use toml_edit::{Array, DocumentMut, Item, value};
 
-use super::Up;
 use super::machine::Machine;
 use super::plan::Plan;
 use super::previous::Previous;
-use super::previous::environment_of;
+use super::{Up, open_ports, surroundings};
 use crate::command::import::old_recordings::OldRecordings;
 use crate::command::import::{MAX_FILE_BYTES, report};
-use crate::command::init::host::interfaces;
+use crate::command::init::host;
 use crate::command::init::initial_settings::InitialSettings;
 use crate::command::init::settings::InitKeys;
 use crate::command::input;
@@ -34,27 +32,25 @@ pub(super) struct Migration {
 }
 
 impl Migration {
-    pub(super) fn read(
+    pub(super) async fn read(
         file: &Path,
         flags: &Up,
+        advertise: &str,
         previous: Option<&Previous>,
     ) -> anyhow::Result<Self> {
         let shown = file.display();
         let recordings = flags.recordings.clone();
-        let is_on_loopback = flags.advertise.as_ref().map_or_else(
-            || interfaces().is_empty(),
-            |host| host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback()),
-        );
+        let node_address = host::listen_at(advertise);
         let options = Options {
             allow_anonymous: true,
             takes_ports: true,
-            pins_local_sources: !is_on_loopback,
+            pins_local_sources: !node_address.is_loopback(),
             ..Options::default()
         };
         let source = mtxfleet_import::read_with(
             &input::bytes(file, MAX_FILE_BYTES)?,
             options,
-            &environment_of(file),
+            &surroundings::of(file, Some(node_address), &flags.open_ports).await?,
         )
         .map_err(|problem| anyhow!("cannot import {shown}: {problem}"))?;
         ensure!(
@@ -107,13 +103,18 @@ pub(super) fn initial_settings(
         let changes = mtxfleet_import::plan::apply(source, &mut settings)
             .with_context(|| format!("cannot import {}, so nothing was changed", file.display()))?;
 
-        if source.users.iter().any(|user| !user.networks.is_empty())
-            || settings["access"].get("http").is_some()
-        {
-            settings["access"]["balancers"] =
-                value(Array::from_iter([machine.source_address()?.to_string()]));
+        let mut notes = Vec::new();
+        if source.depends_on_addresses() {
+            let balancer = machine.source_address()?;
+            settings["access"]["balancers"] = value(Array::from_iter([balancer.to_string()]));
+            let mut networks = source.users.iter().flat_map(|user| &user.networks);
+            notes.extend(networks.any(|network| network.contains(balancer)).then(|| format!(
+                "The address {balancer} is the balancer's, so it matches no user's networks. A program \
+                 on this machine that connects to that address needs a user without networks."
+            )));
         }
-        print_text(report(&changes, source, &[], false))?;
+        print_text(report(&changes, source, &notes, false))?;
+        print_text(open_ports::describe(machine, source))?;
     }
 
     initial.text = mtxfleet_config_reader::renamed::to_former(&settings.to_string());

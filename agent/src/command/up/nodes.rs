@@ -103,24 +103,18 @@ fn keys(plan: &Plan, role: Role) -> Vec<String> {
 
     set("node.id", &machine.name);
     set("node.advertise", &machine.advertise);
-    // Hooks read and publish at `localhost:$RTSP_PORT`.
     let has_hooks = plan
         .migration
         .iter()
-        .any(|migration| !migration.source.applications.allowed_values().is_empty())
+        .any(|migration| migration.source.applications.has_hooks())
         || plan
             .invitation
             .iter()
             .any(|invitation| invitation.keys.get("applications.allowed_values").is_some());
-    let rtsp = if has_hooks {
-        machine.public(Listener {
-            ip: None,
-            port: ports.rtsp,
-        })
-    } else {
-        machine.internal(ports.rtsp)
-    };
-    set("mediamtx.rtsp_listen", &rtsp);
+    set(
+        "mediamtx.rtsp_listen",
+        &machine.node_rtsp(ports.rtsp, has_hooks),
+    );
     set(
         "mediamtx.rtsp",
         &local_address(machine.internal(ports.rtsp)),

@@ -2,7 +2,7 @@
 //! server still runs.
 
 use std::io::ErrorKind;
-use std::net::{SocketAddr, TcpListener, UdpSocket};
+use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
 use std::path::PathBuf;
 
 use anyhow::{Context as _, bail, ensure};
@@ -47,21 +47,32 @@ impl Plan {
             .map(Previous::find)
             .transpose()?
             .flatten();
-        let mut migration = flags
-            .file
-            .as_deref()
-            .map(|file| Migration::read(file, flags, previous.as_ref()))
-            .transpose()?;
-
         let mut machine = match is_new {
-            true => describe_new(flags, invitation.as_ref(), migration.as_ref()).await?,
-            false => describe_existing(flags, &layout, invitation.as_ref(), migration.as_ref())?,
+            true => describe_new(flags, invitation.as_ref()).await?,
+            false => describe_existing(flags, &layout, invitation.as_ref())?,
+        };
+        let mut migration = match &flags.file {
+            Some(file) => {
+                Some(Migration::read(file, flags, &machine.advertise, previous.as_ref()).await?)
+            }
+            None => None,
         };
         if let Some(migration) = &mut migration {
             migration.source.applications.pin_to(machine.name.as_str());
+            if is_new {
+                machine.listeners = migration.listeners.clone();
+                machine.imported = Some(migration.file.clone());
+            }
+            ensure!(
+                machine.imported.as_ref() == Some(&migration.file),
+                "{} already has a fleet; add the file's cameras and users with `mtxfleet import {}`",
+                layout.config.display(),
+                migration.file.display()
+            );
         }
 
         let address = current_address(flags, &machine, &layout)?;
+        check_stays_private(&machine, &address)?;
         let former_address = (address != machine.advertise)
             .then(|| std::mem::replace(&mut machine.advertise, address));
         floating::check(
@@ -109,11 +120,7 @@ impl Plan {
     }
 }
 
-async fn describe_new(
-    flags: &Up,
-    invitation: Option<&Invitation>,
-    migration: Option<&Migration>,
-) -> anyhow::Result<Machine> {
+async fn describe_new(flags: &Up, invitation: Option<&Invitation>) -> anyhow::Result<Machine> {
     let advertise = match (&flags.advertise, invitation) {
         (Some(given), _) => given.clone(),
         (None, Some(invitation)) => host::address(&invitation.keys.seeds())?.to_string(),
@@ -124,15 +131,12 @@ async fn describe_new(
         .clone()
         .map_or_else(|| NodeId::new(host::node_id(&advertise)), Ok)
         .context("cannot use the host name; pass --name")?;
-    let listeners = migration
-        .map(|migration| migration.listeners.clone())
-        .unwrap_or_default();
     let machine = Machine {
         name,
         advertise,
         address: None,
-        listeners,
-        imported: migration.map(|migration| migration.file.clone()),
+        listeners: Default::default(),
+        imported: None,
     };
 
     match invitation {
@@ -145,7 +149,6 @@ fn describe_existing(
     flags: &Up,
     layout: &Layout,
     invitation: Option<&Invitation>,
-    migration: Option<&Migration>,
 ) -> anyhow::Result<Machine> {
     let shown = layout.config.display();
     let machine = Machine::load(&layout.config)?.with_context(|| format!("{shown} has a node that `mtxfleet init` created; keep using it, or remove the node first"))?;
@@ -158,15 +161,6 @@ fn describe_existing(
         "this machine is already named {}, and cannot be renamed",
         machine.name
     );
-    if let Some(migration) =
-        migration.filter(|migration| machine.imported.as_ref() != Some(&migration.file))
-    {
-        bail!(
-            "{shown} already has a fleet; add the file's cameras and users with `mtxfleet \
-             import {}`",
-            migration.file.display()
-        );
-    }
     Ok(machine)
 }
 
@@ -179,6 +173,31 @@ fn current_address(flags: &Up, machine: &Machine, layout: &Layout) -> anyhow::Re
         Some(given) => Ok(given.clone()),
         None if is_gone() => detect_address(),
         None => Ok(machine.advertise.clone()),
+    }
+}
+
+/// A port at the machine's own address needed no limit on its permissions, because the nodes were
+/// no easier to reach. That is no longer true if the machine moves to another subnet.
+fn check_stays_private(machine: &Machine, new_address: &str) -> anyhow::Result<()> {
+    let [old, new] = [&machine.advertise, new_address].map(host::listen_at);
+    let is_near_old = |ip: IpAddr| {
+        ip == old
+            || ip.is_loopback() && old.is_loopback()
+            || host::subnets().any(|(_, subnet)| subnet.contains(ip) && subnet.contains(old))
+    };
+    // On loopback, no port needed a limit.
+    let is_affected = |ip| old.is_loopback() || is_near_old(ip);
+    match machine
+        .listeners
+        .services()
+        .find(|(_, listener)| listener.ip.is_some_and(is_affected))
+    {
+        Some((service, listener)) if !is_near_old(new) => bail!(
+            "the old server offered {service} only at {listener}, and the address {new_address} \
+             would open it to more clients; keep the address {}, or migrate the file to a new fleet",
+            machine.advertise
+        ),
+        _ => Ok(()),
     }
 }
 

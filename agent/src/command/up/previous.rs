@@ -24,7 +24,7 @@ const START_TIME: Duration = Duration::from_secs(1);
 pub(super) struct Previous {
     pub server: OldServer,
     pub is_stopped: bool,
-    environment: Vec<(String, String)>,
+    pub environment: Vec<(String, String)>,
     file: PathBuf,
     program: PathBuf,
     arguments: Vec<OsString>,
@@ -163,16 +163,6 @@ impl Previous {
             "it exited; start it yourself to see why"
         );
         Ok(())
-    }
-}
-
-/// Returns the variables of the server that runs with `file`, or else those of this command.
-pub(crate) fn environment_of(file: &Path) -> Vec<(String, String)> {
-    match Previous::find(file) {
-        Ok(Some(previous)) => previous.environment,
-        _ => std::env::vars_os()
-            .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()))
-            .collect(),
     }
 }
 

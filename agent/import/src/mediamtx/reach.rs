@@ -1,0 +1,249 @@
+//! Works out from where the clients of an old server could perform each action.
+//!
+//! A fleet keeps the old bind addresses, but it offers most actions at further ports: streams at the
+//! nodes' own ports, the API at the agents' ports, and recordings there and on the camera pages. If
+//! one of those is in a subnet where the old server did not listen, the permission itself must be
+//! limited.
+
+use std::net::IpAddr;
+
+use mediamtx_config::{Map, Network};
+use toml_edit::Array;
+
+use super::listeners::{self, Listeners};
+use super::paths::Path;
+use super::surroundings::Surroundings;
+use super::{list, text};
+use crate::{Source, UserEntry};
+
+const PUBLISH: &[&str] = &["rtsp", "rtmp", "webrtc", "srt"];
+const READ: &[&str] = &["rtsp", "rtmp", "hls", "webrtc", "srt"];
+
+const EXTERNAL_KEYS: [&str; 7] = [
+    "external_networks.rtsp",
+    "external_networks.rtmp",
+    "external_networks.hls",
+    "external_networks.webrtc",
+    "external_networks.srt",
+    "external_networks.playback",
+    "external_networks.api",
+];
+
+pub(super) struct Reach<'a> {
+    pub root: &'a Map,
+    pub paths: &'a [Path<'a>],
+    pub listeners: &'a Listeners,
+    pub surroundings: &'a Surroundings,
+    pub has_hooks: bool,
+}
+
+/// The limit on one action.
+struct Limit {
+    /// Empty if no port offered the action.
+    networks: Vec<Network>,
+    /// The old server saw through these proxies, but the fleet sees only their own addresses.
+    proxies: Vec<Network>,
+}
+
+impl Reach<'_> {
+    /// Limits all imported permissions. With `keeps_playback`, users with a password keep a
+    /// permission for a playback server that was off.
+    pub(super) fn apply(&self, keeps_playback: bool, source: &mut Source) {
+        let limits = [
+            ("publish", self.of_streams(PUBLISH, "srtPublishPassphrase")),
+            ("watch", self.of_streams(READ, "srtReadPassphrase")),
+            ("play recordings", self.of(&["playback"])),
+        ];
+        let mut narrowed = Vec::new();
+        let mut unused = Vec::new();
+        for user in std::mem::take(&mut source.users) {
+            for (index, (action, limit)) in limits
+                .iter()
+                .enumerate()
+                .filter(|(index, _)| !user.permissions[*index].is_empty())
+            {
+                let mut entry = UserEntry {
+                    permissions: Default::default(),
+                    ..user.clone()
+                };
+                entry.permissions[index].clone_from(&user.permissions[index]);
+
+                let kept = match &user.credentials {
+                    _ if !limit.networks.is_empty() => limit.apply(entry, action, &mut narrowed),
+                    Some(_) if keeps_playback && *action == "play recordings" => Some(entry),
+                    credentials => {
+                        unused.extend(
+                            credentials
+                                .iter()
+                                .map(|(name, _)| format!("{name} ({action})")),
+                        );
+                        None
+                    }
+                };
+                kept.into_iter()
+                    .for_each(|entry| super::users::add(&mut source.users, entry));
+            }
+        }
+
+        let api = self.of(&["api"]);
+        let users = &mut source.applications.api_users;
+        *users = users
+            .drain(..)
+            .filter_map(|user| api.apply(user, "use the control API", &mut narrowed))
+            .collect();
+
+        source.notes.extend((!narrowed.is_empty()).then(|| format!(
+            "The fleet has more ports than the old server, so these permissions are limited to the \
+             addresses that certainly had them: {}. To allow more, change the user's networks with \
+             `mtxfleet settings edit`.",
+            narrowed.join(", ")
+        )));
+        source.notes.extend((!unused.is_empty()).then(|| format!(
+            "These permissions are left out, because the old server had no open port for them: {}. To \
+             grant them, use `mtxfleet settings edit`.",
+            crate::abbreviate(&unused)
+        )));
+        self.limit_external_authentication(source);
+    }
+
+    /// An authentication server may decide by protocol, so each protocol gets a limit of its own.
+    fn limit_external_authentication(&self, source: &mut Source) {
+        let has = |wanted| source.settings.iter().any(|(key, _)| *key == wanted);
+        let has_server = has("access.http");
+        if !has_server && !has("access.jwks") {
+            return;
+        }
+
+        let mut limited = Vec::new();
+        let mut proxied = Vec::new();
+        for key in EXTERNAL_KEYS {
+            let service = key.trim_start_matches("external_networks.");
+            let Limit {
+                networks,
+                mut proxies,
+            } = self.of(&[service]);
+            proxies.retain(|_| has_server);
+            // A fleet always has RTSP and playback. The other services stay off by themselves.
+            let is_off = networks.is_empty() && !["rtsp", "playback"].contains(&service);
+            if is_off || networks == Network::all() && proxies.is_empty() {
+                continue;
+            }
+
+            let exceptions = proxies.iter().map(|proxy| format!("!{proxy}"));
+            let entries: Array = networks
+                .iter()
+                .map(Network::to_string)
+                .chain(exceptions)
+                .collect();
+            source.settings.push((key, entries.into()));
+            limited.extend((networks != Network::all()).then_some(service));
+            proxied.extend((!proxies.is_empty()).then_some(service));
+        }
+
+        source.notes.extend((!limited.is_empty()).then(|| format!(
+            "External authentication is limited for these services, which were private or off: {}. \
+             To allow more, change [external_networks] with `mtxfleet settings edit`.",
+            limited.join(", ")
+        )));
+        source.notes.extend((!proxied.is_empty()).then(|| format!(
+            "Clients behind the trusted proxies for {} are refused, because the authentication server \
+             would see the proxy's address. If that server ignores addresses, remove the entries with \
+             ! from [external_networks] with `mtxfleet settings edit`.",
+            proxied.join(", ")
+        )));
+    }
+
+    /// A passphrase protects only SRT, so such a port does not make the action available elsewhere.
+    fn of_streams(&self, services: &[&str], passphrase: &str) -> Limit {
+        let is_protected = self
+            .paths
+            .iter()
+            .any(|path| path.text(passphrase).is_some());
+        let services = services
+            .iter()
+            .filter(|service| !(is_protected && **service == "srt"));
+        self.of(&Vec::from_iter(services.copied()))
+    }
+
+    /// Returns the limit on an action that these services of the old server offered.
+    fn of(&self, services: &[&str]) -> Limit {
+        let offering = || {
+            self.listeners
+                .services()
+                .filter(|(name, _)| services.contains(name) && listeners::is_on(self.root, name))
+        };
+        let before = Network::merge(
+            offering().flat_map(|(_, listener)| self.surroundings.clients_of(listener.ip)),
+        );
+        let after = self
+            .new_addresses(services)
+            .into_iter()
+            .flat_map(|address| self.surroundings.subnets_of(address));
+        let is_wider = !Network::subtract(&Network::merge(after), &before).is_empty();
+
+        Limit {
+            networks: if is_wider {
+                before
+            } else {
+                Network::all().to_vec()
+            },
+            proxies: Network::merge(offering().flat_map(|(name, _)| self.proxies_of(name))),
+        }
+    }
+
+    /// Returns the bind addresses of the further ports at which the fleet offers these services.
+    fn new_addresses(&self, services: &[&str]) -> Vec<Option<IpAddr>> {
+        let mut addresses = vec![self.surroundings.node_address];
+        if services.contains(&"playback") {
+            let pages = [self.listeners.hls, self.listeners.webrtc];
+            addresses.extend(pages.iter().flatten().map(|listener| listener.ip));
+        }
+        if services.contains(&"rtsp") && self.has_hooks && self.listeners.has_local_rtsp() {
+            addresses.push(None);
+        }
+        addresses
+    }
+
+    fn proxies_of(&self, service: &str) -> Vec<Network> {
+        // A proxy for these sends a PROXY header, which the balancer does not accept.
+        let listed = self
+            .root
+            .get(&format!("{service}TrustedProxies"))
+            .filter(|_| !["rtsp", "rtmp"].contains(&service));
+        list(listed, "")
+            .unwrap_or_default()
+            .iter()
+            .filter_map(|proxy| text(Some(proxy))?.parse().ok())
+            // If everyone was trusted, any client could already claim any address.
+            .filter(|proxy| !Network::all().contains(proxy))
+            .collect()
+    }
+}
+
+impl Limit {
+    /// Returns `None` if no address remains. Adds `action` to `narrowed` if the user loses any.
+    fn apply<'a>(
+        &self,
+        mut user: UserEntry,
+        action: &'a str,
+        narrowed: &mut Vec<&'a str>,
+    ) -> Option<UserEntry> {
+        let (own, proxies) = match &user.networks[..] {
+            [] => (Network::all().to_vec(), &[][..]),
+            own => (own.to_vec(), &self.proxies[..]),
+        };
+        let remaining = Network::subtract(&Network::intersect(&own, &self.networks), proxies);
+        if remaining == Network::merge(own) {
+            return Some(user);
+        }
+
+        if !narrowed.contains(&action) {
+            narrowed.push(action);
+        }
+        user.networks = remaining;
+        (!user.networks.is_empty()).then_some(user)
+    }
+}
+
+#[cfg(test)]
+mod tests;
