@@ -3,6 +3,8 @@
 The seed generates users, permissions, tokens and request sequences. An ordinary client must get the same result from
 both sides. Any other client may get from the fleet only what MediaMTX grants to its credentials in a well-formed
 request. Example: python3 tests/differential/access.py target/debug --seed 7
+
+Bind addresses, client addresses and the other actions need a whole machine, so tests/up/access.py compares those.
 """
 
 import argparse

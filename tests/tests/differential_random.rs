@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use mtxfleet_tests::cluster;
 
-use crate::fleet::merge::differential;
+use crate::fleet::merge::{differential, up};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn fleet_delivers_what_mediamtx_delivers_for_new_seeds() {
@@ -24,6 +24,11 @@ async fn fleet_refuses_what_mediamtx_refuses_for_a_new_seed() {
     differential::run("access.py", &arguments, Duration::from_secs(3600))
         .await
         .expect("no case differs");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn migration_widens_no_access_for_new_seeds() -> anyhow::Result<()> {
+    up::run_with_subnets("access", &[&new_seed(), "30"]).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -35,14 +35,44 @@ async fn connections_follow_the_floating_address() -> anyhow::Result<()> {
     relocate("Moves").await
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn migration_widens_no_access_for_fixed_seeds() -> anyhow::Result<()> {
+    run_with_subnets("access", &["1", "3"]).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn containers_srt_clients_and_removed_users_gain_no_access() -> anyhow::Result<()> {
+    run_with_subnets("access_scenarios", &[]).await
+}
+
+/// Runs a script that is built on `access_site.py`.
+pub async fn run_with_subnets(script: &str, arguments: &[&str]) -> anyhow::Result<()> {
+    if !works_in_namespace("mount -t sysfs sysfs /sys && ip link add eth0 type bridge")? {
+        notes::skipped("access from other subnets", "cannot create a network");
+        return Ok(());
+    }
+
+    let _turn = cluster::turn().await;
+    super::differential::run(
+        &format!("../up/{script}.py"),
+        arguments,
+        Duration::from_secs(1800),
+    )
+    .await
+}
+
+fn works_in_namespace(command: &str) -> std::io::Result<bool> {
+    let probe = std::process::Command::new("unshare")
+        .args(["--net", "--mount", "sh", "-c", command])
+        .output()?;
+    Ok(probe.status.success())
+}
+
 /// Runs one class of tests in `relocation.py`.
 pub async fn relocate(class: &str) -> anyhow::Result<()> {
     let probe = "ip link add br0 type bridge && ip link add type veth && nft 'table inet t { chain c { \
          ct state invalid; }; }'";
-    let probe = std::process::Command::new("unshare")
-        .args(["--net", "sh", "-c", probe])
-        .output()?;
-    if !probe.status.success() {
+    if !works_in_namespace(probe)? {
         notes::skipped(
             "the floating address",
             "cannot create a network with a firewall",

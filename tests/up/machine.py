@@ -104,6 +104,7 @@ class Case(unittest.TestCase):
     def serve(self, handler):
         """Starts an HTTP server and returns its URL."""
         server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), handler)
+        server.socket.listen(256)
         threading.Thread(target=server.serve_forever, daemon=True).start()
         self.addCleanup(server.server_close)
         self.addCleanup(server.shutdown)

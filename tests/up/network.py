@@ -14,7 +14,7 @@ def isolate():
     """Restarts the script in a new network namespace, which is that of the clients."""
     if os.environ.get("ISOLATED_PROCESS") != str(os.getpid()):
         os.environ["ISOLATED_PROCESS"] = str(os.getpid())
-        os.execvp("unshare", ["unshare", "--net", sys.executable, "-B", *sys.argv])
+        os.execvp("unshare", ["unshare", "--net", "--mount", sys.executable, "-B", *sys.argv])
 
 
 def shell(command, prefix=()):

@@ -1,0 +1,117 @@
+"""Tries one action at one port, from a chosen address. Each probe returns whether the client was admitted."""
+
+import base64
+import contextlib
+import http.client
+import itertools
+import socket
+import ssl
+import struct
+from dataclasses import dataclass
+from urllib.parse import urljoin
+
+TIMEOUT = 30
+NUMBERS = itertools.count(1)
+SDP = "v=0\r\no=- 0 0 IN IP4 127.0.0.1\r\ns=x\r\nt=0 0\r\nm=audio 0 RTP/AVP 0\r\na=control:trackID=0\r\n"
+
+
+@dataclass(frozen=True)
+class Probe:
+    source: str
+    host: str
+    port: int
+    login: str = ""
+
+    def connect(self):
+        return socket.create_connection((self.host, self.port), TIMEOUT, (self.source, 0))
+
+    def headers(self):
+        return {"Authorization": f"Basic {base64.b64encode(self.login.encode()).decode()}"} if self.login else {}
+
+    def status(self, path, method="GET", body=None):
+        # A server must not believe the address that a client claims.
+        headers = {**self.headers(), "Content-Type": "application/sdp", "X-Forwarded-For": "127.0.0.1"}
+        with contextlib.closing(http.client.HTTPConnection(self.host, self.port, TIMEOUT, (self.source, 0))) as link:
+            link.request(method, path, body, headers)
+            response = link.getresponse()
+        return self.status(urljoin(path, response.headers["Location"])) if response.status == 302 else response.status
+
+    def get(self, path):
+        status = self.status(path)
+        # The playback server answers 404 until the first segment exists.
+        assert status in (200, 401, 403, 404), f"{self} got {status} for {path}"
+        return status in (200, 404)
+
+    def webrtc(self, action):
+        """Asking for the ICE servers needs the same permission as a session."""
+        return self.status(f"/{stream_for(action)}/{'whip' if action == 'publish' else 'whep'}", "OPTIONS") == 204
+
+    def rtsp(self, action, scheme="rtsp"):
+        method, body = ("ANNOUNCE", SDP) if action == "publish" else ("DESCRIBE", "")
+        headers = {"CSeq": 1, "Content-Type": "application/sdp", "Content-Length": len(body), **self.headers()}
+        lines = [f"{method} {scheme}://{self.host}:{self.port}/{stream_for(action)} RTSP/1.0"]
+        lines += [*(f"{name}: {value}" for name, value in headers.items()), "", body]
+        link = self.connect()
+        if scheme == "rtsps":
+            context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+            context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+            link = context.wrap_socket(link)
+        with link:
+            link.sendall("\r\n".join(lines).encode())
+            return link.recv(12) == b"RTSP/1.0 200"
+
+    def rtmp(self):
+        """Plays the camera."""
+        query = "?user={}&pass={}".format(*self.login.split(":")) if self.login else ""
+        commands = [
+            (0, ["connect", 1, {"app": "", "tcUrl": f"rtmp://{self.host}:{self.port}/"}]),
+            (0, ["createStream", 2, None]),
+            (1, ["play", 3, None, f"cam{query}"]),
+        ]
+        with self.connect() as link, link.makefile("rb") as reader, contextlib.suppress(ConnectionError):
+            link.sendall(b"\3" + bytes(1536))
+            link.sendall(reader.read(3073)[1:1537])
+            for stream, values in commands:
+                body = b"".join(map(amf, values))
+                link.sendall(b"\3\0\0\0" + len(body).to_bytes(3, "big") + struct.pack("<BI", 20, stream) + body)
+            # The responses to the commands are shorter than this.
+            return len(reader.read(3000)) == 3000
+        return False
+
+    def srt(self, action):
+        text = f"{action}:{stream_for(action)}:{self.login}".encode()
+        words = [text[at : at + 4].ljust(4, b"\0")[::-1] for at in range(0, len(text), 4)]
+        options = struct.pack("!HHIIHH", 1, 3, 0x10405, 0x3F, 120, 120) + struct.pack("!HH", 5, len(words))
+        caller = next(NUMBERS)
+
+        def exchange(version, flags, kind, cookie=bytes(4), extensions=b""):
+            fields = struct.pack("!IIIIIiI4s16x", version, flags, 7, 1500, 25600, kind, caller, cookie)
+            for _ in range(TIMEOUT):
+                link.send(b"\x80" + bytes(15) + fields + extensions)
+                with contextlib.suppress(TimeoutError):
+                    reply = link.recv(1500)
+                    if reply.startswith(b"\x80\0") and (reply[36:40] == b"\0\0\0\1") == (kind == 1):
+                        return reply
+            raise TimeoutError(f"{self} got no SRT response")
+
+        with socket.socket(type=socket.SOCK_DGRAM) as link:
+            link.bind((self.source, 0))
+            link.connect((self.host, self.port))
+            link.settimeout(1)
+            cookie = exchange(4, 2, 1)[44:48]
+            return exchange(5, 5, -1, cookie, options + b"".join(words))[36:40] == b"\xff" * 4
+
+
+def stream_for(action):
+    return f"new{next(NUMBERS)}" if action == "publish" else "cam"
+
+
+def amf(value):
+    match value:
+        case str():
+            return struct.pack("!BH", 2, len(value)) + value.encode()
+        case int():
+            return struct.pack("!Bd", 0, value)
+        case dict():
+            return b"\3" + b"".join(amf(key)[1:] + amf(item) for key, item in value.items()) + b"\0\0\x09"
+    return b"\5"
