@@ -95,13 +95,10 @@ pub fn reveal(text: String) -> String {
     let mut kept = String::new();
     let mut hidden = String::new();
     for line in text.split_inclusive('\n') {
-        // An editor may have removed the trailing space from a `#@` comment that stands for an
-        // empty line.
-        let marked = line
-            .strip_prefix(MARK)
-            .map(|rest| rest.split_once(' ').unwrap_or((rest.trim_end(), "\n")));
-        match marked.filter(|(section, _)| NEWER_SECTIONS.contains(section)) {
-            Some((_, line)) => hidden.push_str(line),
+        // An older agent takes a section that it does not know for a comment on the next table, and
+        // may mark those lines again.
+        match std::iter::successors(unmark(line), |line| unmark(line)).last() {
+            Some(line) => hidden.push_str(line),
             None => kept.push_str(line),
         }
     }
@@ -111,6 +108,14 @@ pub fn reveal(text: String) -> String {
     let (root_keys, tables) =
         hidden.split_at(root_keys.map(|statement| statement.text.len()).sum());
     append(append(root_keys.to_owned(), &kept), tables)
+}
+
+/// Removes the mark from a line of a section that this release knows.
+fn unmark(line: &str) -> Option<&str> {
+    let rest = line.strip_prefix(MARK)?;
+    // An editor may have removed the trailing space from a mark that stands for an empty line.
+    let (section, line) = rest.split_once(' ').unwrap_or((rest.trim_end(), "\n"));
+    NEWER_SECTIONS.contains(&section).then_some(line)
 }
 
 /// Returns the positions of the string literals in `statement` that are regular expressions in a
@@ -313,6 +318,16 @@ mod tests {
         let text = reveal(stored.to_owned());
         assert!(text.contains("\n[external_networks]\nhls = "), "{text}");
         assert_eq!(hide(&text), stored);
+    }
+
+    #[test]
+    fn section_survives_an_agent_that_knows_only_the_next_one() {
+        let stored = "#@recording #@external_networks [external_networks]\n\
+                      #@recording #@external_networks api = []\n#@recording [recording]\n";
+        assert_eq!(
+            reveal(stored.to_owned()),
+            "[external_networks]\napi = []\n[recording]\n"
+        );
     }
 
     #[test]
