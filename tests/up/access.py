@@ -97,7 +97,7 @@ def is_announced(lost, old_ports, preview):
     client, _, action = lost
     return (
         (client == "outside" and re.search("(are|is) limited (to the|for)", preview))
-        or (action == "metrics" and re.search("metrics permission|to read the metrics", preview))
+        or (action == "metrics" and re.search("metrics permission|read the metrics", preview))
         or (old_ports == {8890} and "cannot use SRT" in preview)
     )
 

@@ -19,6 +19,7 @@ class Scenarios(Site):
         old = self.spawn("unshare", "--net", MEDIAMTX, file)
         wait_for("the old server", lambda: "[API]" in old.output())
         self.migrate(file, "--open-port", "8888")
+        self.machine.run("import", file, "--recordings", self.machine.home / "bin", "--allow-anonymous", "--yes")
 
         admitted = survey([*OFFERS, CAMERA_PAGES])
         self.assertEqual({action for client, _, action in admitted if client != "local"}, {"read"})
@@ -50,6 +51,16 @@ class Scenarios(Site):
         self.assertEqual(request(f"{API}/config/paths/add/large", "POST", b"{%s}" % (b" " * 65536))[0], 413)
         health = str(request(f"http://{FRONT}:8780/v1/health")[1])
         self.assertEqual(set(re.findall(r"'(\w+_open)'", health)), {"api_open", "recordings_open"})
+
+    def test_backup_from_another_address_admits_no_outsider(self):
+        self.migrate(self.write(authInternalUsers=[account("any", ("read",), ["10.77.0.0/24"])], paths=self.paths()))
+        backup = self.directory / "backup.json"
+        self.machine.run("backup", backup)
+        self.assertIn(f"{FRONT}/32", backup.read_text())
+        backup.write_text(backup.read_text().replace(f"{FRONT}/32", "10.77.0.2"))
+        self.machine.run("restore", backup, "--yes")
+        self.assertIn(f"{FRONT}/32", self.machine.run("settings", "show"))
+        self.assertFalse(Probe(OUTSIDER, FRONT, 8890).srt("read"))
 
     def test_users(self):
         users = [account("anna", ("read", "api")), account("bert", ("read",))]

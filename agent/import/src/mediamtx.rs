@@ -86,7 +86,7 @@ pub(super) fn read(
                     surroundings,
                     has_hooks: source.applications.has_hooks(),
                 };
-                reach.apply(!options.takes_ports, &mut source);
+                reach.apply(&mut source);
                 differences::report(root, &paths, &found, options, &mut source);
                 source.listeners = Some(found);
             }

@@ -7,6 +7,7 @@ use toml_edit::DocumentMut;
 use super::*;
 
 const SERVER: &str = r#"
+playback: yes
 authInternalUsers:
 - user: any
   ips: ['127.0.0.1', '::1']

@@ -15,7 +15,7 @@ use mtxfleet_import::plan::{Change, InvalidEntries};
 use mtxfleet_import::retentions::Retentions;
 use mtxfleet_import::{Source, plan};
 use mtxfleet_wire::{FleetView, SettingsView, counted};
-use toml_edit::{Array, DocumentMut, value};
+use toml_edit::{DocumentMut, value};
 
 use self::old_recordings::OldRecordings;
 use super::api::{AgentAccess, Api};
@@ -25,7 +25,7 @@ use super::output::print_text;
 use super::settings_change::{change, document};
 use super::table::Table;
 use super::up::surroundings::{self, OpenPorts};
-use super::{camera, input, user};
+use super::{camera, client_addresses, input, user};
 
 /// The size limit for an imported file. It is far more than needed for the number of cameras that
 /// fit in the fleet settings.
@@ -71,7 +71,7 @@ struct Outcome {
 }
 
 impl Import {
-    pub async fn run(self) -> anyhow::Result<()> {
+    pub async fn run(mut self) -> anyhow::Result<()> {
         let file = self.file.display().to_string();
         let bytes = input::bytes(&self.file, MAX_FILE_BYTES)?;
         let api = Api::new(&self.access)?;
@@ -98,6 +98,12 @@ impl Import {
             .map(|fleet| local::node_of(self.config.as_deref(), fleet))
             .transpose()?
             .flatten();
+        let links_only = match &node {
+            Some((config, _)) if self.recordings.is_some() => {
+                super::up::has_replaced(&config.with_file_name(""), &self.file)?
+            }
+            _ => false,
+        };
         let node = node.map(|(_, config)| config);
         let own_settings = node.as_ref().and_then(|node| {
             node.mediamtx
@@ -119,6 +125,22 @@ impl Import {
         let surroundings = surroundings::of(&self.file, node_address, &self.open_ports).await?;
         let mut source = mtxfleet_import::read_with(&bytes, options, &surroundings)
             .map_err(|problem| anyhow!("cannot import {file}: {problem}"))?;
+
+        if links_only {
+            // The old server has stopped, so its private ports can no longer be seen. Importing its
+            // users again would remove their limits.
+            source = Source {
+                record_paths: source.record_paths,
+                notes: vec![
+                    "This file is already migrated, so only recordings are imported.".to_owned(),
+                ],
+                ..Source::default()
+            };
+        }
+        if fleet.is_some() {
+            self.balancer
+                .extend(client_addresses::balancers_beside_nodes(&api).await?);
+        }
 
         let apply = |source: &Source, current: &SettingsView, document: &mut DocumentMut| {
             self.apply(source, fleet.as_ref(), current, document)
@@ -216,62 +238,18 @@ impl Import {
             );
         }
 
-        let limited = source.users.iter().filter(|user| !user.networks.is_empty());
-        let limited: Vec<&str> = limited
-            .map(|user| {
-                user.credentials
-                    .as_ref()
-                    .map_or("(no credentials)", |(name, _)| name)
-            })
-            .collect();
-        if !limited.is_empty() {
-            changes.extend(self.add_balancers(document)?);
-            notes.push(format!(
-                "These users may connect only from certain networks: {users}. Behind a load \
-                 balancer, nodes see the balancer's address instead of the client's. Add each \
-                 balancer to access.balancers (or pass --balancer ADDRESS), run `mtxfleet \
-                 apply`, and then start the balancer with --send-proxy.",
-                users = mtxfleet_import::abbreviate(&limited)
-            ));
+        if source.depends_on_addresses() {
+            let balancers = client_addresses::add_balancers(document, &self.balancer)?;
+            changes.extend(balancers.map(|details| Change {
+                verb: "set",
+                kind: "setting",
+                name: "access.balancers".to_owned(),
+                details,
+            }));
+            notes.push(client_addresses::ADVICE.to_owned());
         }
 
         Ok(Outcome { changes, notes })
-    }
-
-    /// Adds `access.balancers` to the settings. Agents require that key as soon as any user is
-    /// limited to networks, even if the list of balancers is empty.
-    fn add_balancers(&self, document: &mut DocumentMut) -> anyhow::Result<Option<Change>> {
-        let item = item_at(document, "access.balancers")?;
-        let known: Vec<&str> = item
-            .as_array()
-            .into_iter()
-            .flatten()
-            .filter_map(|address| address.as_str())
-            .collect();
-        let is_new = |balancer: &&Network| {
-            !known
-                .iter()
-                .any(|known| known.parse().as_ref() == Ok(*balancer))
-        };
-        let new: Vec<String> = self
-            .balancer
-            .iter()
-            .filter(is_new)
-            .map(ToString::to_string)
-            .collect();
-
-        if new.is_empty() && !item.is_none() {
-            return Ok(None);
-        }
-        let all: Array = known.into_iter().map(str::to_owned).chain(new).collect();
-        let change = Change {
-            verb: "set",
-            kind: "setting",
-            name: "access.balancers".to_owned(),
-            details: all.to_string(),
-        };
-        *item = value(all);
-        Ok(Some(change))
     }
 }
 

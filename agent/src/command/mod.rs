@@ -12,6 +12,7 @@ pub mod balancer;
 mod balancer_drain;
 pub mod camera;
 pub mod check_config;
+mod client_addresses;
 pub mod clip;
 pub mod control;
 pub mod decisions;

@@ -17,9 +17,9 @@ use toml_edit::DocumentMut;
 
 use super::api::{AgentAccess, Api};
 use super::import::changes_table;
-use super::input;
 use super::output::print_text;
 use super::settings_change::change;
+use super::{client_addresses, input};
 
 #[derive(Debug, clap::Args)]
 pub struct Restore {
@@ -49,10 +49,11 @@ impl Restore {
 
         let api = Api::new(&self.access)?;
         let current = api.settings(None).await?;
-        let restored = with_current_tokens(
+        let mut restored = with_current_tokens(
             &keep_closed(&current.text, backup.settings.clone()),
             &current.text,
         )?;
+        client_addresses::update_restored(&api, &mut restored, &current.text.parse()?).await?;
         let changes = differences(&current.text.parse()?, &restored.to_string().parse()?);
         print_text(format!(
             "Backup of fleet {}, made at {}.\n",

@@ -255,13 +255,15 @@ async fn restore(api: &Api, name: &str) -> anyhow::Result<()> {
         )
     };
 
+    let mut restored = old.text.parse()?;
+    super::client_addresses::update_restored(api, &mut restored, &current.text.parse()?).await?;
     let why = format!("restored version {version}");
     submit(
         api,
         &current.text,
         new_request(
             from,
-            old.text,
+            restored.to_string(),
             why,
             if lost { vec![version] } else { Vec::new() },
         ),

@@ -176,6 +176,15 @@ pub(super) fn floating_address(directory: &std::path::Path) -> anyhow::Result<Op
     Ok(machine::Machine::load(directory)?.and_then(|machine| machine.address))
 }
 
+/// Whether the machine in `directory` has replaced the server that used `file`.
+pub(super) fn has_replaced(
+    directory: &std::path::Path,
+    file: &std::path::Path,
+) -> anyhow::Result<bool> {
+    let imported = machine::Machine::load(directory)?.and_then(|machine| machine.imported);
+    Ok(imported.is_some() && imported == file.canonicalize().ok())
+}
+
 /// Starts the machine. After a failure, it leaves the machine as it was.
 async fn bring_up(plan: &mut Plan, supervisor: &mut impl Supervisor) -> anyhow::Result<()> {
     let new_files = NewFiles::watch(&plan.layout);

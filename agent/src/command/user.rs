@@ -3,6 +3,8 @@
 
 mod list;
 
+use std::collections::BTreeSet;
+
 use anyhow::{Context as _, anyhow, ensure};
 use mtxfleet_config::edit::{
     API_USERS, PERMISSIONS, describe_permissions, has, is_named, set_api_password, tables, text,
@@ -241,8 +243,11 @@ async fn rotate_password(access: &AgentAccess, name: &str, keep: &str) -> anyhow
         users.retain(|user| !keep.is_zero() || !is_named(user, name));
         new.iter_mut()
             .for_each(|new| new["password"] = value(&hash));
-        let streams = ["publish", "watch"]
-            .map(|key| Vec::from_iter(new.iter().flat_map(|entry| strings(entry, key))));
+        let streams = ["publish", "watch"].map(|key| {
+            Vec::from_iter(BTreeSet::from_iter(
+                new.iter().flat_map(|entry| strings(entry, key)),
+            ))
+        });
         users.extend(new);
         Ok((streams, has_api))
     };

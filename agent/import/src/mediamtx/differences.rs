@@ -34,10 +34,6 @@ pub(super) fn report(
         .iter()
         .flatten()
         .any(|listener| listener.ip != listeners.rtsp.ip);
-    let may_play = source
-        .users
-        .iter()
-        .any(|user| !user.permissions[2].is_empty());
     let is_external = source
         .settings
         .iter()
@@ -55,13 +51,8 @@ pub(super) fn report(
     );
     note(
         has_address_rule && listeners.srt.is_some(),
-        "A user that is limited to networks cannot use SRT through a balancer. Such a client must \
-         connect to a node's own SRT port.",
-    );
-    note(
-        may_play && listeners.playback.is_none(),
-        "The playback server was off, but users with the permission playback can now download \
-         recordings from the agents.",
+        "A user that is limited to networks cannot use SRT through a balancer. Give such a client a \
+         user without networks. From another machine, it can also use a node's own SRT port.",
     );
     note(
         options.takes_ports && listeners.webrtc.is_some(),

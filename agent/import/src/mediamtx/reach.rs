@@ -46,9 +46,8 @@ struct Limit {
 }
 
 impl Reach<'_> {
-    /// Limits all imported permissions. With `keeps_playback`, users with a password keep a
-    /// permission for a playback server that was off.
-    pub(super) fn apply(&self, keeps_playback: bool, source: &mut Source) {
+    /// Limits all imported permissions.
+    pub(super) fn apply(&self, source: &mut Source) {
         let limits = [
             ("publish", self.of_streams(PUBLISH, "srtPublishPassphrase")),
             ("watch", self.of_streams(READ, "srtReadPassphrase")),
@@ -68,32 +67,32 @@ impl Reach<'_> {
                 };
                 entry.permissions[index].clone_from(&user.permissions[index]);
 
-                let kept = match &user.credentials {
-                    _ if !limit.networks.is_empty() => limit.apply(entry, action, &mut narrowed),
-                    Some(_) if keeps_playback && *action == "play recordings" => Some(entry),
-                    credentials => {
-                        unused.extend(
-                            credentials
-                                .iter()
-                                .map(|(name, _)| format!("{name} ({action})")),
-                        );
-                        None
-                    }
-                };
-                kept.into_iter()
-                    .for_each(|entry| super::users::add(&mut source.users, entry));
+                if limit.networks.is_empty() {
+                    unused.extend(
+                        entry
+                            .credentials
+                            .map(|(name, _)| format!("{name} ({action})")),
+                    );
+                } else if let Some(entry) = limit.apply(entry, action, &mut narrowed) {
+                    super::users::add(&mut source.users, entry);
+                }
             }
         }
 
+        // Users of the API read the metrics with that permission.
+        let action = match self.listeners.metrics {
+            Some(_) => "use the control API and read the metrics",
+            None => "use the control API",
+        };
         let api = self.of(&["api"]);
         let users = &mut source.applications.api_users;
         *users = users
             .drain(..)
-            .filter_map(|user| api.apply(user, "use the control API", &mut narrowed))
+            .filter_map(|user| api.apply(user, action, &mut narrowed))
             .collect();
 
         source.notes.extend((!narrowed.is_empty()).then(|| format!(
-            "The fleet has more ports than the old server, so these permissions are limited to the \
+            "The old server had private ports or proxies, so these permissions are limited to the \
              addresses that certainly had them: {}. To allow more, change the user's networks with \
              `mtxfleet settings edit`.",
             narrowed.join(", ")

@@ -54,7 +54,8 @@ const REPORTED: [(&str, Differs, &str); 7] = [
          hlsTrustedProxies webrtcTrustedProxies",
         is_set,
         "A client behind these proxies has the proxy's address, so access rules that depend on \
-         addresses leave out these proxies.",
+         addresses leave out these proxies. That also affects other programs and hooks at their \
+         addresses, over any protocol, so give those a user with a password.",
     ),
     (
         "authHTTPFingerprint authJWTJWKSFingerprint",

@@ -147,8 +147,8 @@ fn import_metrics_account(
         ),
         (user, _) if user != "any" && may("api") && carries_api(root, options) => {}
         (user, _) => source.skipped.push(format!(
-            "The metrics permission of {user} is not imported. Use \
-             applications.anonymous_metrics or a user of the control API."
+            "The metrics permission of {user} is not imported. Add that client's address to \
+             applications.anonymous_metrics in agent.toml."
         )),
     }
 }

@@ -58,8 +58,7 @@ impl OldRecordings {
             if !directory.is_dir() {
                 source.skipped.push(format!(
                     "Old recordings are not imported, because {shown} does not exist here. Run \
-                     `mtxfleet import` on the machine that has them, with --recordings DIRECTORY \
-                     if they are elsewhere."
+                     `mtxfleet import FILE --recordings DIRECTORY` on the machine that has them."
                 ));
             } else if recording_dir.is_none() {
                 source.notes.push(format!(

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use anyhow::{Context as _, ensure};
+use mediamtx_config::Network;
 use mtxfleet_config::edit::item_at;
 use mtxfleet_import::mediamtx::listeners::{Listener, Listeners};
 use mtxfleet_wire::{FleetView, NodeId};
@@ -17,8 +18,8 @@ use super::{floating, nodes};
 use crate::command::api::{AgentAccess, Api};
 use crate::command::init::settings::InitKeys;
 use crate::command::init::{host, parse_input};
-use crate::command::input;
 use crate::command::settings_change::{change, document};
+use crate::command::{client_addresses, input};
 use crate::terminal::output::print_text;
 
 /// Starts the line of an invitation that only `mtxfleet up` reads. It is a comment, because
@@ -225,13 +226,10 @@ fn counterpart(theirs: IpAddr, own: IpAddr) -> Option<IpAddr> {
 /// Adds this machine to `access.balancers` if the fleet uses that key. Otherwise its clients would
 /// all have the permissions of its address. Returns whether the nodes must apply a change.
 pub(super) async fn trust_balancer(plan: &Plan, api: &Api) -> anyhow::Result<bool> {
-    let address = plan.machine.source_address()?;
-    let is_trusted = nodes::load(&plan.layout)?.access.is_some_and(|access| {
-        access
-            .balancers
-            .iter()
-            .any(|network| network.contains(address))
-    });
+    let own = plan.machine.source_addresses()?;
+    let is_trusted = nodes::load(&plan.layout)?
+        .access
+        .is_some_and(|access| Network::subtract(&own, &access.balancers).is_empty());
     if is_trusted
         || item_at(
             &mut document(&api.settings(None).await?)?,
@@ -249,13 +247,7 @@ pub(super) async fn trust_balancer(plan: &Plan, api: &Api) -> anyhow::Result<boo
     change(
         api,
         &format!("balancer {} added", plan.machine.name),
-        |_, settings| {
-            item_at(settings, "access.balancers")?
-                .as_array_mut()
-                .context("access.balancers is not a list")?
-                .push(address.to_string());
-            Ok(())
-        },
+        |_, settings| client_addresses::add_balancers(settings, &own),
     )
     .await?;
     Ok(true)

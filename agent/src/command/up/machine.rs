@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use mediamtx_config::Network;
 use mtxfleet_daemon::account::as_owner_of;
 use mtxfleet_import::mediamtx::listeners::{Listener, Listeners};
 use mtxfleet_wire::{NodeId, Role};
@@ -139,12 +140,18 @@ impl Machine {
         local::local_address(self.internal(HEALTH_PORT))
     }
 
-    /// Returns the address from which nodes see this machine's balancer connect.
-    pub(super) fn source_address(&self) -> anyhow::Result<IpAddr> {
-        host::address(&[&format!(
+    /// Returns the addresses from which nodes can see this machine's balancer connect. The kernel
+    /// prefers an interface's first address, and uses the advertised one once that is removed.
+    pub(super) fn source_addresses(&self) -> anyhow::Result<Vec<Network>> {
+        let current = host::address(&[&format!(
             "{}:{HEALTH_PORT}",
             host::url_host(&self.advertise)
-        )])
+        )])?;
+        let advertised = Some(host::listen_at(&self.advertise))
+            .filter(|ip| !ip.is_unspecified() && !ip.is_loopback());
+        Ok(Network::merge(
+            advertised.into_iter().chain([current]).map(Network::from),
+        ))
     }
 }
 

@@ -4,12 +4,13 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow, ensure};
+use mediamtx_config::Network;
 use mtxfleet_api::fleet_settings::MAX_TEXT_BYTES;
 use mtxfleet_config::edit::item_at;
 use mtxfleet_import::Source;
 use mtxfleet_import::mediamtx::Options;
 use mtxfleet_import::mediamtx::listeners::Listeners;
-use toml_edit::{Array, DocumentMut, Item, value};
+use toml_edit::{DocumentMut, Item, value};
 
 use super::machine::Machine;
 use super::plan::Plan;
@@ -20,7 +21,7 @@ use crate::command::import::{MAX_FILE_BYTES, report};
 use crate::command::init::host;
 use crate::command::init::initial_settings::InitialSettings;
 use crate::command::init::settings::InitKeys;
-use crate::command::input;
+use crate::command::{client_addresses, input};
 use crate::terminal::output::print_text;
 
 pub(super) struct Migration {
@@ -105,13 +106,19 @@ pub(super) fn initial_settings(
 
         let mut notes = Vec::new();
         if source.depends_on_addresses() {
-            let balancer = machine.source_address()?;
-            settings["access"]["balancers"] = value(Array::from_iter([balancer.to_string()]));
-            let mut networks = source.users.iter().flat_map(|user| &user.networks);
-            notes.extend(networks.any(|network| network.contains(balancer)).then(|| format!(
-                "The address {balancer} is the balancer's, so it matches no user's networks. A program \
-                 on this machine that connects to that address needs a user without networks."
-            )));
+            let own = machine.source_addresses()?;
+            client_addresses::add_balancers(&mut settings, &own)?;
+            if source
+                .users
+                .iter()
+                .any(|user| !Network::intersect(&user.networks, &own).is_empty())
+            {
+                notes.push(format!(
+                    "The balancer's address matches no user's networks. A program on this machine \
+                     that connects to {} therefore needs a user without networks.",
+                    machine.advertise
+                ));
+            }
         }
         print_text(report(&changes, source, &notes, false))?;
         print_text(open_ports::describe(machine, source))?;
@@ -151,5 +158,5 @@ pub(super) fn link_recordings(plan: &Plan) -> anyhow::Result<()> {
         .chain(&source.notes)
         .for_each(|note| eprintln!("note: {note}"));
     print_text(found.and_then(|found| found.link()).unwrap_or_else(|error| format!("The old recordings were not imported: {error:#}. To try again, run `mtxfleet import \
-         {}`.\n", migration.file.display())))
+         {} --recordings DIRECTORY`.\n", migration.file.display())))
 }

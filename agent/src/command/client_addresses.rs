@@ -1,0 +1,82 @@
+//! Keeps `access.balancers` complete when access rules come from a file or from an earlier version.
+//! All clients of an unlisted balancer would have the permissions of its address.
+
+use std::net::SocketAddr;
+
+use anyhow::Context as _;
+use mediamtx_config::Network;
+use mtxfleet_config::edit::item_at;
+use toml_edit::{Array, DocumentMut, value};
+
+use super::api::Api;
+
+pub(super) const ADVICE: &str = "The access rules depend on client addresses. Until the balancers \
+    pass those on, users with networks are refused there, and an authentication server sees the \
+    balancer's address. Check that access.balancers lists every balancer, and run `mtxfleet apply`, \
+    with --force if there is only one machine. Then run `mtxfleet up` again on each machine that it \
+    set up, or start each balancer with --send-proxy.";
+
+/// Returns the addresses of the balancers that share a machine with a node, as with `mtxfleet up`.
+pub(super) async fn balancers_beside_nodes(api: &Api) -> anyhow::Result<Vec<Network>> {
+    let balancers = api.balancer_states().await?;
+    let members = api.fleet().await?.members.into_iter();
+    Ok(members
+        .filter(|member| {
+            balancers
+                .iter()
+                .any(|view| view.status.balancer == member.node.as_str())
+        })
+        .filter_map(|member| Some(member.facts?.rtsp.parse::<SocketAddr>().ok()?.ip()))
+        .map(Network::from)
+        .filter(|address| !address.is_loopback())
+        .collect())
+}
+
+/// Adds addresses to `access.balancers`, and creates that key even if there are none. Returns the
+/// new list, if it has changed.
+pub(super) fn add_balancers(
+    settings: &mut DocumentMut,
+    balancers: &[Network],
+) -> anyhow::Result<Option<String>> {
+    let known = listed(settings);
+    let missing = Network::subtract(
+        &Network::merge(balancers.to_vec()),
+        known.as_deref().unwrap_or_default(),
+    );
+    if known.is_some() && missing.is_empty() {
+        return Ok(None);
+    }
+
+    let list = item_at(settings, "access.balancers")?
+        .or_insert(value(Array::new()))
+        .as_array_mut()
+        .context("access.balancers is not a list")?;
+    list.extend(missing.iter().map(Network::to_string));
+    Ok(Some(list.to_string().trim().to_owned()))
+}
+
+/// Adds today's balancers to earlier settings that list balancers, and says what else they need.
+pub(super) async fn update_restored(
+    api: &Api,
+    restored: &mut DocumentMut,
+    current: &DocumentMut,
+) -> anyhow::Result<()> {
+    if listed(restored).is_none() {
+        return Ok(());
+    }
+    let balancers = balancers_beside_nodes(api).await?;
+    add_balancers(restored, &balancers)?;
+    if listed(restored).map(Network::merge) != listed(current).map(Network::merge) {
+        eprintln!("note: {ADVICE}");
+    }
+    Ok(())
+}
+
+fn listed(settings: &DocumentMut) -> Option<Vec<Network>> {
+    let list = settings.get("access")?.get("balancers")?.as_array()?;
+    Some(
+        list.iter()
+            .filter_map(|entry| entry.as_str()?.parse().ok())
+            .collect(),
+    )
+}
