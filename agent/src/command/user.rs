@@ -260,7 +260,8 @@ async fn rotate_password(access: &AgentAccess, name: &str, keep: &str) -> anyhow
 
     if !keep.is_zero() {
         if has_api {
-            text += "The control API accepts only the new password from now on, because --keep does not apply to it.\n";
+            text += "The control API accepts only the new password from now on, because \
+                 --keep does not apply to it.\n";
         }
         return print_text(format!(
             "{text}The old password is valid until {until}. Clients that still use it are then \

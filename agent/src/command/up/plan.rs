@@ -282,3 +282,24 @@ fn check_ports(machine: &Machine, replaces_server: bool) -> anyhow::Result<()> {
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn machine_with_a_private_port_cannot_leave_loopback() {
+        let mut machine = Machine {
+            name: NodeId::new("m1").unwrap(),
+            advertise: "127.0.0.1".to_owned(),
+            address: None,
+            listeners: Default::default(),
+            imported: None,
+        };
+        check_stays_private(&machine, "192.0.2.1").unwrap();
+
+        machine.listeners.playback = mtxfleet_import::mediamtx::listeners::parse("127.0.0.1:9996");
+        check_stays_private(&machine, "127.0.0.2").unwrap();
+        check_stays_private(&machine, "192.0.2.1").unwrap_err();
+    }
+}
