@@ -10,6 +10,8 @@ import struct
 from dataclasses import dataclass
 from urllib.parse import urljoin
 
+from machine import wait_for
+
 TIMEOUT = 30
 NUMBERS = itertools.count(1)
 SDP = "v=0\r\no=- 0 0 IN IP4 127.0.0.1\r\ns=x\r\nt=0 0\r\nm=audio 0 RTP/AVP 0\r\na=control:trackID=0\r\n"
@@ -36,17 +38,26 @@ class Probe:
             response = link.getresponse()
         return self.status(urljoin(path, response.headers["Location"])) if response.status == 302 else response.status
 
+    def decide(self, status):
+        """Calls `status` until the server decides. A busy fleet answers 503, which is not a refusal."""
+        (found,) = wait_for(f"a decision on {self}", lambda: {status()} - {503})
+        assert found in (200, 204, 400, 401, 403, 404), f"{self} got status {found}"
+        # A server authenticates a client before it looks for the stream or recording.
+        # A distribution node answers 400 to a publisher, because its paths have a source.
+        return found not in (400, 401, 403)
+
     def get(self, path):
-        status = self.status(path)
-        # The playback server answers 404 until the first segment exists.
-        assert status in (200, 401, 403, 404), f"{self} got {status} for {path}"
-        return status in (200, 404)
+        return self.decide(lambda: self.status(path))
 
     def webrtc(self, action):
         """Asking for the ICE servers needs the same permission as a session."""
-        return self.status(f"/{stream_for(action)}/{'whip' if action == 'publish' else 'whep'}", "OPTIONS") == 204
+        path = f"/{stream_for(action)}/{'whip' if action == 'publish' else 'whep'}"
+        return self.decide(lambda: self.status(path, "OPTIONS"))
 
     def rtsp(self, action, scheme="rtsp"):
+        return self.decide(lambda: self.rtsp_status(action, scheme))
+
+    def rtsp_status(self, action, scheme):
         method, body = ("ANNOUNCE", SDP) if action == "publish" else ("DESCRIBE", "")
         headers = {"CSeq": 1, "Content-Type": "application/sdp", "Content-Length": len(body), **self.headers()}
         lines = [f"{method} {scheme}://{self.host}:{self.port}/{stream_for(action)} RTSP/1.0"]
@@ -58,7 +69,7 @@ class Probe:
             link = context.wrap_socket(link)
         with link:
             link.sendall("\r\n".join(lines).encode())
-            return link.recv(12) == b"RTSP/1.0 200"
+            return int(link.recv(12).split()[1])
 
     def rtmp(self):
         """Plays the camera."""
