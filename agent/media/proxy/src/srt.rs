@@ -236,6 +236,7 @@ async fn forward(
     mut packet: Vec<u8>,
     slot: &Slot,
 ) -> io::Result<()> {
+    let peer = caller.peer_addr()?;
     let to_node = async {
         loop {
             if is_handshake(&packet, CONCLUSION) {
@@ -246,7 +247,7 @@ async fn forward(
             }
             node.send(&packet).await?;
             packet.resize(MAX_PACKET_BYTES, 0);
-            let length = timeout(IDLE_TIMEOUT, caller.recv(&mut packet)).await??;
+            let length = timeout(IDLE_TIMEOUT, receive(caller, peer, &mut packet)).await??;
             packet.truncate(length);
         }
     };
@@ -263,6 +264,36 @@ async fn forward(
     tokio::select! { result = to_node => result, result = to_caller => result }
 }
 
+/// Receives the next packet from `peer`. Until a socket on the shared port is connected, it can
+/// also queue another caller's conclusion, whose credentials must not admit this caller.
+async fn receive(socket: &UdpSocket, peer: SocketAddr, buffer: &mut [u8]) -> io::Result<usize> {
+    loop {
+        let (length, sender) = socket.recv_from(buffer).await?;
+        if sender == peer {
+            return Ok(length);
+        }
+    }
+}
+
 fn is_handshake(packet: &[u8], kind: [u8; 4]) -> bool {
     packet.len() >= HANDSHAKE_BYTES && packet.starts_with(&[0x80, 0]) && packet[KIND] == kind
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn packet_that_another_caller_sent_earlier_is_dropped() {
+        let bind = async || UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let [socket, caller, other] = [bind().await, bind().await, bind().await];
+        let [port, peer] = [&socket, &caller].map(|socket| socket.local_addr().unwrap());
+        other.send_to(b"other", port).await.unwrap();
+        socket.connect(peer).await.unwrap();
+        caller.send_to(b"own", port).await.unwrap();
+
+        let mut buffer = [0; 8];
+        let length = timeout(IDLE_TIMEOUT, receive(&socket, peer, &mut buffer)).await;
+        assert_eq!(&buffer[..length.unwrap().unwrap()], b"own");
+    }
 }
