@@ -122,7 +122,7 @@ impl Reach<'_> {
                 mut proxies,
             } = self.of(&[service]);
             proxies.retain(|_| has_server);
-            // A fleet always has RTSP and playback. The other services stay off by themselves.
+            // A fleet always has RTSP and playback. Other disabled services get no port.
             let is_off = networks.is_empty() && !["rtsp", "playback"].contains(&service);
             if is_off || networks == Network::all() && proxies.is_empty() {
                 continue;

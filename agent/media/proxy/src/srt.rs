@@ -165,7 +165,7 @@ impl Srt {
         });
     }
 
-    /// Returns the query parameter that tells the node's agent the caller's address.
+    /// Returns the query parameter that passes the caller's address to the node's agent.
     fn address_of(&self, caller: &UdpSocket) -> Option<String> {
         let address = self.nodes.proxied_address(caller.peer_addr().ok()?)?;
         let token = self.nodes.tickets.agents.token().ok()?;

@@ -17,7 +17,7 @@ use crate::upstream::Access;
 /// How far a viewer may fall behind if it asks for `?latest` without a value.
 const DEFAULT_LATEST: Duration = Duration::from_secs(2);
 
-/// The query parameters that mark a client as one that moves between nodes by itself.
+/// The query parameters of workers and relays, which handle drains without the balancer.
 const NON_VIEWER_PARAMETERS: [&str; 2] = ["worker", "leg"];
 
 /// A viewer that is served from the balancer's own copy of a stream. It is sent to a new process in
