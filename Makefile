@@ -91,7 +91,7 @@ reference: ## Regenerate the reference pages of the manual from the source code
 .PHONY: manual
 manual: build ## Run the guides on simulated machines, and update their command output and the screenshot (slow)
 	@tests/setup/install-missing.sh chromium iproute2:ip curl
-	tests/guides/run.py --write --mtxfleet "$(TARGET)/debug/mtxfleet"
+	python3 -Bm tests.guides.run --write --mtxfleet "$(TARGET)/debug/mtxfleet"
 
 .PHONY: soak
 soak: TESTS_NEED = chromium chromium-driver:chromedriver gstreamer1.0-tools:gst-launch-1.0 gstreamer1.0-plugins-good \
@@ -161,7 +161,7 @@ k8s-test: ## Benchmark the Helm chart in the cluster K8S_KUBECONFIG, which must 
 		echo "Set K8S_KUBECONFIG to the kubeconfig file of a test cluster. Your current context is never used." >&2
 		exit 2
 	fi
-	python3 -B tests/kubernetes/run.py --kubeconfig "$(K8S_KUBECONFIG)" --image "$(IMAGE)" $(K8S_ARGS)
+	python3 -Bm tests.kubernetes.run --kubeconfig "$(K8S_KUBECONFIG)" --image "$(IMAGE)" $(K8S_ARGS)
 
 .PHONY: image-test
 image-test: deb build ## Test the package and the image on booted machines; needs root (slow)

@@ -15,8 +15,8 @@ failed() {
 
 shellcheck packaging/debian/{postinst,prerm,postrm}
 
-for test in packaging/tests/{template,provision,logs_conf}_test.py; do
-    output=$(python3 "$test" 2>&1) || failed "$output"
+for test in tests.packaging.{template,provision,logs_conf}_test; do
+    output=$(python3 -Bm "$test" 2>&1) || failed "$output"
 done
 command -v curl >/dev/null || tests/setup/notes.sh skipped "provisioning by URL" "no curl"
 

@@ -21,8 +21,8 @@ if command -v lintian >/dev/null; then
 else
     tests/setup/notes.sh skipped "the package's policy checks" "lintian is not installed"
 fi
-python3 packaging/tests/image_test.py "$@"
+python3 -Bm tests.packaging.image_test "$@"
 if [ $# -eq 0 ]; then
     tests/setup/install-missing.sh gstreamer1.0-tools:gst-launch-1.0 gstreamer1.0-plugins-{good,bad} gstreamer1.0-rtsp
-    python3 packaging/tests/up_test.py
+    python3 -Bm tests.packaging.up_test
 fi

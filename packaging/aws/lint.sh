@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Lints the CloudFormation template with cfn-lint. That is too slow for `make lint`, which only checks the template's text
-# (packaging/tests/template_test.py).
+# (tests/packaging/template_test.py).
 # Usage: lint.sh DIRECTORY    (cfn-lint is installed there from PyPI on first use)
 set -euo pipefail
 

@@ -1,6 +1,6 @@
 """Checks that a fleet delivers whatever plain MediaMTX delivers, while one node of each role is drained.
 
-Each seed generates one camera and one RTSP client. Example: python3 tests/differential target/debug --pairs 50
+Each seed generates one camera and one RTSP client. Example: python3 -m tests.differential target/debug --pairs 50
 """
 
 import argparse
@@ -12,9 +12,9 @@ import sys
 import tempfile
 from pathlib import Path
 
-import batch
-import pairs
-from servers import NODES, ServerError, Servers
+from tests.differential import batch
+from tests.differential.servers import NODES, ServerError, Servers
+from tests.lab import pairs
 
 COMPONENTS = (*NODES, "balancer")
 # If more pairs than this fail with plain MediaMTX, the generator is broken and the test proves too little.
@@ -22,7 +22,7 @@ MAX_UNCOMPARED_FRACTION = 0.1
 
 
 def parse_arguments() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="python3 tests/differential", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python3 -m tests.differential", description=__doc__)
     parser.add_argument("binaries", type=Path, help="the directory that contains mtxfleet")
     parser.add_argument("--first-seed", type=int, default=1, help="the first of the consecutive seeds (default: 1)")
     parser.add_argument("--pairs", type=int, default=20, help="the number of consecutive seeds (default: 20)")

@@ -2,7 +2,7 @@
 
 The seed generates users, permissions, tokens and request sequences. An ordinary client must get the same result from
 both sides. Any other client may get from the fleet only what MediaMTX grants to its credentials in a well-formed
-request. Example: python3 tests/differential/access.py target/debug --seed 7
+request. Example: python3 -m tests.differential.access target/debug --seed 7
 
 Bind addresses, client addresses and the other actions need a whole machine, so tests/up/access.py compares those.
 """
@@ -19,13 +19,12 @@ from collections import Counter
 from dataclasses import replace
 from pathlib import Path
 
-import access_cases
-import access_clients
-from access_cases import STREAMS, Case
-from access_clients import Side
-from access_tokens import Tokens
-from access_users import Users
-from servers import NODES, Servers
+from tests.differential import access_cases, access_clients
+from tests.differential.access_cases import STREAMS, Case
+from tests.differential.access_clients import Side
+from tests.differential.access_tokens import Tokens
+from tests.differential.access_users import Users
+from tests.differential.servers import NODES, Servers
 
 # MediaMTX delays each refusal by seconds, so most cases only wait.
 CONCURRENCY = 50

@@ -8,8 +8,8 @@ import struct
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 
-import rtsp
-from access_cases import Case, Login
+from tests.differential.access_cases import Case, Login
+from tests.lab import rtsp
 
 SDP = b"v=0\r\no=- 0 0 IN IP4 127.0.0.1\r\ns=x\r\nt=0 0\r\nm=audio 0 RTP/AVP 0\r\na=control:trackID=0\r\n"
 TRANSPORT = "RTP/AVP/TCP;unicast;interleaved=0-1"

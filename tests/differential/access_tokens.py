@@ -9,8 +9,8 @@ import subprocess
 import threading
 from pathlib import Path
 
-import access_cases
-from access_cases import Login
+from tests.differential import access_cases
+from tests.differential.access_cases import Login
 
 FUTURE = 4_000_000_000
 CLAIM = "mediamtx_permissions"

@@ -6,8 +6,8 @@ import json
 import random
 from pathlib import Path
 
-import access_cases
-from access_cases import Login
+from tests.differential import access_cases
+from tests.differential.access_cases import Login
 
 
 class Users:

@@ -8,10 +8,10 @@ import struct
 import sys
 import time
 
-import rtsp
-import video
-from camera import Camera
-from pairs import FRAME_RATE, CameraSpec, ClientSpec, Pair
+from tests import ROOT
+from tests.differential.camera import Camera
+from tests.lab import rtsp, video
+from tests.lab.pairs import FRAME_RATE, CameraSpec, ClientSpec, Pair
 
 H264 = "rtspsrc location={} protocols=tcp latency=200 ! rtph264depay"
 
@@ -65,7 +65,7 @@ def gstreamer_publisher(source, target):
 
 
 def gstreamer_server(source, address):
-    return [sys.executable, "-B", __file__, source, address]
+    return ["env", f"PYTHONPATH={ROOT}", sys.executable, "-Bm", __spec__.name, source, address]
 
 
 def serve_with_gstreamer(source, address):

@@ -2,15 +2,16 @@
 
 import asyncio
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Coroutine
 from dataclasses import dataclass
 
-import compare
-import rtsp
-from camera import Camera
-from client import Client
-from pairs import Pair
-from servers import ROLES, Servers
+from tests.differential import compare
+from tests.differential.camera import Camera
+from tests.differential.client import Client
+from tests.differential.servers import ROLES, Servers
+from tests.lab import rtsp
+from tests.lab.pairs import Pair
+from tests.lab.waiting import wait_until
 
 CONNECT_TIMEOUT = 20
 # Time for the fleet's nodes to learn of a new stream before its viewer connects.
@@ -20,15 +21,6 @@ FIRST_PACKET_TIMEOUT = 10
 SECONDS_AFTER_DRAIN = 3
 # Time for the fleet to deliver the last compared packets.
 DELIVERY_SECONDS = 4
-
-
-async def wait_until(condition: Callable[[], object], seconds: float) -> bool:
-    deadline = time.monotonic() + seconds
-    while not condition():
-        if time.monotonic() > deadline:
-            return False
-        await asyncio.sleep(0.2)
-    return True
 
 
 @dataclass

@@ -7,9 +7,9 @@ import time
 from collections.abc import Callable
 from typing import NamedTuple
 
-import rtsp
-import tracks
-from pairs import Pair
+from tests.differential import tracks
+from tests.lab import rtsp
+from tests.lab.pairs import Pair
 
 KEEPALIVE_INTERVAL = 10
 SENDER_REPORT_INTERVAL = 4

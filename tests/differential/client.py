@@ -5,8 +5,8 @@ import time
 from collections import defaultdict
 from typing import NamedTuple
 
-import rtsp
-from pairs import ClientSpec
+from tests.lab import rtsp
+from tests.lab.pairs import ClientSpec
 
 KEEPALIVE_INTERVAL = 3
 ACCEPT_SDP = {"Accept": "application/sdp"}

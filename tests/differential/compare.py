@@ -10,9 +10,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
 
-from client import Client, Received
-from pairs import CameraSpec
-from video import FU_A, H265_AP, H265_FU, STAP_A, START_CODE
+from tests.differential.client import Client, Received
+from tests.lab.pairs import CameraSpec
+from tests.lab.video import FU_A, H265_AP, H265_FU, STAP_A, START_CODE
 
 # Shorter payloads, such as the last fragment of a frame, can be equal by chance.
 MIN_UNIQUE_BYTES = 16

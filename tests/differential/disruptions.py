@@ -13,12 +13,12 @@ import sys
 import time
 from pathlib import Path
 
-import awkward_cameras as cameras
-from batch import wait_until
-from client import Client
-from pairs import ClientSpec
-from servers import NODES, ServerError, call_api, temporary
-from video import FU_A
+from tests.differential import awkward_cameras as cameras
+from tests.differential.client import Client
+from tests.differential.servers import NODES, ServerError, call_api, temporary
+from tests.lab.pairs import ClientSpec
+from tests.lab.video import FU_A
+from tests.lab.waiting import wait_until
 
 SOURCE = "ffmpeg -v error -re -f lavfi -i testsrc2=s=160x120:r=10,noise=alls=30:allf=t -c:v libx264 -preset ultrafast"
 
@@ -194,6 +194,6 @@ parser.add_argument("--isolated", action="store_true", help=argparse.SUPPRESS)
 options = parser.parse_args()
 if "cut" in options.events and not options.isolated:
     # Packets are dropped only in a network namespace that this test has created.
-    command = [sys.executable, "-B", *sys.argv, "--isolated"]
+    command = [sys.executable, *sys.orig_argv[1:], "--isolated"]
     os.execvp("unshare", ["unshare", "-rn", "sh", "-c", 'ip link set lo up && exec "$@"', "sh", *command])
 sys.exit(asyncio.run(main(options)))

@@ -13,11 +13,11 @@ import sys
 import time
 from pathlib import Path
 
-import video
-from awkward_cameras import Plain
-from client import Client
-from pairs import ClientSpec
-from servers import NODES, call_api, cpu_seconds, temporary
+from tests.differential.awkward_cameras import Plain
+from tests.differential.client import Client
+from tests.differential.servers import NODES, call_api, cpu_seconds, temporary
+from tests.lab import video
+from tests.lab.pairs import ClientSpec
 
 CAMERAS, RATE, SECONDS = 20, 25, 8
 FRAME_BYTES = [50_000] + [8_300] * (RATE - 1)

@@ -4,9 +4,10 @@ import json
 import subprocess
 import time
 
-import segments
-from segments import FRAMES, SECONDS, stamp
-from servers import NODES, Servers, call_api
+from tests.differential.recorder import restart_agent, with_fleet
+from tests.differential.servers import NODES, Servers, call_api
+from tests.lab import segments
+from tests.lab.segments import FRAMES, SECONDS, stamp
 
 DAY = 86400
 RECORDER, OTHER = NODES[:2]
@@ -46,7 +47,7 @@ async def scenario(servers: Servers):
     segments.write(gate, silent, start + DAY, range(2))
     segments.write(gate, with_audio, start + DAY + 3 * SECONDS, range(1))
 
-    segments.restart_agent(servers, RECORDER)
+    restart_agent(servers, RECORDER)
     await servers.require("the oldest file to expire", lambda: not expired.exists())
     await servers.require("the days on disk", lambda: "3.0 days" in command(servers, "status")[1])
 
@@ -60,7 +61,7 @@ async def scenario(servers: Servers):
 
     # After its restart, only the other agent's disk knows of the recorder.
     stop(servers, f"{RECORDER}-agent")
-    segments.restart_agent(servers, OTHER)
+    restart_agent(servers, OTHER)
     await servers.require("the agent", lambda: call_api(f"http://{servers.agents[OTHER]}/v1/fleet")["members"])
     for status, output in command(servers, *clip), command(servers, "recordings", "gate"):
         assert status == 6 and RECORDER in output and "no recordings" not in output
@@ -68,4 +69,4 @@ async def scenario(servers: Servers):
     assert command(servers, "recordings", "gate") == (0, "gate has no recordings.\n")
 
 
-segments.with_fleet("7d", scenario)
+with_fleet("7d", scenario)

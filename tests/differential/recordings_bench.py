@@ -16,9 +16,10 @@ import urllib.request
 from itertools import pairwise
 from pathlib import Path
 
-import segments
-from segments import SECONDS, stamp
-from servers import NODES, ServerError, Servers, cpu_seconds
+from tests.differential.recorder import restart_agent, with_fleet
+from tests.differential.servers import NODES, ServerError, Servers, cpu_seconds
+from tests.lab import segments
+from tests.lab.segments import SECONDS, stamp
 
 CAMERAS = 50
 FILES_PER_DAY = 86400 // SECONDS
@@ -83,7 +84,7 @@ async def watch_live(servers):
 
 
 async def first_listing_seconds(servers):
-    segments.restart_agent(servers, NODE)
+    restart_agent(servers, NODE)
     began = time.monotonic()
     while time.monotonic() - began < 60:
         try:
@@ -139,4 +140,4 @@ async def scenario(servers: Servers):
     print(json.dumps({"benchmark": "recordings", **results}), flush=True)
 
 
-segments.with_fleet("30d", scenario)
+with_fleet("30d", scenario)

@@ -14,7 +14,7 @@ import urllib.request
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-import rtsp
+from tests.lab import rtsp
 
 ROLES = ("ingestion", "distribution")
 NODES = tuple(f"{role}-{number}" for number in (1, 2) for role in ROLES)

@@ -11,10 +11,10 @@ import sys
 import threading
 from pathlib import Path
 
-import rtsp
-from access_cases import Case, Login
-from access_clients import SAMPLES_PER_PACKET, Client, Refused
-from servers import NODES, ROLES, call_api, temporary
+from tests.differential.access_cases import Case, Login
+from tests.differential.access_clients import SAMPLES_PER_PACKET, Client, Refused
+from tests.differential.servers import NODES, ROLES, call_api, temporary
+from tests.lab import rtsp
 
 
 class Provider(http.server.BaseHTTPRequestHandler):

@@ -7,9 +7,9 @@ import struct
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
-import video
-from pairs import FRAME_RATE, NAL_CODECS, CameraSpec
-from video import Frame, mark_last, noise
+from tests.lab import video
+from tests.lab.pairs import FRAME_RATE, NAL_CODECS, CameraSpec
+from tests.lab.video import Frame, mark_last, noise
 
 KLV_KEY = bytes.fromhex("060e2b34020b01010e01030101000000")
 AAC_PARAMETERS = (

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Measures the CPU, memory, disk and network cost per camera and per viewer, for docs/operate/capacity.md.
 
 The fleet is a default one with TLS and recording: an ingestion node on m1, a distribution node on m2, and a balancer.
@@ -15,8 +14,8 @@ import time
 from collections import Counter
 from pathlib import Path
 
-import machines
-from machines import Machine
+from tests.lab import simulated
+from tests.lab.simulated import Simulated
 
 EXTRA_VIEWERS = 3
 SETTLE_SECONDS = 10
@@ -79,8 +78,8 @@ class Meter:
 
 def measure(arguments, work):
     mediamtx = os.environ.get("MEDIAMTX_BIN") or shutil.which("mediamtx")
-    machines.install_programs(work / "bin", arguments.mtxfleet, mediamtx)
-    camera, m1, m2, balancer, laptop = (Machine(name, work) for name in ("camera", "m1", "m2", "lb-1", "laptop"))
+    simulated.install_programs(work / "bin", arguments.mtxfleet, mediamtx)
+    camera, m1, m2, balancer, laptop = (Simulated(name, work) for name in ("camera", "m1", "m2", "lb-1", "laptop"))
     camera.run(VIDEO)
     camera.start(CAMERA, work / "camera.log")
     start = "systemctl enable --now mediamtx mtxfleet"
@@ -121,7 +120,7 @@ def main():
     parser.add_argument("--cameras", type=int, default=20, help="the number of cameras of each kind (default: 20)")
     parser.add_argument("--seconds", type=int, default=30, help="the length of each measurement (default: 30)")
     arguments = parser.parse_args()
-    machines.isolate()
+    simulated.isolate()
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as directory:
         measure(arguments, Path(directory))
 

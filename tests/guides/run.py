@@ -1,7 +1,6 @@
-#!/usr/bin/env python3
 """Runs the commands in the manual's guides, as written, on simulated machines.
 
-An HTML comment before a code block says what to do with the block. MACHINES are names from machines.py.
+An HTML comment before a code block says what to do with the block. MACHINES are names from lab/simulated.py.
 
     <!-- run on MACHINES -->              Run the block. It must succeed.
     <!-- start on MACHINES -->            Start the block. It must still be running at the end of the page.
@@ -25,9 +24,10 @@ import textwrap
 import time
 from pathlib import Path
 
-import machines
-from machines import ROOT, Machine
-from steps import STEP
+from tests import ROOT
+from tests.guides.steps import STEP
+from tests.lab import simulated
+from tests.lab.simulated import Simulated
 
 FLEET_WITH_CLIENTS = ["deploy/separate-roles.md", "connect/cameras.md", "connect/rtsp.md"]
 # Each scenario starts with new machines, and runs its pages in order.
@@ -87,7 +87,7 @@ class Scenario:
 
     def machine(self, name):
         if name not in self.machines:
-            self.machines[name] = Machine(name, self.work)
+            self.machines[name] = Simulated(name, self.work)
             # Commands for a clone of the repository use these paths.
             (self.machines[name].home / "docs").symlink_to(ROOT / "docs")
         return self.machines[name]
@@ -144,8 +144,8 @@ def main():
     parser.add_argument("scenarios", nargs="*", metavar="SCENARIO", help=f"{', '.join(SCENARIOS)} (default: all)")
     arguments = parser.parse_args()
     if arguments.work:
-        machines.isolate()
-        machines.install_programs(arguments.work / "bin", arguments.mtxfleet, arguments.mediamtx)
+        simulated.isolate()
+        simulated.install_programs(arguments.work / "bin", arguments.mtxfleet, arguments.mediamtx)
         scenario = Scenario(arguments.work, arguments.write)
         for page in SCENARIOS[arguments.scenarios[0]]:
             scenario.run_page(ROOT / "docs" / page)
@@ -160,8 +160,8 @@ def main():
     for name in arguments.scenarios or SCENARIOS:
         work = tempfile.mkdtemp(prefix="guides-")
         options = ["--work", work, "--mtxfleet", arguments.mtxfleet, "--mediamtx", arguments.mediamtx]
-        status = subprocess.call([sys.executable, __file__, *options, *["--write"] * arguments.write, name])
-        if status not in (0, machines.SKIPPED):
+        status = subprocess.call([sys.executable, "-Bm", __spec__.name, *options, *["--write"] * arguments.write, name])
+        if status not in (0, simulated.SKIPPED):
             sys.exit(f"the scenario {name} failed; its logs are in {work}")
         shutil.rmtree(work, ignore_errors=True)
         if status:

@@ -9,7 +9,7 @@ import shlex
 import time
 from typing import TYPE_CHECKING
 
-from cluster import RELEASE, RESTRICTED, ROLES, wait_for
+from tests.kubernetes.cluster import RELEASE, RESTRICTED, ROLES, wait_for
 
 if TYPE_CHECKING:
     from run import Test
@@ -22,7 +22,7 @@ def blocked(test: Test) -> None:
 
     def expect(event: str, quote: str) -> None:
         begin = time.monotonic()
-        wait_for(event, lambda: re.search(quote, cluster.mtxfleet("status", check=False)), 2 * REPORT_GOAL)
+        wait_for(event, lambda: re.search(quote, cluster.mtxfleet("status", check=False)), within=2 * REPORT_GOAL)
         seconds, problem = time.monotonic() - begin, cluster.problems()["pods_blocked"]
         cluster.run(*shlex.split(problem["helps"]))
         test.report(event, seconds <= REPORT_GOAL, f"{seconds:.0f} s: {problem['concerns'][0]['why']}")

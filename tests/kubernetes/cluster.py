@@ -2,10 +2,13 @@
 
 import base64
 import collections
+import functools
 import json
 import subprocess
 import time
 from pathlib import Path
+
+from tests.lab import waiting
 
 HERE = Path(__file__).parent
 CHART = HERE.parent.parent / "packaging/helm/mtxfleet"
@@ -24,14 +27,8 @@ RESTRICTED = {
 }
 
 
-def wait_for(what, condition, timeout=TIMEOUT):
-    """Returns the first true result of `condition`."""
-    deadline = time.monotonic() + timeout
-    while not (result := condition()):
-        if time.monotonic() > deadline:
-            raise TimeoutError(f"timed out after {timeout} s waiting for {what}")
-        time.sleep(1)
-    return result
+# Each poll runs kubectl.
+wait_for = functools.partial(waiting.wait_for, within=TIMEOUT, every=1)
 
 
 def environment(**variables):
@@ -65,7 +62,11 @@ class Cluster:
     def create_namespace(self):
         """Fails if the namespace exists, so that the test never deletes one that it did not create."""
         self.create("Namespace", self.options.namespace, labels={"pod-security.kubernetes.io/enforce": "restricted"})
-        self.create("ConfigMap", "load", data={"load.py": (HERE / "load.py").read_text()})
+        self.create(
+            "ConfigMap",
+            "load",
+            data={file.name: file.read_text() for file in (HERE / "load.py", HERE.parent / "lab/rtsp.py")},
+        )
         wait_for("the default service account", lambda: "default" in self.kubectl("get", "serviceaccounts"))
 
     def base_values(self) -> dict:

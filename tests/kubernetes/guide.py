@@ -12,7 +12,7 @@ import tempfile
 from itertools import pairwise
 from pathlib import Path
 
-from cluster import CHART, TIMEOUT, wait_for
+from tests.kubernetes.cluster import CHART, TIMEOUT, wait_for
 
 GUIDE = Path(__file__).parent.parent.parent / "docs/deploy/kubernetes.md"
 FRAME_SECONDS = 1 / 25
@@ -82,7 +82,7 @@ def follow(cluster, report):
                 if "rtsp://camera" in command:
                     wait_for("the camera", lambda: "cam1" in cluster.mtxfleet("streams"))
                 elif recording.name in command:
-                    wait_for("the recording to start", recording.exists, timeout=30)
+                    wait_for("the recording to start", recording.exists, within=30)
             elif command.endswith("mtxfleet status"):
                 # The agent gives no health summary in its first seconds.
                 wait_for("a healthy fleet", lambda c=command: run(f"{c} >/dev/null && echo healthy || true"))

@@ -1,4 +1,4 @@
-"""Cameras and readers for the Kubernetes test. This runs in a pod and needs only the standard library.
+"""Cameras and readers for the Kubernetes test. This runs in a pod, next to a copy of lab/rtsp.py.
 
 Each frame carries its number and a checksum of that number and its stream, so readers judge frames by content.
 Clients reconnect immediately, as a typical retry loop does. The test controls the program over HTTP on port 8000:
@@ -23,6 +23,8 @@ import struct
 import time
 import urllib.parse
 
+import rtsp
+
 FPS = 25
 SPS, PPS = "Z0LAHtkDxWhAAAADAEAAAAwDxYuS", "aMuMsg=="
 SDP = (
@@ -34,7 +36,7 @@ TRANSPORT = "RTP/AVP/TCP;unicast;interleaved=0-1"
 # NAL unit types (RFC 6184).
 SLICE, IDR, STAP_A = 1, 5, 24
 TIMEOUT = 30
-FAILURES = (OSError, EOFError, asyncio.TimeoutError)
+FAILURES = rtsp.PEER_ERRORS
 
 started = time.monotonic()
 counters = collections.defaultdict(collections.Counter)
@@ -51,78 +53,35 @@ def frame(stream, number):
     return header + b"%016x" % number + hashlib.sha256(f"{stream}/{number}".encode()).hexdigest().encode() * 15
 
 
-class Rtsp:
-    """An RTSP connection with interleaved RTP."""
-
-    def __init__(self, url, reader, writer):
-        self.url = url._replace(netloc=f"{url.hostname}:{url.port}").geturl()
-        self.reader, self.writer, self.sequence, self.headers = reader, writer, 0, {}
-        if url.username:
-            credentials = base64.b64encode(f"{url.username}:{url.password}".encode()).decode()
-            self.headers["Authorization"] = f"Basic {credentials}"
-
-    def send(self, method, url=None, body="", **headers):
-        self.sequence += 1
-        headers = {"CSeq": self.sequence, "Content-Length": len(body), **self.headers, **headers}
-        lines = "".join(f"{name.replace('_', '-')}: {value}\r\n" for name, value in headers.items())
-        self.writer.write(f"{method} {url or self.url} RTSP/1.0\r\n{lines}\r\n{body}".encode())
-
-    async def receive(self):
-        """Returns the channel and bytes of a packet, or None and the text of a message."""
-        start = await self.reader.readexactly(4)
-        if start[:1] == b"$":
-            return start[1], await self.reader.readexactly(int.from_bytes(start[2:], "big"))
-        head = (start + await self.reader.readuntil(b"\r\n\r\n")).decode()
-        length = re.search(r"(?im)^content-length: *(\d+)", head)
-        return None, head + (await self.reader.readexactly(int(length[1]) if length else 0)).decode()
-
-    async def request(self, method, url=None, body="", **headers):
-        self.send(method, url, body, **headers)
-        channel = 0
-        while channel is not None:
-            channel, response = await asyncio.wait_for(self.receive(), TIMEOUT)
-        if response.split()[1] != "200":
-            raise ConnectionError(response.splitlines()[0])
-        if session := re.search(r"(?im)^session: *([^;\r]+)", response):
-            self.headers["Session"] = session[1]
-        return response
-
-
 async def keep_connected(kind, url, session):
     """Runs `session` again whenever it fails. A failure counts as a disconnection if the session was established."""
-    url = urllib.parse.urlsplit(url)
+    stream = urllib.parse.urlsplit(url).path.lstrip("/")
     while True:
         established = asyncio.Event()
         try:
-            reader, writer = await asyncio.wait_for(asyncio.open_connection(url.hostname, url.port), 5)
-            with contextlib.closing(writer):
-                await session(Rtsp(url, reader, writer), url.path.lstrip("/"), established)
+            with contextlib.closing(rtsp.Connection(lambda *_: None)) as link:
+                await session(link, await link.log_in(url, 5), stream, established)
         except FAILURES as error:
             if established.is_set():
                 counters[kind]["disconnects"] += 1
-                print(f"{kind} of {url.path} was disconnected: {error!r}", flush=True)
+                print(f"{kind} of {stream} was disconnected: {error!r}", flush=True)
         await asyncio.sleep(0.2)
 
 
-async def publish(rtsp, stream, established):
-    await rtsp.request("ANNOUNCE", body=SDP, Content_Type="application/sdp")
-    await rtsp.request("SETUP", f"{rtsp.url}/trackID=0", Transport=f"{TRANSPORT};mode=record")
-    await rtsp.request("RECORD")
+async def publish(link, url, stream, established):
+    await link.request("ANNOUNCE", url, {"Content-Type": "application/sdp"}, SDP.encode())
+    await link.request("SETUP", f"{url}/trackID=0", {"Transport": f"{TRANSPORT};mode=record"})
+    await link.request("RECORD", url)
     established.set()
 
-    async def read_until_closed():
-        with contextlib.suppress(OSError):
-            while await rtsp.reader.read(4096):
-                pass
-
-    closed, number, sequence = asyncio.create_task(read_until_closed()), current_frame(), 0
-    while not closed.done():
+    number, sequence = current_frame(), 0
+    while not link.receiver.done():
         parameters = [base64.b64decode(SPS), base64.b64decode(PPS)] if number % FPS == 0 else []
         for unit in [*parameters, frame(stream, number)]:
             marker = 0 if unit in parameters else 0x80
             timestamp = number * (90_000 // FPS) % 2**32
             packet = struct.pack(">BBHII", 0x80, 96 | marker, sequence % 2**16, timestamp, 1) + unit
-            rtsp.writer.write(struct.pack(">cBH", b"$", 0, len(packet)) + packet)
+            link.write(rtsp.interleaved(0, packet))
             sequence += 1
         number += 1
         await asyncio.sleep(started + number / FPS - time.monotonic())
@@ -151,21 +110,27 @@ class Reader:
         self.kind, self.last_arrival = kind, None
         positions[self] = None
 
-    async def __call__(self, rtsp, stream, established):
-        description = await rtsp.request("DESCRIBE", Accept="application/sdp")
-        control = re.findall(r"(?m)^a=control:(\S+)", description)[-1]
-        await rtsp.request("SETUP", control if "://" in control else f"{rtsp.url}/{control}", Transport=TRANSPORT)
-        await rtsp.request("PLAY")
-        established.set()
-        keepalive = time.monotonic()
-        while True:
-            channel, packet = await asyncio.wait_for(rtsp.receive(), TIMEOUT)
+    async def __call__(self, link, url, stream, established):
+        arrived = asyncio.Event()
+
+        def on_packet(channel, packet):
+            arrived.set()
             for unit in nal_units(packet) if channel == 0 else []:
                 if unit[0] & 0x1F in (SLICE, IDR):
                     self.check(stream, unit)
-            if time.monotonic() - keepalive > 20:
-                keepalive = time.monotonic()
-                rtsp.send("OPTIONS")
+
+        link.on_packet = on_packet
+        description = await link.request("DESCRIBE", url, {"Accept": "application/sdp"})
+        control = re.findall(r"(?m)^a=control:(\S+)", description.body.decode())[-1]
+        await link.request("SETUP", rtsp.track_url(url, control), {"Transport": TRANSPORT})
+        await link.request("PLAY", url)
+        established.set()
+        while True:
+            arrived.clear()
+            await link.stay_open(TIMEOUT)
+            if not arrived.is_set():
+                raise TimeoutError("no packet arrived")
+            await link.request("OPTIONS", url)
 
     def check(self, stream, unit):
         counter, previous, now = counters[self.kind], positions[self], time.monotonic()

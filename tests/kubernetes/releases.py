@@ -9,7 +9,7 @@ import subprocess
 import tempfile
 from typing import TYPE_CHECKING
 
-from cluster import CHART, COMPONENTS, RELEASE, ROLES, Cluster, wait_for
+from tests.kubernetes.cluster import CHART, COMPONENTS, RELEASE, ROLES, Cluster, wait_for
 
 if TYPE_CHECKING:
     from run import Test

@@ -11,12 +11,18 @@ import subprocess
 import sys
 import time
 
-import advice
-import guide
-import platforms
-import releases
-import storage
-from cluster import NO_METADATA, RELEASE, RESTRICTED, ROLES, TIMEOUT, Cluster, Load, environment, wait_for
+from tests.kubernetes import advice, guide, platforms, releases, storage
+from tests.kubernetes.cluster import (
+    NO_METADATA,
+    RELEASE,
+    RESTRICTED,
+    ROLES,
+    TIMEOUT,
+    Cluster,
+    Load,
+    environment,
+    wait_for,
+)
 
 POD_NAME = rf"{RELEASE}-(?:ingestion|distribution)-\w+-\w+"
 FIRST_FRAME_GOAL = 60

@@ -8,7 +8,7 @@ import re
 import time
 from typing import TYPE_CHECKING
 
-from cluster import RELEASE, ROLES, Cluster, wait_for
+from tests.kubernetes.cluster import RELEASE, ROLES, Cluster, wait_for
 
 if TYPE_CHECKING:
     from run import Test

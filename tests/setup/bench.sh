@@ -32,7 +32,8 @@ run() {
         began=$SECONDS
         command=("$target/release/mtxfleet-bench" "$name")
         if script=$(compgen -G "tests/*/${name}_bench.py"); then
-            command=(env MEDIAMTX_BIN="$("$target/release/mtxfleet-find-server")" python3 -B "$script" "$target/release")
+            script=${script%.py}
+            command=(env MEDIAMTX_BIN="$("$target/release/mtxfleet-find-server")" python3 -Bm "${script//\//.}" "$target/release")
         fi
         nice -n "$1" "${command[@]}" 2>&1 >"$results/$name.json" | sed -u "s/^/$name: /" >&2 ||
             echo "$name" >>"$results/failed"

@@ -57,7 +57,7 @@ const TESTED_ELSEWHERE: &[(&str, &str, &str)] = &[
         KUBERNETES_GUIDE_TEST,
         "docs/deploy/kubernetes.md",
     ),
-    ("make k8s-test", "Makefile", "tests/kubernetes/run.py"),
+    ("make k8s-test", "Makefile", "tests.kubernetes.run"),
     ("make deb", "Makefile", "image-test: deb"),
     ("make wheel", "Makefile", "release-test: setup deb wheel"),
     (
@@ -76,31 +76,31 @@ const TESTED_ELSEWHERE: &[(&str, &str, &str)] = &[
         "[\"install\", \"--locked\", ",
     ),
     ("packer build", "packaging/check.sh", "packer validate"),
-    ("docker ", "packaging/tests/image_test.py", "host.compose("),
+    ("docker ", "tests/packaging/image_test.py", "host.compose("),
     (
         "apt install ./mtxfleet_",
-        "packaging/tests/image_test.py",
+        "tests/packaging/image_test.py",
         "dpkg --install /root/mtxfleet.deb",
     ),
     (
         "apt install keepalived",
-        "packaging/tests/machines.py",
+        "tests/lab/booted.py",
         "keepalived",
     ),
-    ("mtxfleet up ", "packaging/tests/up_test.py", "--address"),
+    ("mtxfleet up ", "tests/packaging/up_test.py", "--address"),
     (
         "ssh m1 mtxfleet invite",
-        "packaging/tests/up_test.py",
+        "tests/packaging/up_test.py",
         "mtxfleet up --join -",
     ),
     (
         "apt remove mtxfleet",
-        "packaging/tests/up_test.py",
+        "tests/packaging/up_test.py",
         "dpkg --remove mtxfleet",
     ),
     (
         "systemctl enable --now mediamtx-before",
-        "packaging/tests/up_test.py",
+        "tests/packaging/up_test.py",
         "",
     ),
     (
@@ -112,18 +112,18 @@ const TESTED_ELSEWHERE: &[(&str, &str, &str)] = &[
     ("mtxfleet apply", "tests/up/operating.py", "apply"),
     (
         "ffmpeg -v error -nostdin -re ",
-        "tests/up/machine.py",
+        "tests/lab/case.py",
         "testsrc2",
     ),
     (
         "apt purge mtxfleet",
-        "packaging/tests/image_test.py",
+        "tests/packaging/image_test.py",
         "dpkg --purge mtxfleet",
     ),
-    ("systemctl ", "packaging/tests/image_test.py", ""),
+    ("systemctl ", "tests/packaging/image_test.py", ""),
     (
         "export COMPOSE_FILE=",
-        "packaging/tests/containers.py",
+        "tests/packaging/containers.py",
         "compose.yaml",
     ),
     (
@@ -271,7 +271,8 @@ async fn guides_work_as_written() {
     };
     let mtxfleet = programs::of_workspace("mtxfleet").expect("built");
     let arguments = [
-        format!("{ROOT}/tests/guides/run.py"),
+        "-Bm".to_owned(),
+"tests.guides.run".to_owned(),
         format!("--mtxfleet={}", mtxfleet.display()),
         format!("--mediamtx={}", server.path.display()),
     ];
@@ -279,6 +280,7 @@ async fn guides_work_as_written() {
     let spec = ProcessSpec::new("guides", programs::find("python3").expect("it exists"));
     let mut run = spec
         .args(arguments.each_ref().map(String::as_str))
+        .env("PYTHONPATH", ROOT)
         .start(directory.path())
         .expect("it starts");
     let status = wait_for("the guides to finish", GUIDES_TIMEOUT, async || {

@@ -1,4 +1,4 @@
-//! Runs the Python programs in `python_library`, which use the wheel as a new user would. They take
+//! Runs the Python programs in `tests/library`, which use the wheel as a new user would. They take
 //! snapshots, sample frames, make common mistakes, and read many cameras in one loop.
 
 use std::path::{Path, PathBuf};
@@ -31,7 +31,7 @@ async fn python(what: &str, directory: &Path) -> Option<Python> {
 
 fn script(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("tests/python_library")
+        .join("library")
         .join(name)
 }
 

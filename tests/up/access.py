@@ -2,7 +2,7 @@
 
 Each seed generates a mediamtx.yml with bind addresses, client addresses and either users or an authentication server.
 Every client then tries every action at every port, before and after `mtxfleet up`. This needs root.
-Example for 200 seeds from seed 1 on: python3 tests/up/access.py target/debug 1 200
+Example for 200 seeds from seed 1 on: python3 -m tests.up.access target/debug 1 200
 """
 
 import random
@@ -10,22 +10,21 @@ import re
 import sys
 import unittest
 
-from access_site import (
+from tests.lab.network import isolate
+from tests.lab.probes import CAMERA_PAGES, OFFERS, listening
+from tests.lab.programs import MEDIAMTX
+from tests.lab.waiting import wait_for
+from tests.up.access_site import (
     BACK,
-    CAMERA_PAGES,
     CLIENTS,
     FRONT,
     LOOPBACK,
-    OFFERS,
     USERS,
     Site,
     account,
     authentication_server,
-    listening,
     survey,
 )
-from machine import MEDIAMTX, wait_for
-from network import isolate
 
 PORTS = {"rtsp": 8554, "hls": 8888, "webrtc": 8889, "srt": 8890, "playback": 9996, "api": 9997, "metrics": 9998}
 ACTIONS = ("publish", "read", "playback", "api", "metrics")

@@ -3,10 +3,21 @@
 import re
 from concurrent.futures import ThreadPoolExecutor
 
-from access_site import CAMERA_PAGES, FRONT, LOOPBACK, OFFERS, Site, account, authentication_server, login_of, survey
-from machine import MEDIAMTX, main, plays, request, wait_for
-from network import isolate
-from probes import Probe
+from tests.lab.case import main
+from tests.lab.network import isolate
+from tests.lab.probes import CAMERA_PAGES, OFFERS, Probe
+from tests.lab.programs import MEDIAMTX, plays
+from tests.lab.waiting import wait_for
+from tests.lab.web import request
+from tests.up.access_site import (
+    FRONT,
+    LOOPBACK,
+    Site,
+    account,
+    authentication_server,
+    login_of,
+    survey,
+)
 
 API = f"http://{FRONT}:9997/v3"
 NEIGHBOUR, OUTSIDER = "10.77.0.200", "10.88.0.1"
@@ -19,7 +30,7 @@ class Scenarios(Site):
         old = self.spawn("unshare", "--net", MEDIAMTX, file)
         wait_for("the old server", lambda: "[API]" in old.output())
         self.migrate(file, "--open-port", "8888")
-        self.machine.run("import", file, "--recordings", self.machine.home / "bin", "--allow-anonymous", "--yes")
+        self.machine.mtxfleet("import", file, "--recordings", self.machine.home / "bin", "--allow-anonymous", "--yes")
 
         admitted = survey([*OFFERS, CAMERA_PAGES])
         self.assertEqual({action for client, _, action in admitted if client != "local"}, {"read"})
@@ -55,19 +66,19 @@ class Scenarios(Site):
     def test_backup_from_another_address_admits_no_outsider(self):
         self.migrate(self.write(authInternalUsers=[account("any", ("read",), ["10.77.0.0/24"])], paths=self.paths()))
         backup = self.directory / "backup.json"
-        self.machine.run("backup", backup)
+        self.machine.mtxfleet("backup", backup)
         self.assertIn(f"{FRONT}/32", backup.read_text())
         backup.write_text(backup.read_text().replace(f"{FRONT}/32", "10.77.0.2"))
-        self.machine.run("restore", backup, "--yes")
-        self.assertIn(f"{FRONT}/32", self.machine.run("settings", "show"))
+        self.machine.mtxfleet("restore", backup, "--yes")
+        self.assertIn(f"{FRONT}/32", self.machine.mtxfleet("settings", "show"))
         self.assertFalse(Probe(OUTSIDER, FRONT, 8890).srt("read"))
 
     def test_users(self):
         users = [account("anna", ("read", "api")), account("bert", ("read",))]
         self.migrate(self.write(api=True, authInternalUsers=users, paths=self.paths()))
-        self.assertRegex(self.machine.run("user", "list"), r"anna +\* +yes")
+        self.assertRegex(self.machine.mtxfleet("user", "list"), r"anna +\* +yes")
         self.assertEqual(request(f"{API}/info", login=login_of("anna"))[0], 200)
-        self.machine.run("user", "remove", "anna")
+        self.machine.mtxfleet("user", "remove", "anna")
         self.assertEqual(request(f"{API}/info", login=login_of("anna"))[0], 401)
 
         with ThreadPoolExecutor(40) as pool:

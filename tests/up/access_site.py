@@ -8,9 +8,11 @@ import itertools
 import json
 from concurrent.futures import ThreadPoolExecutor
 
-from machine import FFMPEG, Case, Machine, wait_for
-from network import shell
-from probes import Probe
+from tests.lab.case import Case
+from tests.lab.foreground import Foreground
+from tests.lab.probes import Probe, listening
+from tests.lab.programs import FFMPEG, shell
+from tests.lab.waiting import wait_for
 
 LOOPBACK, FRONT, BACK = "127.0.0.1", "10.77.0.1", "10.99.0.1"
 # Each client's network, and the machine's addresses to which it has a route.
@@ -21,25 +23,6 @@ CLIENTS = {
     "outside": ("10.88.0.0/25", (FRONT,)),
 }
 USERS = ("any", "anna", "bert")
-
-# The ports of MediaMTX and of a fleet, with an action that they offer and the probe for it.
-OFFERS = [
-    ((8554, 18554, 19554), "read", Probe.rtsp, "read"),
-    ((8554, 18554, 19554), "publish", Probe.rtsp, "publish"),
-    ((18322, 19322), "read", Probe.rtsp, "read", "rtsps"),
-    ((18322, 19322), "publish", Probe.rtsp, "publish", "rtsps"),
-    ((1935, 11935, 12935), "read", Probe.rtmp),
-    ((8888, 18888), "read", Probe.get, "/cam/"),
-    ((8889, 18889, 19889), "read", Probe.webrtc, "read"),
-    ((8889, 18889, 19889), "publish", Probe.webrtc, "publish"),
-    ((8890, 18890, 19890), "read", Probe.srt, "read"),
-    ((8890, 18890), "publish", Probe.srt, "publish"),
-    ((9996, 19996), "playback", Probe.get, "/list?path=cam"),
-    ((8780, 9780), "playback", Probe.get, "/v1/recordings/cam"),
-    ((9997, 19997, 20997, 8780, 9780), "api", Probe.get, "/v3/config/paths/list"),
-    ((9998, 19998, 20998), "metrics", Probe.get, "/metrics"),
-]
-CAMERA_PAGES = ((8888, 8889, 8780), "playback", Probe.get, "/mtxfleet/cameras/recordings/cam")
 
 
 def login_of(user):
@@ -74,12 +57,6 @@ def authentication_server(accounts):
     return Handler
 
 
-def listening():
-    """Returns the host and port of every server socket. The host of a wildcard socket is empty."""
-    addresses = (line.split()[4].rsplit(":", 1) for line in shell("ss -Hltun").splitlines())
-    return {("" if host in ("*", "0.0.0.0", "[::]") else host, int(port)) for host, port in addresses}
-
-
 def survey(offers):
     """Returns the ports at which each client, user and action is admitted."""
     sockets, numbers, attempts = listening(), itertools.count(), []
@@ -109,8 +86,8 @@ class Site(Case):
         # With a local route, a probe can use a client's address although no interface has it.
         for network, (host,) in (CLIENTS[client] for client in ("front", "back", "outside")):
             shell(f"ip route replace local {network} dev lo src {host}")
-        self.machine = Machine(self, 1)
-        self.machine.host = FRONT
+        self.machine = Foreground(self, 1)
+        self.machine.address = FRONT
 
     def paths(self):
         """Starts a camera, and returns the paths of a server that records it."""

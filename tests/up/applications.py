@@ -10,7 +10,11 @@ import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-from machine import FFMPEG, MTXFLEET, Case, Machine, hashes, main, plays, request, wait_for
+from tests.lab.case import Case, main
+from tests.lab.foreground import Foreground
+from tests.lab.programs import FFMPEG, hashes, plays
+from tests.lab.waiting import wait_for
+from tests.lab.web import request
 
 LOGIN = "app:secret"
 USERS = [
@@ -38,16 +42,16 @@ class Fleet(Case):
         return self.mediamtx(host, api=True, apiAddress=f"{host}:9997", authInternalUsers=USERS, **settings)
 
     def fleet(self, count=2, **settings):
-        first = Machine(self, 1)
-        first.up(self.server(first.host, **settings).file)
-        self.machines = [first, *(Machine(self, number).join(first) for number in range(2, count + 1))]
-        return [machine.host for machine in self.machines]
+        first = Foreground(self, 1)
+        first.up(self.server(first.address, **settings).file)
+        self.machines = [first, *(Foreground(self, number).join(first) for number in range(2, count + 1))]
+        return [machine.address for machine in self.machines]
 
     def move(self, stream):
         first = self.machines[0]
         owner = wait_for(f"an owner of {stream}", lambda: first.owner(stream))
-        first.run("drain", owner, "--wait")
-        first.run("undrain", owner)
+        first.mtxfleet("drain", owner, "--wait")
+        first.mtxfleet("undrain", owner)
 
 
 class Applications(Fleet):
@@ -70,7 +74,7 @@ class Applications(Fleet):
 
         for step in range(45):
             if step in (15, 30):
-                self.machines[0].run(*(("drain", "m1", "--wait") if step == 15 else ("undrain", "m1")))
+                self.machines[0].mtxfleet(*(("drain", "m1", "--wait") if step == 15 else ("undrain", "m1")))
             name, (verb, method) = seeded.choice(("a", "b", "site/c", "~^d.+$")), seeded.choice(verbs)
             # MediaMTX keeps the invalid source of a patch that it has refused.
             body = seeded.choice([body for body in bodies if verb != "patch" or "ftp" not in str(body)])
@@ -172,16 +176,16 @@ class Applications(Fleet):
         self.assertTrue(plays(entries[0]["url"]))
 
     def test_udp_clients_keep_every_frame_and_srt_works(self):
-        first = Machine(self, 1).up()
-        self.machines = [first, second := Machine(self, 2).join(first)]
+        first = Foreground(self, 1).up()
+        self.machines = [first, second := Foreground(self, 2).join(first)]
         self.publish(first.url("camera", "udp"), "udp")
         viewer = self.watch(second.url("viewer", "udp"), "udp")
         self.move("udp")
         self.assert_every_frame(viewer)
 
-        self.publish(f"srt://{first.host}:8890?pkt_size=1316&streamid=publish:srt:{first.logins['camera']}")
-        wait_for("SRT", lambda: plays(f"srt://{second.host}:8890?streamid=read:srt:{first.logins['viewer']}"))
-        self.assertFalse(plays(f"srt://{second.host}:8890?streamid=read:srt"))
+        self.publish(f"srt://{first.address}:8890?pkt_size=1316&streamid=publish:srt:{first.logins['camera']}")
+        wait_for("SRT", lambda: plays(f"srt://{second.address}:8890?streamid=read:srt:{first.logins['viewer']}"))
+        self.assertFalse(plays(f"srt://{second.address}:8890?streamid=read:srt"))
 
     def test_metrics_files_and_remuxing_carry_over(self):
         def settings(host):
@@ -209,24 +213,24 @@ class Applications(Fleet):
     def test_a_drain_names_a_pinned_source(self):
         (host, _) = self.fleet(paths={"local": {"source": f"udp+mpegts://{self.network}.1:5004"}, "held": {}})
         first = self.machines[0]
-        first.run("drain", "m2", "--wait")
+        first.mtxfleet("drain", "m2", "--wait")
         self.publish(f"rtsp://{host}:8554/held")
         self.spawn(*FFMPEG, "-re", "-i", self.video, "-c", "copy", "-f", "mpegts", f"udp://{host}:5004?pkt_size=1316")
         viewers = [self.watch(f"rtsp://{host}:8554/{name}") for name in ("held", "local")]
-        first.run("undrain", "m2")
+        first.mtxfleet("undrain", "m2")
 
         def preview():
-            return first.run("drain", "m1", "--dry-run")
+            return first.mtxfleet("drain", "m1", "--dry-run")
 
         self.assertIn("camera local is pinned", preview())
         # A stream that opens before its owner is known is first read through a distribution node.
         wait_for("the viewer that moves", lambda: re.search("of held .* would move", preview()))
         wait_for("the viewer that stays", lambda: re.search("of local .* would lose", preview()))
-        summary = first.run("drain", "m1", "--force", "--wait")
+        summary = first.mtxfleet("drain", "m1", "--force", "--wait")
         self.assertIn("local was not moved", summary)
         self.assertNotIn("timed out", summary)
         self.assert_every_frame(viewers[0])
-        first.run("undrain", "m1")
+        first.mtxfleet("undrain", "m1")
         wait_for("the pinned source", lambda: first.owner("local"))
 
     def test_an_rtmp_publisher_is_authenticated_once(self):
@@ -254,7 +258,7 @@ class Applications(Fleet):
     def test_the_import_knows_every_key_of_mediamtx(self):
         self.server(single := f"{self.network}.100")
         lines = [f"{key}:" for key in [*api(single, "config/global/get")[1], "colour"]]
-        command = MTXFLEET, "import", "-", "--dry-run", "--agent", f"http://{single}:1"
+        command = self.program, "import", "-", "--dry-run", "--agent", f"http://{single}:1"
         report = subprocess.check_output(command, input="\n".join(lines), text=True, timeout=60)
         self.assertEqual(re.findall(r"- (.*): MediaMTX 1.20 has no such setting", report), ["colour"])
 

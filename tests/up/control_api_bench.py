@@ -6,8 +6,10 @@ import statistics
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-from applications import Fleet, api
-from machine import main, plays, wait_for
+from tests.lab.case import main
+from tests.lab.programs import plays
+from tests.lab.waiting import wait_for
+from tests.up.applications import Fleet, api
 
 PATHS = int(os.environ.get("MTXFLEET_PATHS", "1000"))
 

@@ -4,14 +4,13 @@ import contextlib
 import os
 import re
 import signal
-import sys
 import time
 from pathlib import Path
 
-from machine import Case, Machine, main, wait_for
-
-sys.path.append(str(Path(__file__).resolve().parents[1] / "differential"))
-import segments
+from tests.lab import segments
+from tests.lab.case import Case, main
+from tests.lab.foreground import Foreground
+from tests.lab.waiting import wait_for
 
 HOUR = 3600
 DAY = 24 * HOUR
@@ -38,11 +37,11 @@ def server_starts(machine):
 
 class Keeping(Case):
     def test_month_survives_restarts_and_an_upgrade(self):
-        machine = Machine(self, 1)
+        machine = Foreground(self, 1)
         machine.environment.update(MTX_RECORDDELETEAFTER="1h", RTSP_RECORDDELETEAFTER="1h")
         machine.up()
-        (settings := self.directory / "settings.toml").write_text(machine.run("settings", "show") + RETENTION)
-        machine.run("settings", "edit", "--from", settings)
+        (settings := self.directory / "settings.toml").write_text(machine.mtxfleet("settings", "show") + RETENTION)
+        machine.mtxfleet("settings", "edit", "--from", settings)
         wait_for("the retention", lambda: "# retention 30d" in (machine.files / "mediamtx.yml").read_text())
 
         model = segments.encode()

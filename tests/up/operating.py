@@ -4,20 +4,25 @@ import re
 import shutil
 import time
 
-from machine import MEDIAMTX, Case, Machine, main, plays, wait_for
+from tests.lab.case import Case, main
+from tests.lab.foreground import Foreground
+from tests.lab.programs import MEDIAMTX, plays
+from tests.lab.waiting import wait_for
 
 
 class Operating(Case):
     def test_two_machines(self):
-        first = Machine(self, 1).up()
-        self.assertIn("already running", first.run("up", "--directory", first.files))
-        self.assertIn("cannot drain m1", first.run("drain", "--machine", status=3))
-        self.assertIn(f"rtsp://{first.host}:8554/yard", first.run("camera", "add", "yard", self.camera()))
+        first = Foreground(self, 1).up()
+        self.assertIn("already running", first.mtxfleet("up", "--directory", first.files))
+        self.assertIn("cannot drain m1", first.mtxfleet("drain", "--machine", status=3))
+        self.assertIn(f"rtsp://{first.address}:8554/yard", first.mtxfleet("camera", "add", "yard", self.camera()))
         wait_for("the camera", lambda: first.owner("yard"))
         live_since = time.monotonic()
-        self.assertTrue(plays(re.search(r"rtsp://\S+:8554/yard", first.run("user", "add", "anna", "--watch", "*"))[0]))
+        self.assertTrue(
+            plays(re.search(r"rtsp://\S+:8554/yard", first.mtxfleet("user", "add", "anna", "--watch", "*"))[0])
+        )
 
-        second = Machine(self, 2).join(first)
+        second = Foreground(self, 2).join(first)
         self.publish(second.url("camera", "door"))
         self.publish(self.rtmp(second, "camera", "encoder"))
         viewers = [self.watch(second.url("viewer", stream)) for stream in ("yard", "door", "encoder")]
@@ -26,15 +31,15 @@ class Operating(Case):
                 self.assertTrue(plays(url), url)
         self.assertFalse(plays(self.rtmp(first, "camera", "door")))
         self.assertTrue(plays(first.url("viewer", "door"), "http"))
-        self.assertEqual(len(first.run("streams").partition("\n\n")[0].splitlines()), 4)
+        self.assertEqual(len(first.mtxfleet("streams").partition("\n\n")[0].splitlines()), 4)
 
-        output = second.run("drain", "--machine", "m1", "--within", "40s")
+        output = second.mtxfleet("drain", "--machine", "m1", "--within", "40s")
         self.assertEqual(
             re.findall(r"(?m)^(.*) is out of service after", output), ["m1", "m1-distribution", "balancer m1"]
         )
-        wait_for("the status", lambda: re.search(r"m1 +all +offline", second.run("status")))
-        first.run("undrain", "--machine")
-        uptime = re.search(r"(?m)^yard .* (\d+)([sm])$", second.run("streams"))
+        wait_for("the status", lambda: re.search(r"m1 +all +offline", second.mtxfleet("status")))
+        first.mtxfleet("undrain", "--machine")
+        uptime = re.search(r"(?m)^yard .* (\d+)([sm])$", second.mtxfleet("streams"))
         self.assertGreaterEqual(
             int(uptime[1]) * {"s": 1, "m": 60}[uptime[2]], min(60, time.monotonic() - live_since - 3)
         )
@@ -42,7 +47,7 @@ class Operating(Case):
         self.upgrade_mediamtx(second)
         first.interrupt()
         first.up()
-        wait_for("both machines", lambda: len(re.findall(r"m\d +all +active +v1\.", second.run("status"))) == 2)
+        wait_for("both machines", lambda: len(re.findall(r"m\d +all +active +v1\.", second.mtxfleet("status"))) == 2)
         for viewer in viewers:
             self.assert_every_frame(viewer)
 
@@ -52,13 +57,13 @@ class Operating(Case):
         self.assertIn("no other ingestion node can take its clients", second.process.output())
 
     def test_backup_restores_into_a_new_fleet(self):
-        lost = Machine(self, 1).up()
-        lost.run("camera", "add", "yard", self.camera())
-        lost.run("backup", backup := self.directory / "backup.json")
+        lost = Foreground(self, 1).up()
+        lost.mtxfleet("camera", "add", "yard", self.camera())
+        lost.mtxfleet("backup", backup := self.directory / "backup.json")
         lost.interrupt()
 
-        new = Machine(self, 2).up()
-        new.run("restore", backup, "--yes")
+        new = Foreground(self, 2).up()
+        new.mtxfleet("restore", backup, "--yes")
         new.logins = lost.logins
         wait_for("the camera with the old password", lambda: plays(new.url("viewer", "yard")))
 
@@ -66,16 +71,16 @@ class Operating(Case):
         program = machine.home / "bin/mediamtx"
         program.unlink()
         program.symlink_to("/bin/false")
-        self.assertIn("No settings are pending", machine.run("apply"))
+        self.assertIn("No settings are pending", machine.mtxfleet("apply"))
 
         shutil.copy(MEDIAMTX, machine.home / "new")
         (machine.home / "new").rename(program)
-        self.assertEqual(machine.run("apply").count("is back in service"), 2)
+        self.assertEqual(machine.mtxfleet("apply").count("is back in service"), 2)
         for role in "ingestion", "distribution":
             self.assertEqual((machine.files / f"logs/mediamtx-{role}.log").read_text().count("INF MediaMTX v"), 2)
 
     def rtmp(self, machine, user, stream):
-        return f"rtmp://{machine.host}/{stream}?user={machine.logins[user].replace(':', '&pass=')}"
+        return f"rtmp://{machine.address}/{stream}?user={machine.logins[user].replace(':', '&pass=')}"
 
 
 main()

@@ -6,7 +6,10 @@ import re
 import subprocess
 from pathlib import Path
 
-from machine import Case, Machine, main, request, wait_for
+from tests.lab.case import Case, main
+from tests.lab.foreground import Foreground
+from tests.lab.waiting import wait_for
+from tests.lab.web import request
 
 PLAYING = "[...document.querySelectorAll('.tile')].filter((tile) => tile.querySelector('video')?.currentTime > 0).map((tile) => tile.lastChild.textContent)"
 
@@ -66,11 +69,11 @@ class Browser:
 
 class Pages(Case):
     def test_pages(self):
-        machine, camera = Machine(self, 1).up(), self.camera()
+        machine, camera = Foreground(self, 1).up(), self.camera()
         names = [f"site/cam{number}" for number in range(1, int(os.environ.get("MTXFLEET_CAMERAS", "10")) + 1)]
         (self.directory / "cameras.csv").write_text("name,url\n" + "".join(f"{name},{camera}\n" for name in names))
-        machine.run("import", self.directory / "cameras.csv", "--yes")
-        wait_for("the cameras", lambda: machine.run("streams").count("streaming") == len(names))
+        machine.mtxfleet("import", self.directory / "cameras.csv", "--yes")
+        wait_for("the cameras", lambda: machine.mtxfleet("streams").count("streaming") == len(names))
         self.check_access(machine)
 
         browser = Browser(self)
@@ -82,7 +85,7 @@ class Pages(Case):
             browser.evaluate("scrollTo(0, document.body.scrollHeight)")
             browser.wait_for_playing(names[-4:])
             browser.evaluate("document.querySelector('.tile a').click()")
-            browser.wait_for_text(rf"(?s)H\.264.*160 × 90.*rtsp://{machine.host}:8554/site/cam1.*Download clip")
+            browser.wait_for_text(rf"(?s)H\.264.*160 × 90.*rtsp://{machine.address}:8554/site/cam1.*Download clip")
             browser.wait_for_playing(names[:1])
 
         browser.open(machine.url("viewer", "#site/cam1", "http", 8888))
@@ -98,8 +101,8 @@ class Pages(Case):
         self.check_status_page(browser, machine)
 
     def check_access(self, machine):
-        anna = re.search(r"//(anna:\w+)@", machine.run("user", "add", "anna", "--watch", "site/cam2"))[1]
-        pages = f"http://{machine.host}:8888/mtxfleet/cameras"
+        anna = re.search(r"//(anna:\w+)@", machine.mtxfleet("user", "add", "anna", "--watch", "site/cam2"))[1]
+        pages = f"http://{machine.address}:8888/mtxfleet/cameras"
         self.assertEqual(request(f"{pages}/list", login=anna)[1]["cameras"], {"site/cam2": True})
         for login in None, "anna:wrong", "nobody:wrong":
             self.assertEqual(request(f"{pages}/list", login=login)[0], 401)
@@ -111,8 +114,8 @@ class Pages(Case):
         self.assertEqual(request(f"{pages}/../../v1/fleet")[0], 404)
 
     def check_status_page(self, browser, machine):
-        browser.open(f"http://{machine.host}:8780/", height=1400)
-        second = Machine(self, 2).join(machine)
+        browser.open(f"http://{machine.address}:8780/", height=1400)
+        second = Foreground(self, 2).join(machine)
         browser.wait_for_text(r"(?s)Machines.*m1\s+ingestion.*m1\s+distribution.*m2\s+ingestion.*m2\s+distribution")
         second.process.kill()
         browser.wait_for_text("m2 stopped responding without a drain")

@@ -8,16 +8,19 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from machine import MTXFLEET, main, wait_for
-from network import NetworkCase, authority, isolate, shell
-from numbered import Camera, EventCamera, EventViewer, Viewer, harm, wait_for_frames
+from tests.lab.case import main
+from tests.lab.network import authority, isolate
+from tests.lab.numbered import Camera, EventCamera, EventViewer, Viewer, harm, wait_for_frames
+from tests.lab.programs import shell
+from tests.lab.waiting import wait_for
+from tests.up.floating import NetworkCase
 
 NET_ADMIN = 1 << 12
 WITHOUT_NET_ADMIN = ("setpriv", "--bounding-set=-net_admin")
 
 
 def add_rule(host, rule):
-    host.shell(f"nft 'table inet test {{ chain in {{ type filter hook input priority 0; {rule}; }}; }}'")
+    host.run(f"nft 'table inet test {{ chain in {{ type filter hook input priority 0; {rule}; }}; }}'")
 
 
 def send(pids, number):
@@ -53,15 +56,15 @@ class Clients(NetworkCase):
 
     def restart_balancer(self, host):
         """A changed option makes a new proxy process take over, as in an upgrade."""
-        (proxy,), (supervisor,) = host.pids("balancer-rtsp"), host.pids("balancer")
+        (proxy,), (supervisor,) = host.link.pids("balancer-rtsp"), host.link.pids("balancer")
         command = Path(f"/proc/{supervisor}/cmdline").read_text().split("\0")[:-1]
         send([host.process.pid], signal.SIGSTOP)
         send([supervisor], signal.SIGKILL)
-        wait_for("the supervisor to exit", lambda: not host.pids("balancer"))
-        process = self.spawn(*host.prefix, *WITHOUT_NET_ADMIN, *command, "--threads", "1", env=host.environment)
+        wait_for("the supervisor to exit", lambda: not host.link.pids("balancer"))
+        process = self.spawn(*host.enter(), *WITHOUT_NET_ADMIN, *command, "--threads", "1", env=host.environment)
         self.addCleanup(process.wait, 30)
         self.addCleanup(process.terminate)
-        wait_for("the old proxy to exit", lambda: proxy not in host.pids("balancer-rtsp"))
+        wait_for("the old proxy to exit", lambda: proxy not in host.link.pids("balancer-rtsp"))
 
 
 class Moves(Clients):
@@ -75,18 +78,18 @@ class Moves(Clients):
         self.start_clients(["tcp", "udp"], frame_bytes=6000)
         player = self.watch(self.url("viewer", "rtmp"))
         tunnelled = self.watch(self.url("viewer", "rtmp"), "http")
-        elsewhere = Viewer(self, self.url("viewer", "tcp").replace(self.address, self.fleet[1].host))
+        elsewhere = Viewer(self, self.url("viewer", "tcp").replace(self.address, self.fleet[1].address))
         wait_for_frames([elsewhere])
 
-        status = Path(f"/proc/{first.pids('balancer-rtsp')[0]}/status").read_text()
+        status = Path(f"/proc/{first.link.pids('balancer-rtsp')[0]}/status").read_text()
         self.assertFalse(int(re.search(r"CapPrm:\s(\w+)", status)[1], 16) & NET_ADMIN)
         preview = "8 clients would follow.*\n  viewer of rtmp at .* would have to reconnect"
-        wait_for("the preview", lambda: re.search(preview, first.run("drain", "--machine", "--dry-run")))
+        wait_for("the preview", lambda: re.search(preview, first.mtxfleet("drain", "--machine", "--dry-run")))
 
         self.assertRegex(self.move("--machine"), "8 clients followed.* m2 .*\n  viewer of rtmp at .* was disconnected")
         tunnelled.wait(10)
         self.assertFalse(any(harm([], [elsewhere]).values()))
-        elsewhere.stopped.set()
+        elsewhere.stop()
         self.assert_unharmed()
 
         self.restart_balancer(self.holder())
@@ -94,7 +97,7 @@ class Moves(Clients):
         self.assert_unharmed()
         self.assert_every_frame(player)
 
-        first.run("user", "remove", "viewer")
+        first.mtxfleet("user", "remove", "viewer")
         player.wait(20)
 
 
@@ -108,7 +111,7 @@ class OtherClients(Clients):
 
         first = self.holder()
         preview = "viewer of door would have to reconnect"
-        wait_for("the preview", lambda: preview in first.run("drain", first.name, "--balancer", "--dry-run"))
+        wait_for("the preview", lambda: preview in first.mtxfleet("drain", first.name, "--balancer", "--dry-run"))
         self.assertIn("viewer of door was disconnected", self.move())
         self.assert_every_frame(hls)
 
@@ -143,12 +146,12 @@ class HardNetworks(Clients):
 
         stalled = self.viewers[::2]
         for viewer in stalled:
-            viewer.reads.clear()
+            viewer.stop_reading()
         queues = f"ss -Htn src {self.address}"
-        wait_for("full buffers", lambda: len(re.findall(r" \d{5,} ", self.holder().shell(queues))) == 2)
+        wait_for("full buffers", lambda: len(re.findall(r" \d{5,} ", self.holder().run(queues))) == 2)
         self.assertIn("5 clients followed", self.move())
         for viewer in stalled:
-            viewer.reads.set()
+            viewer.resume_reading()
         self.assert_unharmed()
 
         loss = "ip {}addr " + self.address + " numgen inc mod 47 0 drop"
@@ -170,7 +173,7 @@ class HardNetworks(Clients):
 
     def test_only_one_ingestion_node(self):
         self.start_fleet(2)
-        self.fleet[0].run("drain", "--keep", "--wait")
+        self.fleet[0].mtxfleet("drain", "--keep", "--wait")
         self.start_clients(["tcp"])
         self.assertIn("2 clients followed", self.move())
         self.assert_unharmed()
@@ -199,13 +202,13 @@ class Failures(Clients):
     def kill_at(self, line, stopped, victim):
         sender = self.holder()
         sides = {"sender": sender, "receiver": next(host for host in self.fleet if host is not sender)}
-        held = sides[stopped[0]].pids(stopped[1]) if stopped else []
-        killed = sides[victim[0]].pids(victim[1])
+        held = sides[stopped[0]].link.pids(stopped[1]) if stopped else []
+        killed = sides[victim[0]].link.pids(victim[1])
         offset = len(sender.log())
         self.viewers[0].pause = 0
 
         drain = self.spawn(
-            *sender.prefix, MTXFLEET, "drain", sender.name, "--balancer", "--wait", env=sender.environment
+            *sender.enter(), self.program, "drain", sender.name, "--balancer", "--wait", env=sender.environment
         )
         if held:
             wait_for("the notice", lambda: "the other balancer is ready" in sender.log()[offset:])
@@ -221,8 +224,8 @@ class Failures(Clients):
         wait_for_frames(self.viewers)
         print(f"paused for {self.viewers[0].pause:.1f} s")
         self.assertLess(self.viewers[0].pause, 15)
-        self.assertEqual([host.shell("nft list ruleset") for host in self.fleet], ["", ""])
-        sender.run("undrain", sender.name, "--balancer")
+        self.assertEqual([host.run("nft list ruleset") for host in self.fleet], ["", ""])
+        sender.mtxfleet("undrain", sender.name, "--balancer")
         wait_for("keepalived", lambda: re.findall(r"Entering (\w+)", sender.log("keepalived"))[-1] == "BACKUP")
 
     def test_missing_capability(self):
@@ -230,9 +233,9 @@ class Failures(Clients):
         self.start_clients(["tcp"])
         host = self.holder()
         options = ("--directory", host.files, "--socket", host.files / "mover.sock")
-        self.spawn(*host.prefix, *WITHOUT_NET_ADMIN, MTXFLEET, "socket-mover", *options)
+        self.spawn(*host.enter(), *WITHOUT_NET_ADMIN, self.program, "socket-mover", *options)
 
-        wait_for("the preview", lambda: "CAP_NET_ADMIN" in host.run("drain", host.name, "--balancer", "--dry-run"))
+        wait_for("the preview", lambda: "CAP_NET_ADMIN" in host.mtxfleet("drain", host.name, "--balancer", "--dry-run"))
         self.assertRegex(self.move(), "2 clients disconnected\n.*CAP_NET_ADMIN")
         wait_for_frames(self.viewers)
 
@@ -241,15 +244,15 @@ class Failures(Clients):
         self.start_fleet(3)
         self.start_clients(["tcp"])
         sender = self.holder()
-        sender.run("drain", sender.name, "--balancer")
+        sender.mtxfleet("drain", sender.name, "--balancer")
         name = wait_for("the receiver", lambda: re.search(r'preparing to move.*"(m\d)"', sender.log()))[1]
         (receiver,) = (host for host in self.fleet if host.name == name)
 
-        shell(f"ip link set {receiver.link} nomaster")
+        receiver.link.unplug()
         wait_for("the drain", lambda: "the balancer is drained" in sender.log())
         wait_for_frames(self.viewers)
         self.assertEqual(harm(self.cameras, self.viewers)["disconnections"], 0, sender.log()[-8000:])
-        shell(f"ip link set {receiver.link} master br0")
+        receiver.link.plug()
         self.assertIsNot(self.holder(), sender)
 
 

@@ -9,10 +9,12 @@ import statistics
 import sys
 import time
 
-from machine import wait_for
-from network import Host, NetworkCase, isolate
-from numbered import Camera, Viewer, harm, wait_for_frames
-from servers import cpu_seconds
+from tests.differential.servers import cpu_seconds
+from tests.lab.foreground import Namespaced
+from tests.lab.network import isolate
+from tests.lab.numbered import Camera, Viewer, harm, wait_for_frames
+from tests.lab.waiting import wait_for
+from tests.up.floating import NetworkCase
 
 CAMERAS, VIEWERS, PEER_MOVES, IDLE_SECONDS = 50, 200, 5, 20
 KEEPALIVED = """
@@ -51,12 +53,12 @@ def measure(case, url, move, moves, has_udp, while_idle=dict):
 
     result = {"moves": moves, **harm(cameras, viewers), **while_idle()}
     for client in cameras + viewers:
-        client.stopped.set()
+        client.stop()
     return {**result, "longest_pause": max(pauses), "median_pause": statistics.median(pauses)}
 
 
 def mover_cores(fleet):
-    pids = [pid for host in fleet for pid in host.pids("socket-mover")]
+    pids = [pid for host in fleet for pid in host.link.pids("socket-mover")]
     before = sum(map(cpu_seconds, pids))
     time.sleep(IDLE_SECONDS)
     return {"mover_cores": round((sum(map(cpu_seconds, pids)) - before) / IDLE_SECONDS, 4)}
@@ -83,17 +85,17 @@ def measure_peer(case):
             "-r",
             host.home / "vrrp",
         )
-        return [case.spawn(*host.prefix, *command) for command in (("haproxy", "-f", "haproxy.cfg"), keepalived)]
+        return [case.spawn(*host.enter(), *command) for command in (("haproxy", "-f", "haproxy.cfg"), keepalived)]
 
     def move():
-        (host,) = (host for host in running if host.has(address))
+        (host,) = (host for host in running if host.link.has(address))
         for process in running[host]:
             process.terminate()
             process.wait(10)
         running[host] = start(host)
         time.sleep(6)
 
-    running = {host: start(host) for host in (Host(case, 11), Host(case, 12))}
+    running = {host: start(host) for host in (Namespaced(case, 11), Namespaced(case, 12))}
     return measure(case, lambda _, name: f"rtsp://any:any@{address}:8554/{name}", move, PEER_MOVES, False)
 
 

@@ -11,20 +11,24 @@ import socket
 import tarfile
 from pathlib import Path
 
-from machine import MEDIAMTX, Case, Machine, main, plays, request, wait_for
+from tests.lab.case import Case, main
+from tests.lab.foreground import Foreground
+from tests.lab.programs import MEDIAMTX, plays
+from tests.lab.waiting import wait_for
+from tests.lab.web import request
 
 ANNA = {"user": "anna", "pass": "annas-password", "permissions": [{"action": "read"}, {"action": "playback"}]}
 
 
 class Replacing(Case):
     def test_old_urls_work_on_every_machine(self):
-        first = Machine(self, 1)
+        first = Foreground(self, 1)
         office = {"user": "any", "ips": [f"{self.network}.77"], "permissions": [{"action": "read"}]}
         old = self.mediamtx(
-            first.host,
-            rtspAddress=f"{first.host}:8555",
+            first.address,
+            rtspAddress=f"{first.address}:8555",
             hls=True,
-            hlsAddress=f"{first.host}:8080",
+            hlsAddress=f"{first.address}:8080",
             authInternalUsers=[ANNA, office],
             paths={"yard": {"source": self.camera(), "rtspTransport": "tcp", "record": True}},
         )
@@ -34,23 +38,25 @@ class Replacing(Case):
         first.up(old.file)
         self.assertIsNotNone(old.poll())
         self.assertIn("Linked 1 old recording", first.process.output())
-        for machine in first, Machine(self, 2).join(first):
+        for machine in first, Foreground(self, 2).join(first):
             self.assertTrue(plays(machine.url("anna", "yard", port=8555)))
-            self.assertEqual(request(f"http://{machine.host}:8080/yard/index.m3u8", login=first.logins["anna"])[0], 200)
+            self.assertEqual(
+                request(f"http://{machine.address}:8080/yard/index.m3u8", login=first.logins["anna"])[0], 200
+            )
             self.assertEqual([self.describe(machine, source) for source in (77, 78)], [200, 401])
 
     def describe(self, machine, source):
-        with socket.create_connection((machine.host, 8555), 30, (f"{self.network}.{source}", 0)) as connection:
-            connection.sendall(f"DESCRIBE rtsp://{machine.host}:8555/yard RTSP/1.0\r\nCSeq: 1\r\n\r\n".encode())
+        with socket.create_connection((machine.address, 8555), 30, (f"{self.network}.{source}", 0)) as connection:
+            connection.sendall(f"DESCRIBE rtsp://{machine.address}:8555/yard RTSP/1.0\r\nCSeq: 1\r\n\r\n".encode())
             return int(connection.recv(100).split()[1])
 
     def test_failure_leaves_the_old_server_running(self):
-        machine = Machine(self, 1)
-        old = self.mediamtx(machine.host, paths={"yard": {"source": self.camera(), "rtspTransport": "tcp"}})
+        machine = Foreground(self, 1)
+        old = self.mediamtx(machine.address, paths={"yard": {"source": self.camera(), "rtspTransport": "tcp"}})
         self.addCleanup(self.stop_servers_with, old.file)
         self.assertIn("TCP port 8554 is in use", machine.try_up("--yes"))
         self.assertIn("pass --yes", machine.try_up(old.file))
-        with socket.create_server((machine.host, 9780)):
+        with socket.create_server((machine.address, 9780)):
             self.assertIn("TCP port 9780 is in use", machine.try_up("--yes", old.file))
         self.assertIsNone(old.poll())
 
@@ -60,13 +66,13 @@ class Replacing(Case):
         program.write_text(f'#!/bin/sh\ncase "$1" in */fleet/mediamtx.yml) exit 1;; esac\nexec {MEDIAMTX} "$@"\n')
         program.chmod(0o755)
         self.assertIn("The old server is running again", machine.try_up("--yes", old.file))
-        wait_for("the old server", lambda: plays(f"rtsp://{machine.host}:8554/yard"))
+        wait_for("the old server", lambda: plays(f"rtsp://{machine.address}:8554/yard"))
         self.assertFalse((machine.files / "agent.toml").exists())
 
         program.unlink()
         program.symlink_to(MEDIAMTX)
         machine.up(old.file)
-        self.assertTrue(plays(f"rtsp://{machine.host}:8554/yard"))
+        self.assertTrue(plays(f"rtsp://{machine.address}:8554/yard"))
 
     def stop_servers_with(self, file):
         for process in Path("/proc").glob("[0-9]*"):
@@ -75,7 +81,7 @@ class Replacing(Case):
                     os.kill(int(process.name), signal.SIGKILL)
 
     def test_download_is_verified(self):
-        machine = Machine(self, 1)
+        machine = Foreground(self, 1)
         (machine.home / "bin/mediamtx").unlink()
         release = self.directory / "v1.20.1"
         release.mkdir()

@@ -3,20 +3,18 @@
 import contextlib
 import re
 import shlex
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-import machines
-from machines import Machine, beside, wait_for
-
-ROOT = Path(__file__).resolve().parents[2]
-sys.path.append(str(ROOT / "tests/guides"))
-from steps import STEP
+from tests import ROOT
+from tests.guides.steps import STEP
+from tests.lab import network, programs
+from tests.lab.booted import Booted, beside
+from tests.lab.programs import FFMPEG, hashes
+from tests.lab.waiting import wait_for
 
 MACHINES = {"m1": 5, "m2": 6, "m3": 7, "lb-1": 3}
 """The last number of each machine's address in the guide."""
-FFMPEG = ("ffmpeg", "-nostdin", "-loglevel", "error")
 
 
 def steps() -> list[re.Match[str]]:
@@ -25,7 +23,7 @@ def steps() -> list[re.Match[str]]:
     return [step for step in STEP.finditer(guide) if step["machines"] not in (None, "laptop")]
 
 
-def run(step: re.Match[str], fleet: dict[str, Machine]) -> str:
+def run(step: re.Match[str], fleet: dict[str, Booted]) -> str:
     """Runs a step and returns its output."""
 
     def without_ssh(command: re.Match[str]) -> str:
@@ -43,13 +41,9 @@ def run(step: re.Match[str], fleet: dict[str, Machine]) -> str:
     return output
 
 
-def install(machine: Machine, package: Path) -> None:
+def install(machine: Booted, package: Path) -> None:
     machine.put("/root/mtxfleet.deb", package)
     machine.run("apt-get install --yes --allow-downgrades /root/mtxfleet.deb")
-
-
-def hashes(framemd5: str) -> list[str]:
-    return re.findall(r", ([0-9a-f]{32})\n", framemd5)
 
 
 class Video:
@@ -72,13 +66,13 @@ class Video:
 def video(camera_url: str, viewer_url: str, directory: Path) -> Iterator[Video]:
     """Publishes five minutes of distinct frames with ffmpeg, and decodes them with another ffmpeg."""
     file, log, tcp = str(directory / "video.mp4"), directory / "viewer", ("-rtsp_transport", "tcp")
-    machines.run(*FFMPEG, "-f", "lavfi", "-i", "testsrc2=duration=300", "-preset", "ultrafast", "-g", "25", file)
+    programs.run(*FFMPEG, "-f", "lavfi", "-i", "testsrc2=duration=300", "-preset", "ultrafast", "-g", "25", file)
     to_hashes = ("-fps_mode", "passthrough", "-flush_packets", "1", "-f", "framemd5", "-")
-    sent = hashes(machines.run(*FFMPEG, "-i", file, *to_hashes))
+    sent = hashes(programs.run(*FFMPEG, "-i", file, *to_hashes))
 
     with beside(*FFMPEG, "-re", "-i", file, "-c", "copy", "-f", "rtsp", *tcp, camera_url, log=directory / "camera"):
         probe = shlex.join(("ffprobe", *tcp, viewer_url))
-        machines.run("ip", "netns", "exec", machines.SWITCH, str(ROOT / "tests/guides/bin/eventually"), probe)
+        programs.run("ip", "netns", "exec", network.SWITCH, str(ROOT / "tests/guides/bin/eventually"), probe)
         with beside(*FFMPEG, *tcp, "-i", viewer_url, *to_hashes, log=log):
             received = Video(sent, log)
             received.wait_for_more(50)

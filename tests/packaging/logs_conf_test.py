@@ -6,7 +6,9 @@ import tempfile
 import unittest
 from pathlib import Path
 
-SCRIPT = Path(__file__).parent.parent / "migrate-logs-conf.sh"
+from tests import ROOT
+
+SCRIPT = ROOT / "packaging/migrate-logs-conf.sh"
 CONTENT = "GROUP=berlin\nAWS_ENDPOINT_URL=https://logs.example\n"
 
 

@@ -11,9 +11,10 @@ import signal
 import subprocess
 import sys
 import time
-from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
+from tests import ROOT
+from tests.lab.machine import Machine
+
 ADDRESSES = {
     "m1": "10.0.0.5",
     "m2": "10.0.0.6",
@@ -37,7 +38,7 @@ def isolate():
             print("cannot create network namespaces on this machine", file=sys.stderr)
             sys.exit(SKIPPED)
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
-        os.execvpe("unshare", [*ISOLATE, sys.executable, *sys.argv], {**os.environ, "GUIDES_ISOLATED": "1"})
+        os.execvpe("unshare", [*ISOLATE, sys.executable, *sys.orig_argv[1:]], {**os.environ, "GUIDES_ISOLATED": "1"})
     subprocess.run("ip link add br0 type bridge && ip link set br0 up", shell=True, check=True)
 
 
@@ -48,15 +49,16 @@ def install_programs(directory, mtxfleet, mediamtx):
     shutil.copy(mediamtx, directory / "mediamtx")
     # `mtxfleet init` would take a process named mediamtx on the camera for a server to migrate.
     (directory / "camera-server").symlink_to("mediamtx")
-    for helper in Path(__file__).with_name("bin").iterdir():
+    for helper in (ROOT / "tests/guides/bin").iterdir():
         shutil.copy(helper, directory)
 
 
-class Machine:
+class Simulated(Machine):
     """A machine on which the Debian package appears to be installed."""
 
     def __init__(self, name, work):
-        self.name, self.directory = name, work / name
+        super().__init__(name, ADDRESSES[name])
+        self.directory = work / name
         self.home = self.directory / "home"
         for path in "home", "lib/mediamtx", "lib/mtxfleet", "doc", "run/systemd/system":
             (self.directory / path).mkdir(parents=True)
@@ -85,8 +87,7 @@ class Machine:
         if not self.init.stdout.readline():
             sys.exit(f"cannot create the machine {name}")
         (work / f"{ADDRESSES[name]}.pid").write_text(str(self.init.pid))
-        self.environment = {
-            "PATH": "/usr/local/bin:/usr/bin:/usr/sbin:/bin:/sbin",
+        self.environment |= {
             "HOME": str(self.home),
             "USER": "root",
             "LANG": "C.UTF-8",
@@ -101,13 +102,15 @@ class Machine:
         subprocess.run(f"{link} && ip link set dev v-{name} master br0 up", shell=True, check=True)
         self.run(f"ip link set lo up; ip address add {ADDRESSES[name]}/8 dev eth0; ip link set eth0 up")
 
+    def enter(self):
+        return ("nsenter", "--target", str(self.init.pid), "--net", "--mount", "--uts", "--preserve-credentials")
+
     def start(self, script, log):
         """Starts a shell script in the home directory. Password prompts read "secret"."""
-        enter = ["nsenter", "--target", str(self.init.pid), "--net", "--mount", "--uts", "--preserve-credentials"]
         prologue = f"cd {self.home}; [ ! -e .env ] || . ./.env; set -eo pipefail\n"
         with open(log, "w") as output:
             process = subprocess.Popen(
-                [*enter, "bash", "-c", prologue + script],
+                [*self.enter(), "bash", "-c", prologue + script],
                 env=self.environment,
                 stdin=subprocess.PIPE,
                 stdout=output,
@@ -120,11 +123,11 @@ class Machine:
             process.stdin.close()
         return process
 
-    def run(self, script, timeout=300):
+    def run(self, script, *, within=300):
         """Runs a shell script and returns its output. Raises an error if the script fails."""
         log = self.directory / f"command-{time.monotonic_ns()}.log"
         # A variable that one script exports is still set in the next, as in a terminal.
-        status = self.start(f"trap 'export -p >$HOME/.env' EXIT\n{script}", log).wait(timeout)
+        status = self.start(f"trap 'export -p >$HOME/.env' EXIT\n{script}", log).wait(within)
         output = log.read_text(errors="replace")
         if status:
             raise RuntimeError(f"exit code {status} on {self.name}:\n{script}\n{output}")

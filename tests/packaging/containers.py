@@ -10,10 +10,12 @@ import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
-import machines
-from machines import wait_for
+from tests import ROOT
+from tests.lab import booted, network
+from tests.lab.programs import run
+from tests.lab.waiting import wait_for
 
-FILES = Path(__file__).parent.parent / "container"
+FILES = ROOT / "packaging/container"
 # Disable cgroups, because a test would leave some behind.
 ENGINE = """[containers]
 cgroups = "disabled"
@@ -49,18 +51,18 @@ class Host:
     def __init__(self, folder: Path, compose: Path, first: int) -> None:
         self._folder, self._compose, self._first = folder, compose, first
 
-    def run(self, *command: str, stdin: str | None = None, within: float = machines.TIMEOUT) -> str:
+    def run(self, *command: str, stdin: str | None = None, within: float = booted.TIMEOUT) -> str:
         """Runs a command on the host and returns its output."""
         enter = ("nsenter", f"--target={self._first}", "--mount", "--net", "--pid")
         settings = {"CONTAINERS_CONF": "engine.conf", "CONTAINERS_STORAGE_CONF": "storage.conf"}
         environment = (f"{name}={self._folder / file}" for name, file in settings.items())
-        return machines.run(*enter, "env", *environment, *command, stdin=stdin, within=within)
+        return run(*enter, "env", *environment, *command, stdin=stdin, within=within)
 
     def build(self, system: Path, package: Path, mediamtx: Path) -> None:
         """Builds the image from a local base system and MediaMTX binary, without using a registry."""
         for name, folder, content in (("system", system, "."), ("mediamtx", mediamtx.parent, mediamtx.name)):
             archive = self._folder / f"{name}.tar"
-            machines.run("tar", "--create", f"--file={archive}", f"--directory={folder}", content)
+            run("tar", "--create", f"--file={archive}", f"--directory={folder}", content)
             self.run("podman", "import", "--quiet", str(archive), f"localhost/{name}", within=300)
             archive.unlink()
         bases = ("--build-arg=BASE=localhost/system", "--build-arg=MEDIAMTX=localhost/mediamtx")
@@ -68,7 +70,7 @@ class Host:
         # Without chroot isolation, Podman would create its own network.
         self.run("podman", "build", "--isolation=chroot", *bases, *named, str(package.parent), within=300)
 
-    def compose(self, *command: str, stdin: str | None = None, within: float = machines.TIMEOUT) -> str:
+    def compose(self, *command: str, stdin: str | None = None, within: float = booted.TIMEOUT) -> str:
         """Runs a compose command."""
         files = ("--file", str(FILES / "compose.yaml"), "--file", str(self._folder / "limits.yaml"))
         return self.run(str(self._compose), *files, *command, stdin=stdin, within=within)
@@ -78,7 +80,7 @@ class Host:
 def host(folder: Path, programs: Path) -> Iterator[Host]:
     """Creates an empty host, and discards its images and containers afterwards."""
     # Debian 12's podman-compose does not support `network_mode: host`.
-    compose = machines.from_pypi(programs / "podman-compose", "podman-compose", "podman-compose>=1.1,<2")
+    compose = booted.from_pypi(programs / "podman-compose", "podman-compose", "podman-compose>=1.1,<2")
     folder = folder / "containers"
     folder.mkdir()
     # Stay within this process's hard limits, because even root may be unable to raise them.
@@ -90,7 +92,7 @@ def host(folder: Path, programs: Path) -> Iterator[Host]:
     # This init process reaps orphans. It unmounts cgroup v2 on hybrid systems, because crun supports only one version
     # at a time.
     first = ("sh", "-c", "umount /sys/fs/cgroup/unified 2>/dev/null; trap '' CHLD; exec sleep infinity")
-    within = ("nsenter", f"--net=/run/netns/{machines.SWITCH}", *machines.DIE_WITH_PARENT, *first)
+    within = ("nsenter", f"--net=/run/netns/{network.SWITCH}", *booted.DIE_WITH_PARENT, *first)
     with subprocess.Popen(within, stdin=subprocess.DEVNULL) as program:
         try:
             children = Path(f"/proc/{program.pid}/task/{program.pid}/children")

@@ -10,7 +10,9 @@ import struct
 from dataclasses import dataclass
 from urllib.parse import urljoin
 
-from machine import wait_for
+from tests.lab.programs import shell
+from tests.lab.rtsp import encode
+from tests.lab.waiting import wait_for
 
 TIMEOUT = 30
 NUMBERS = itertools.count(1)
@@ -23,9 +25,15 @@ class Probe:
     host: str
     port: int
     login: str = ""
+    https: bool = False
 
-    def connect(self):
-        return socket.create_connection((self.host, self.port), TIMEOUT, (self.source, 0))
+    def connect(self, tls=False):
+        link = socket.create_connection((self.host, self.port), TIMEOUT, (self.source, 0))
+        if not tls:
+            return link
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        return context.wrap_socket(link)
 
     def headers(self):
         return {"Authorization": f"Basic {base64.b64encode(self.login.encode()).decode()}"} if self.login else {}
@@ -33,7 +41,8 @@ class Probe:
     def status(self, path, method="GET", body=None):
         # A server must not believe the address that a client claims.
         headers = {**self.headers(), "Content-Type": "application/sdp", "X-Forwarded-For": "127.0.0.1"}
-        with contextlib.closing(http.client.HTTPConnection(self.host, self.port, TIMEOUT, (self.source, 0))) as link:
+        with contextlib.closing(http.client.HTTPConnection(self.host, self.port)) as link:
+            link.sock = self.connect(self.https)
             link.request(method, path, body, headers)
             response = link.getresponse()
         return self.status(urljoin(path, response.headers["Location"])) if response.status == 302 else response.status
@@ -59,17 +68,13 @@ class Probe:
 
     def rtsp_status(self, action, scheme):
         method, body = ("ANNOUNCE", SDP) if action == "publish" else ("DESCRIBE", "")
-        headers = {"CSeq": 1, "Content-Type": "application/sdp", "Content-Length": len(body), **self.headers()}
-        lines = [f"{method} {scheme}://{self.host}:{self.port}/{stream_for(action)} RTSP/1.0"]
-        lines += [*(f"{name}: {value}" for name, value in headers.items()), "", body]
-        link = self.connect()
-        if scheme == "rtsps":
-            context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-            context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-            link = context.wrap_socket(link)
-        with link:
-            link.sendall("\r\n".join(lines).encode())
-            return int(link.recv(12).split()[1])
+        headers = {"CSeq": 1, "Content-Type": "application/sdp", **self.headers()}
+        line = f"{method} {scheme}://{self.host}:{self.port}/{stream_for(action)} RTSP/1.0"
+        with self.connect(scheme == "rtsps") as link:
+            link.sendall(encode(line, headers, body.encode()))
+            if not (start := link.recv(12)):
+                raise ConnectionError(f"{self} got no RTSP response")
+            return int(start.split()[1])
 
     def rtmp(self):
         """Plays the camera."""
@@ -85,6 +90,10 @@ class Probe:
             for stream, values in commands:
                 body = b"".join(map(amf, values))
                 link.sendall(b"\3\0\0\0" + len(body).to_bytes(3, "big") + struct.pack("<BI", 20, stream) + body)
+                # Like a player, wait for the result of each command that has one.
+                response = b""
+                while not stream and b"_result" not in response and (more := reader.read1()):
+                    response += more
             # The responses to the commands are shorter than this.
             return len(reader.read(3000)) == 3000
         return False
@@ -126,3 +135,29 @@ def amf(value):
         case dict():
             return b"\3" + b"".join(amf(key)[1:] + amf(item) for key, item in value.items()) + b"\0\0\x09"
     return b"\5"
+
+
+# The ports of MediaMTX and of a fleet, with an action that they offer and the probe for it.
+OFFERS = [
+    ((8554, 18554, 19554), "read", Probe.rtsp, "read"),
+    ((8554, 18554, 19554), "publish", Probe.rtsp, "publish"),
+    ((18322, 19322), "read", Probe.rtsp, "read", "rtsps"),
+    ((18322, 19322), "publish", Probe.rtsp, "publish", "rtsps"),
+    ((1935, 11935, 12935), "read", Probe.rtmp),
+    ((8888, 18888), "read", Probe.get, "/cam/"),
+    ((8889, 18889, 19889), "read", Probe.webrtc, "read"),
+    ((8889, 18889, 19889), "publish", Probe.webrtc, "publish"),
+    ((8890, 18890, 19890), "read", Probe.srt, "read"),
+    ((8890, 18890), "publish", Probe.srt, "publish"),
+    ((9996, 19996), "playback", Probe.get, "/list?path=cam"),
+    ((8780, 9780), "playback", Probe.get, "/v1/recordings/cam"),
+    ((9997, 19997, 20997, 8780, 9780), "api", Probe.get, "/v3/config/paths/list"),
+    ((9998, 19998, 20998), "metrics", Probe.get, "/metrics"),
+]
+CAMERA_PAGES = ((8888, 8889, 8780), "playback", Probe.get, "/mtxfleet/cameras/recordings/cam")
+
+
+def listening(run=shell):
+    """Returns the host and port of every server socket. The host of a wildcard socket is empty."""
+    addresses = (line.split()[4].rsplit(":", 1) for line in run("ss -Hltun").splitlines())
+    return {("" if host in ("*", "0.0.0.0", "[::]") else host, int(port)) for host, port in addresses}

@@ -1,6 +1,6 @@
 """Turns a running MediaMTX into a fleet of three booted machines with `mtxfleet up`, and reboots each of them.
 
-PACKAGE=target/package/mtxfleet_*.deb MEDIAMTX_BIN=... python3 packaging/tests/up_test.py
+PACKAGE=target/package/mtxfleet_*.deb MEDIAMTX_BIN=... python3 -m tests.packaging.up_test
 """
 
 import contextlib
@@ -8,17 +8,16 @@ import itertools
 import os
 import re
 import shlex
-import sys
 import tempfile
 import time
 import unittest
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).parent))
-import machines
-import production
-from machines import Machine, beside, wait_for
-from production import FFMPEG, hashes
+from tests.lab import booted, network
+from tests.lab.booted import Booted, beside
+from tests.lab.programs import FFMPEG, hashes, run
+from tests.lab.waiting import wait_for
+from tests.packaging import production
 
 FLOATING = "10.77.0.100"
 CAMERA = "rtsp://10.77.0.254:8554/camera"
@@ -44,14 +43,14 @@ def url(host, stream="yard"):
 
 class Up(unittest.TestCase):
     def setUp(self):
-        if reason := machines.why_not():
+        if reason := booted.why_not():
             self.skipTest(reason)
         self.stack = self.enterContext(contextlib.ExitStack())
         self.directory = Path(self.stack.enter_context(tempfile.TemporaryDirectory()))
-        self.stack.enter_context(machines.network())
+        self.stack.enter_context(network.switch())
 
         self.video = str(self.directory / "video.mp4")
-        machines.run(
+        run(
             *FFMPEG,
             "-f",
             "lavfi",
@@ -63,7 +62,7 @@ class Up(unittest.TestCase):
             "25",
             self.video,
         )
-        self.sent = hashes(machines.run(*FFMPEG, "-i", self.video, *TO_HASHES))
+        self.sent = hashes(run(*FFMPEG, "-i", self.video, *TO_HASHES))
         (self.directory / "camera.yml").write_text("moq: no\npaths:\n  all_others:\n")
         self.start("server", os.environ["MEDIAMTX_BIN"], str(self.directory / "camera.yml"))
         wait_for("the camera", lambda: "[RTSP]" in (self.directory / "server").read_text())
@@ -73,7 +72,7 @@ class Up(unittest.TestCase):
         return self.stack.enter_context(beside(*command, log=self.directory / name))
 
     def boot(self, number, files=None, package=None):
-        machine = Machine(machines.base(Path(os.environ.get("MACHINES", "target/machines")).resolve()), number, files)
+        machine = Booted(booted.base(Path(os.environ.get("MACHINES", "target/machines")).resolve()), number, files)
         self.stack.callback(machine.end)
         self.stack.callback(self.save_journal, machine)
         machine.put("/usr/local/bin/mediamtx", Path(os.environ["MEDIAMTX_BIN"]))
@@ -87,7 +86,7 @@ class Up(unittest.TestCase):
 
     def save_journal(self, machine):
         if directory := os.environ.get("JOURNALS"):
-            journal = machines.run("journalctl", "--merge", "--output=short-precise", f"--root={machine.root}")
+            journal = run("journalctl", "--merge", "--output=short-precise", f"--root={machine.root}")
             Path(directory, f"{machine.name}.log").write_text(journal)
 
     def watch(self, name, address):
@@ -187,7 +186,7 @@ class Up(unittest.TestCase):
         self.check_frames(machine.root / f"root/{stream}.mp4", seconds - 2, slice(None))
 
     def check_frames(self, file, seconds, part):
-        frames = hashes(machines.run(*FFMPEG, "-i", str(file), *TO_HASHES))[part]
+        frames = hashes(run(*FFMPEG, "-i", str(file), *TO_HASHES))[part]
         positions = {frame: number for number, frame in enumerate(self.sent)}
         pairs = itertools.pairwise(positions.get(frame, -1) for frame in frames)
         self.assertEqual([pair for pair in pairs if pair[1] != pair[0] + 1], [], file.name)

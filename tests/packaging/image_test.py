@@ -1,6 +1,6 @@
 """Tests the image and the Debian package on booted machines: first boot, manual setup, upgrade, restart and removal.
 
-PACKAGE=target/package/mtxfleet_*.deb MEDIAMTX_BIN=... LAB_WORKER=... python3 packaging/tests/image_test.py
+PACKAGE=target/package/mtxfleet_*.deb MEDIAMTX_BIN=... LAB_WORKER=... python3 -m tests.packaging.image_test
 """
 
 import contextlib
@@ -10,19 +10,16 @@ import os
 import re
 import shutil
 import subprocess
-import sys
 import tempfile
 import time
 import unittest
 from pathlib import Path
 from typing import Any, Protocol
 
-sys.path.insert(0, str(Path(__file__).parent))
-import containers
-import machines
-import packer_build
-import production
-from machines import Machine, beside, wait_for
+from tests.lab import booted, network, programs
+from tests.lab.booted import Booted, beside
+from tests.lab.waiting import wait_for
+from tests.packaging import containers, packer_build, production
 
 PACKER = Path(__file__).parent.parent.parent / "packer"
 KEY = "0f" * 32
@@ -86,13 +83,13 @@ def given() -> dict[str, str]:
 def setUpModule() -> None:
     """Builds the image with Packer's provisioning script: offline, twice, and while another process holds the apt locks."""
     global image, bare
-    if reason := machines.why_not():
+    if reason := booted.why_not():
         skip("image and package on machines of systemd-nspawn", reason)
     folder = Path(os.environ.get("MACHINES", "target/machines")).resolve()
     folder.mkdir(parents=True, exist_ok=True)
-    bare, image = machines.base(folder), folder / "image"
+    bare, image = booted.base(folder), folder / "image"
     shutil.rmtree(image, ignore_errors=True)
-    machines.run("cp", "-a", str(bare), str(image), within=300)
+    programs.run("cp", "-a", str(bare), str(image), within=300)
     for _ in range(2):
         # Avoid /tmp, because the container mounts its own.
         work = image / "root/given"
@@ -106,7 +103,7 @@ def setUpModule() -> None:
             (image / path.lstrip("/")).write_text(text)
         (work / "meanwhile.py").write_text(INSTALLS_MEANWHILE)
         meanwhile = "python3 meanwhile.py & until test -e begun; do sleep 0.1; done"
-        machines.run(
+        programs.run(
             *("systemd-nspawn", "--quiet", "--register=no", "--keep-unit", "--private-network", f"--directory={image}"),
             *("sh", "-c", f"cd /root/given && {{ {meanwhile}; sh provision.sh package mediamtx; }}"),
         )
@@ -123,7 +120,7 @@ class OnMachines(unittest.TestCase):
         self.ends = contextlib.ExitStack()
         self.addCleanup(self.ends.close)
         self.folder = Path(self.ends.enter_context(tempfile.TemporaryDirectory(prefix="mtxfleet-")))
-        self.ends.enter_context(machines.network())
+        self.ends.enter_context(network.switch())
         self.logins: dict[str, str] = {}
 
     def began(self, init_output: str) -> None:
@@ -141,9 +138,9 @@ class OnMachines(unittest.TestCase):
         *,
         below: Path | None = None,
         with_cloud_init: bool = False,
-    ) -> Machine:
+    ) -> Booted:
         """Creates a machine without booting it."""
-        machine = Machine(below or image, number, files)
+        machine = Booted(below or image, number, files)
         self.ends.callback(machine.end)
         if not with_cloud_init:
             machine.put("/etc/cloud/cloud-init.disabled", "")
@@ -152,22 +149,22 @@ class OnMachines(unittest.TestCase):
     def ask(self, machine: Node, path: str) -> str | None:
         """Requests `path` from a machine's agent over the network. Returns None unless it succeeds."""
         url = f"http://{machine.address}:8780{path}"
-        asked = ["ip", "netns", "exec", machines.SWITCH, "curl", "--silent", "--fail", "--max-time", "2", url]
+        asked = ["ip", "netns", "exec", network.SWITCH, "curl", "--silent", "--fail", "--max-time", "2", url]
         done = subprocess.run(asked, check=False, capture_output=True, text=True)
         return done.stdout if done.returncode == 0 else None
 
-    def wait_ready(self, machine: Machine) -> None:
+    def wait_ready(self, machine: Booted) -> None:
         """Waits until the node accepts new sessions."""
         try:
             wait_for(f"{machine.name} to be ready", lambda: self.ask(machine, "/readyz") is not None)
         except AssertionError as error:
             raise AssertionError(f"{error}\n{machine.run('journalctl -n 60 --no-pager')}") from error
 
-    def wait_up(self, machine: Machine) -> None:
+    def wait_up(self, machine: Booted) -> None:
         """Waits until the machine has booted."""
         wait_for(f"{machine.name} to be up", lambda: machine.tries("systemctl is-active multi-user.target"))
 
-    def states(self, machine: Machine) -> dict[str, Any]:
+    def states(self, machine: Booted) -> dict[str, Any]:
         """Returns the state of every node that this machine's agent knows."""
         fleet = json.loads(self.ask(machine, "/v1/fleet") or '{"members": []}')
         return {member["node"]: (member["load"] or {}).get("state") for member in fleet["members"]}
@@ -181,10 +178,10 @@ class OnMachines(unittest.TestCase):
     def watch(self, machine: Node) -> None:
         """Waits until `cam1` can be read from this machine."""
         probe = f"ffprobe -loglevel error -rtsp_transport tcp {self.url('viewer', machine)}/cam1"
-        watch = ["ip", "netns", "exec", machines.SWITCH, "timeout", "10", *probe.split()]
+        watch = ["ip", "netns", "exec", network.SWITCH, "timeout", "10", *probe.split()]
         wait_for("cam1 to be readable", lambda: subprocess.run(watch, check=False, capture_output=True).returncode == 0)
 
-    def worker(self, name: str, machine: Machine, token: str) -> "Worker":
+    def worker(self, name: str, machine: Booted, token: str) -> "Worker":
         """Starts a worker that reads `cam1` from this machine's second node."""
         worker = Worker(self.folder / name)
         url, agent = self.url("viewer", machine, 9554), f"http://{machine.address}:9780"
@@ -193,7 +190,7 @@ class OnMachines(unittest.TestCase):
         worker.wait_for_more(50)
         return worker
 
-    def started(self, more: str = "") -> Machine:
+    def started(self, more: str = "") -> Booted:
         """Starts a single ingestion node."""
         machine = self.machine(1)
         machine.boot()
@@ -234,14 +231,14 @@ def between(one: list[str], other: list[str]) -> list[str]:
 def newer(package: Path, folder: Path) -> Path:
     """Repackages `package` with a higher version number."""
     content, later = folder / "package", folder / "later.deb"
-    machines.run("dpkg-deb", "--raw-extract", str(package), str(content))
+    programs.run("dpkg-deb", "--raw-extract", str(package), str(content))
     control = content / "DEBIAN/control"
     control.write_text(re.sub(r"^Version: .+", r"\g<0>+later", control.read_text(), flags=re.MULTILINE))
-    machines.run("dpkg-deb", "--root-owner-group", "-Zgzip", "-z1", "--build", str(content), str(later))
+    programs.run("dpkg-deb", "--root-owner-group", "-Zgzip", "-z1", "--build", str(content), str(later))
     return later
 
 
-def process(machine: Machine, unit: str) -> str:
+def process(machine: Booted, unit: str) -> str:
     """Returns the ID of a unit's main process."""
     return machine.run(f"systemctl show --property=MainPID --value {unit}").strip()
 
@@ -342,7 +339,7 @@ write_files:
         (before,) = holders()
         balancer.put("/root/mtxfleet.deb", newer(Path(os.environ["PACKAGE"]), self.folder))
         balancer.run("dpkg --install /root/mtxfleet.deb")
-        wait_for("the old process to end", lambda: balancer.tries(f"test ! -e /proc/{before}"))
+        wait_for("the old process to end", lambda: balancer.tries(f"test ! -e /proc/{before}") is not None)
         self.assertEqual(len(holders()), 1)
         self.watch(node)
 
@@ -390,11 +387,11 @@ class Containers(OnMachines):
         self.began(host.compose("run", "-T", "--rm", "agent", *init, "--set", "cluster.min_ingestion=0"))
         host.compose("up", "--detach")
         is_ready = functools.partial(self.ask, host, "/readyz")
-        wait_for("the node to be ready", is_ready)
+        wait_for("the node to be ready", lambda: is_ready() is not None)
 
         host.compose("exec", "-T", "mediamtx", "sh", "-c", "kill -STOP $(pidof mediamtx)")
         wait_for("the agent to notice that MediaMTX hangs", lambda: is_ready() is None)
-        wait_for("MediaMTX to be restarted", is_ready, within=150)
+        wait_for("MediaMTX to be restarted", lambda: is_ready() is not None, within=150)
 
         self.camera(host)
         self.watch(host)
@@ -457,7 +454,7 @@ class Package(OnMachines):
             self.wait_up(machine)
         begun, commands = time.monotonic(), 0
 
-        def run(machine: Machine, command: str, stdin: str | None = None) -> str:
+        def run(machine: Booted, command: str, stdin: str | None = None) -> str:
             nonlocal commands
             commands += 1
             return machine.run(command, stdin)
@@ -574,7 +571,9 @@ class Package(OnMachines):
 
         is_sent("before-the-upgrade")
         self.assertEqual(machine.run("find /etc -name logs.conf"), "/etc/mtxfleet-logs/logs.conf\n")
-        wait_for("the journal cursor", lambda: machine.tries("test -s /var/lib/private/mtxfleet-logs/cursor"))
+        wait_for(
+            "the journal cursor", lambda: machine.tries("test -s /var/lib/private/mtxfleet-logs/cursor") is not None
+        )
         before = process(machine, "mtxfleet-logs")
         machine.put("/root/mtxfleet.deb", newer(Path(os.environ["PACKAGE"]), self.folder))
         machine.run("systemctl mask mtxfleet-lb && dpkg --install /root/mtxfleet.deb")

@@ -13,19 +13,21 @@ import signal
 import subprocess
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TypeVar
+
+from tests.lab.machine import Machine
+from tests.lab.network import MASK, SUBNET, SWITCH, Link
+from tests.lab.programs import run
+from tests.lab.waiting import wait_for
 
 KERNEL = "linux-image-cloud-arm64" if platform.machine() == "aarch64" else "linux-image-cloud-amd64"
 """The kernel for fully emulated machines. Containers use the host's kernel."""
 PACKAGES = f"systemd,systemd-sysv,dbus,iproute2,ca-certificates,cloud-init,openssh-server,sudo,haproxy,keepalived,tini,{KERNEL}"
 """These include the packages of the Containerfile, because the test builds that image without a network."""
 TIMEOUT = 60.0
-SWITCH = f"mtxfleet-{os.getpid()}"
 DIE_WITH_PARENT = ("setpriv", "--pdeathsig", "KILL", "unshare", "--fork", "--pid", "--mount-proc", "--kill-child")
 """A command prefix that kills the command and all of its children when this process exits."""
-T = TypeVar("T")
 
 
 def why_not() -> str | None:
@@ -36,33 +38,14 @@ def why_not() -> str | None:
     return f"missing: {', '.join(missing)}" if missing else None
 
 
-def run(*command: str, stdin: str | None = None, within: float = TIMEOUT) -> str:
-    """Runs a command and returns its standard output. On failure, the exception includes all of its output."""
-    done = subprocess.run(command, input=stdin, capture_output=True, text=True, timeout=within, check=False)
-    if done.returncode != 0:
-        raise AssertionError(f"{' '.join(command)}: exited with {done.returncode}\n{done.stdout}{done.stderr}")
-    return done.stdout
-
-
-def wait_for(what: str, poll: Callable[[], T | None], within: float = TIMEOUT) -> T:
-    """Polls until the result is neither None nor False, and returns that result."""
-    deadline = time.monotonic() + within
-    while True:
-        found = poll()
-        if found is not None and found is not False:
-            return found
-        if time.monotonic() > deadline:
-            raise AssertionError(f"timed out after {within} s waiting for {what}")
-        time.sleep(0.05)
-
-
-def base(folder: Path) -> Path:
+def base(folder: Path, release: str = "bookworm") -> Path:
     """Returns a plain Debian system without mtxfleet. It is rebuilt when the package list changes."""
-    root, made_of = folder / "base", folder / "base.packages"
+    root, made_of = folder / release, folder / f"{release}.packages"
     if not root.exists() or not made_of.exists() or made_of.read_text() != PACKAGES:
-        begun = folder / "base.begun"
+        begun = folder / f"{release}.begun"
+        folder.mkdir(parents=True, exist_ok=True)
         shutil.rmtree(begun, ignore_errors=True)
-        run("mmdebstrap", "--variant=minbase", f"--include={PACKAGES}", "bookworm", str(begun), within=900)
+        run("mmdebstrap", "--variant=minbase", f"--include={PACKAGES}", release, str(begun), within=900)
         shutil.rmtree(root, ignore_errors=True)
         begun.rename(root)
         made_of.write_text(PACKAGES)
@@ -75,19 +58,6 @@ def from_pypi(venv: Path, program: str, package: str) -> Path:
         run("python3", "-m", "venv", "--clear", str(venv))
         run(str(venv / "bin/pip"), "install", "--quiet", "--disable-pip-version-check", package, within=600)
     return found
-
-
-@contextlib.contextmanager
-def network() -> Iterator[None]:
-    """Creates the network namespace and bridge for the machines."""
-    run("ip", "netns", "add", SWITCH)
-    try:
-        for command in ("link set lo up", "link add name bridge type bridge", "addr add 10.77.0.254/24 dev bridge"):
-            run("ip", "-n", SWITCH, *command.split())
-        run("ip", "-n", SWITCH, "link", "set", "bridge", "up")
-        yield
-    finally:
-        run("ip", "netns", "del", SWITCH)
 
 
 @contextlib.contextmanager
@@ -113,13 +83,11 @@ def removed(group: Path) -> bool:
     return not group.exists()
 
 
-class Machine:
+class Booted(Machine):
     """One test machine. Call `end` to remove it."""
 
     def __init__(self, below: Path, number: int, files: dict[str, str] | None = None) -> None:
-        self.name = f"m{number}"
-        self.address = f"10.77.0.{number}"
-        self._netns = f"{SWITCH}-{self.name}"
+        super().__init__(f"m{number}", f"{SUBNET}{number}", HOME="/root")
         self._folder = Path(tempfile.mkdtemp(prefix=f"mtxfleet-{self.name}-"))
         self.root = self._folder / "root"
         self._nspawn: subprocess.Popen[bytes] | None = None
@@ -134,33 +102,12 @@ class Machine:
         self.put(wait_online, "[Unit]\nConditionVirtualization=!container\n")
         for path, content in (files or {}).items():
             self.put(path, content)
-        run("ip", "netns", "add", self._netns)
-        run(
-            "ip",
-            "-n",
-            SWITCH,
-            "link",
-            "add",
-            "name",
-            self.name,
-            "type",
-            "veth",
-            "peer",
-            "name",
-            "eth0",
-            "netns",
-            self._netns,
-        )
-        run("ip", "-n", SWITCH, "link", "set", self.name, "master", "bridge", "up")
-        run("ip", "-n", self._netns, "addr", "add", f"{self.address}/24", "dev", "eth0")
-        for link in ("lo", "eth0"):
-            run("ip", "-n", self._netns, "link", "set", link, "up")
+        self.link = Link(number, self.address + MASK)
 
     def end(self) -> None:
         """Stops the machine and removes all of its resources."""
         self.stop()
-        self._leave_groups()
-        run("ip", "netns", "del", self._netns)
+        self.link.remove()
         run("umount", str(self.root))
         shutil.rmtree(self._folder)
 
@@ -184,7 +131,7 @@ class Machine:
         with (self._folder / "console").open("ab") as log:
             self._nspawn = subprocess.Popen(
                 ["sh", "-c", f'{self._cgroups()} exec "$@"', "sh", *command]
-                + [f"--network-namespace-path=/run/netns/{self._netns}", f"--directory={self.root}"],
+                + [f"--network-namespace-path=/run/netns/{self.link.namespace}", f"--directory={self.root}"],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
@@ -196,7 +143,7 @@ class Machine:
         groups = [Path("/sys/fs/cgroup/unified"), Path("/sys/fs/cgroup/systemd")]
         if not groups[0].exists():
             groups = [Path("/sys/fs/cgroup")]
-        self._groups = [group / self._netns for group in groups]
+        self._groups = [group / self.link.namespace for group in groups]
         for group in self._groups:
             group.mkdir(exist_ok=True)
         return " ".join(f"echo $$ >{group}/cgroup.procs;" for group in self._groups)
@@ -222,20 +169,9 @@ class Machine:
                 below += map(int, Path(f"/proc/{process}/task/{process}/children").read_text().split())
         return None
 
-    def run(self, command: str, stdin: str | None = None, within: float = TIMEOUT) -> str:
-        """Runs a shell command as root on the machine, as SSH would."""
+    def enter(self) -> tuple[str, ...]:
         first = wait_for(f"{self.name} to start", self._first_process)
-        enter = ["nsenter", f"--target={first}", "--mount", "--uts", "--ipc", "--net", "--pid", "--root"]
-        clean = ["env", "-i", "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "HOME=/root"]
-        # Change to the machine's root directory, because the inherited working directory does not exist there.
-        return run(*enter, *clean, "sh", "-c", f"cd /\n{command}", stdin=stdin, within=within)
-
-    def tries(self, command: str) -> str | None:
-        """Like `run`, but returns None if the command fails."""
-        try:
-            return self.run(command)
-        except AssertionError:
-            return None
+        return ("nsenter", f"--target={first}", "--mount", "--uts", "--ipc", "--net", "--pid", "--root", "--wd")
 
     def turn_off(self) -> None:
         """Shuts the machine down cleanly. It can be booted again."""
@@ -251,3 +187,4 @@ class Machine:
             self._nspawn.send_signal(signal.SIGKILL)
             self._nspawn.wait(TIMEOUT)
             self._nspawn = None
+        self._leave_groups()

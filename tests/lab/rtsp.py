@@ -67,16 +67,17 @@ class Connection:
         self.on_packet = on_packet
         self.request_form = request_form
         self.session: str | None = None
+        self.authorization: dict[str, str] = {}
         self.cseq = 0
         self.tunnel = False
         self.writers: list[asyncio.StreamWriter] = []
         self.responses: asyncio.Queue[Message | RtspError] = asyncio.Queue()
         self.receiver: asyncio.Task | None = None
 
-    async def open(self, url: str, tunnel: bool = False, source: str = "127.0.0.1") -> None:
-        parts = urlsplit(url)
+    async def open(self, url: str, tunnel: bool = False, source: str | None = "127.0.0.1") -> None:
+        parts, local = urlsplit(url), source and (source, 0)
         async with asyncio.timeout(RESPONSE_TIMEOUT):
-            reader, writer = await asyncio.open_connection(parts.hostname, parts.port, local_addr=(source, 0))
+            reader, writer = await asyncio.open_connection(parts.hostname, parts.port, local_addr=local)
             self.writers.append(writer)
             if tunnel:
                 target = url.partition(parts.netloc)[2]
@@ -85,12 +86,21 @@ class Connection:
                 writer.write(encode(f"GET {target} HTTP/1.0", {**headers, "Accept": content_type}))
                 if b" 200 " not in (response := await reader.readuntil(b"\r\n\r\n")):
                     raise RtspError(f"the HTTP tunnel was refused: {response!r}")
-                _, writer = await asyncio.open_connection(parts.hostname, parts.port, local_addr=(source, 0))
+                _, writer = await asyncio.open_connection(parts.hostname, parts.port, local_addr=local)
                 self.writers.append(writer)
                 headers |= {"Content-Type": content_type, "Content-Length": "32767"}
                 writer.write(encode(f"POST {target} HTTP/1.0", headers))
         self.tunnel = tunnel
         self.receiver = asyncio.create_task(self.receive(reader))
+
+    async def log_in(self, url: str, within: float) -> str:
+        """Connects, and uses the URL's credentials for all requests. Returns the URL without them."""
+        parts = urlsplit(url)
+        login, _, address = parts.netloc.rpartition("@")
+        if login:
+            self.authorization = {"Authorization": f"Basic {base64.b64encode(login.encode()).decode()}"}
+        await asyncio.wait_for(self.open(url, source=None), within)
+        return parts._replace(netloc=address).geturl()
 
     async def receive(self, reader: asyncio.StreamReader) -> None:
         try:
@@ -110,7 +120,7 @@ class Connection:
     async def send(self, method: str, url: str, headers: dict[str, str] | None = None, body: bytes = b"") -> int:
         """Sends a request and returns its CSeq."""
         self.cseq += 1
-        headers = {"CSeq": str(self.cseq), **(headers or {})}
+        headers = {"CSeq": str(self.cseq), **self.authorization, **(headers or {})}
         if self.session:
             headers["Session"] = self.session
         if self.request_form == "lower-case":

@@ -6,8 +6,8 @@ import struct
 from collections.abc import Iterator
 from typing import NamedTuple
 
-import bitstream
-from pairs import FRAME_RATE, CameraSpec
+from tests.lab import bitstream
+from tests.lab.pairs import FRAME_RATE, CameraSpec
 
 CLOCK_RATE = 90_000
 START_CODE = b"\0\0\0\1"

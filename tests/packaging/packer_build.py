@@ -16,8 +16,10 @@ import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
-import machines
-from machines import Machine, beside, wait_for
+from tests.lab import booted, network
+from tests.lab.booted import Booted, beside
+from tests.lab.programs import run
+from tests.lab.waiting import wait_for
 
 AWS = "http://127.0.0.1:5000"
 TEMPLATE = "mtxfleet.pkr.hcl"
@@ -65,7 +67,7 @@ def why_not() -> str | None:
     """Returns the reason why Packer cannot be tested here, or None."""
     if not shutil.which("packer"):
         return "no packer"
-    version = machines.run("packer", "version").split()[1]
+    version = run("packer", "version").split()[1]
     return None if version.startswith("v1.6.") else f"Packer {version} needs a plugin and newer.pkr.hcl"
 
 
@@ -78,10 +80,10 @@ def why_no_disk() -> str | None:
     return f"missing: {', '.join(missing)}" if missing else why_not()
 
 
-def admit_packer(machine: Machine) -> None:
+def admit_packer(machine: Booted) -> None:
     """Adds the `admin` user of Debian's images to a stopped machine. Packer's key is installed later."""
     user = "useradd --create-home --shell /bin/bash admin && install -d -m 700 -o admin -g admin /home/admin/.ssh"
-    machines.run("chroot", str(machine.root), "sh", "-c", user)
+    run("chroot", str(machine.root), "sh", "-c", user)
     machine.put("/etc/sudoers.d/admin", "admin ALL=(ALL) NOPASSWD: ALL\n")
 
 
@@ -118,7 +120,7 @@ def building(template: Path, given: dict[str, str], folder: Path) -> Iterator[su
 def ask(question: str) -> str:
     """Sends an EC2 API request to moto and returns the response, which is empty on failure."""
     signed = "Authorization: AWS4-HMAC-SHA256 Credential=test/20260101/eu-central-1/ec2/aws4_request"
-    command = ["ip", "netns", "exec", machines.SWITCH, "curl", "--silent", "--max-time", "5", "-H", signed, AWS]
+    command = ["ip", "netns", "exec", network.SWITCH, "curl", "--silent", "--max-time", "5", "-H", signed, AWS]
     fields = ["--data", f"{question}&Version=2016-11-15"]
     return subprocess.run(command + fields, check=False, capture_output=True, text=True).stdout
 
@@ -133,7 +135,7 @@ def key() -> str | None:
 @contextlib.contextmanager
 def aws(folder: Path, programs: Path) -> Iterator[None]:
     """Runs moto with a single AMI. It is installed in the directory that the other tests use."""
-    program = machines.from_pypi(programs / "moto", "moto_server", "moto[server]>=5,<6")
+    program = booted.from_pypi(programs / "moto", "moto_server", "moto[server]>=5,<6")
     known = folder / "images.json"
     known.write_text(json.dumps([SOURCE]))
     serve = (str(program), "-H", "127.0.0.1", "-p", "5000")
@@ -142,7 +144,7 @@ def aws(folder: Path, programs: Path) -> Iterator[None]:
         yield
 
 
-def build(machine: Machine, packer: Path, given: dict[str, str], folder: Path, programs: Path) -> str:
+def build(machine: Booted, packer: Path, given: dict[str, str], folder: Path, programs: Path) -> str:
     """Builds the image on a machine prepared by `admit_packer`, and returns Packer's log."""
     more = f'custom_endpoint_ec2 = "{AWS}"\nskip_metadata_api_check = true\nssh_host = "{machine.address}"\n'
     template = changed(packer, folder, re.escape(BEGINS), BEGINS + more)
@@ -158,7 +160,7 @@ class Emulated:
 
     address = "127.0.0.1"
 
-    def __init__(self, system: Machine, packer: Path, given: dict[str, str], folder: Path) -> None:
+    def __init__(self, system: Booted, packer: Path, given: dict[str, str], folder: Path) -> None:
         """Builds the disk. `system` is a stopped machine whose files are Packer's starting point."""
         self._folder, self._disk = folder, folder / "made/disk"
         kernel, initrd = (next((system.root / "boot").glob(f"{name}-*")) for name in ("vmlinuz", "initrd.img"))
@@ -170,12 +172,12 @@ class Emulated:
         ]
 
         key, begin = folder / "key", folder / "begin.raw"
-        machines.run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(key))
+        run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(key))
         admit_packer(system)
         system.put("/home/admin/.ssh/authorized_keys", key.with_suffix(".pub").read_text())
         system.put("/etc/systemd/network/all.network", BY_DHCP)
-        machines.run("chroot", str(system.root), "systemctl", "--quiet", "enable", "systemd-networkd")
-        machines.run("mkfs.ext4", "-q", "-d", str(system.root), str(begin), DISK_SIZE, within=EMULATED_WITHIN)
+        run("chroot", str(system.root), "systemctl", "--quiet", "enable", "systemd-networkd")
+        run("mkfs.ext4", "-q", "-d", str(system.root), str(begin), DISK_SIZE, within=EMULATED_WITHIN)
 
         source = SOURCE_OF_QEMU.format(
             disk=begin,
@@ -195,7 +197,7 @@ class Emulated:
         """Writes a file to the disk. The machine must be off."""
         given = self._folder / "given"
         given.write_text(content)
-        machines.run("debugfs", "-w", "-R", f"write {given} {path}", str(self._disk))
+        run("debugfs", "-w", "-R", f"write {given} {path}", str(self._disk))
 
     def boot(self) -> contextlib.AbstractContextManager[subprocess.Popen[bytes]]:
         """Runs the machine until the context ends. The agent's port is forwarded to `address`."""

@@ -3,7 +3,7 @@
 MediaMTX and the fleet parse these headers but never decode a frame, so the slice data that follows can be random.
 """
 
-from pairs import FRAME_RATE
+from tests.lab.pairs import FRAME_RATE
 
 WIDTH, HEIGHT = 320, 192
 
