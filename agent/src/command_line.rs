@@ -18,9 +18,9 @@ use crate::command::machine::shutdown;
 use crate::command::up;
 use crate::command::{
     agent, apply, auth_fallback, availability, backup, balancer, camera, check_config, clip,
-    control, decisions, drain, forget, import, init, local_cloud, man, node_relay, recordings,
-    relay, reload, render, require_auth, restore, settings, simulate, status, streams, undrain,
-    user, workers,
+    control, decisions, drain, expire, forget, import, init, local_cloud, man, node_relay,
+    prepare_recordings, recordings, relay, reload, render, require_auth, restore, settings,
+    simulate, status, streams, undrain, user, workers,
 };
 use crate::terminal::output::{print_json, print_text};
 
@@ -102,6 +102,10 @@ pub(crate) enum Command {
     Availability(Listing),
     /// Stop reporting a decommissioned camera, node or load balancer as missing.
     Forget(forget::Forget),
+    /// Delete the recordings that exceed a shortened retention now, instead of after 24 hours.
+    Expire(expire::Expire),
+    /// Make the recording directory private, and let the agent keep its retention ledger there.
+    PrepareRecordings(prepare_recordings::PrepareRecordings),
     /// Run a local RTSP server whose streams continue through drains, for clients such as ffmpeg or
     /// OpenCV.
     Relay(relay::Relay),
@@ -217,6 +221,8 @@ async fn run(command: Command) -> anyhow::Result<()> {
         Command::Protect(flags) => control::protect(flags).await,
         Command::Unprotect(flags) => control::unprotect(flags).await,
         Command::Availability(flags) => availability::run(flags).await,
+        Command::Expire(expire) => expire.run().await,
+        Command::PrepareRecordings(command) => command.run(),
         Command::Forget(forget) => forget.run().await,
         Command::Relay(relay) => relay.run().await,
         Command::Balancer(balancer) => balancer.run().await,

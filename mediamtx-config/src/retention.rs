@@ -8,8 +8,8 @@ use std::time::Duration;
 /// The retention if none is set. It is enough for workers to recover frames after a crash.
 pub const DEFAULT_RETENTION: Duration = Duration::from_secs(300);
 
-/// The default retention on a node that uploads its recordings to an archive. It is also the
-/// longest outage of the archive that loses no recordings.
+/// The default retention on a node that uploads its recordings to an archive. If the agent
+/// deletes the files, they stay until they are uploaded instead.
 ///
 /// The value is deliberately not a round number, so that the agent can distinguish it from an
 /// operator's value.

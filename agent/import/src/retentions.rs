@@ -11,7 +11,7 @@ use super::abbreviate;
 
 /// The retention of each camera that has an override, keyed by camera name. The key `None` holds
 /// the retention of all other cameras.
-#[derive(Debug)]
+#[derive(Debug, PartialEq, Eq)]
 pub struct Retentions(HashMap<Option<String>, Duration>);
 
 impl Retentions {
@@ -44,8 +44,8 @@ impl Retentions {
             .copied()
     }
 
-    /// Returns a warning if a change from `self` to `new` makes MediaMTX delete recordings that it
-    /// would have kept.
+    /// Returns a warning if a change from `self` to `new` deletes recordings that would have
+    /// been kept.
     pub fn warning(&self, new: &Self) -> Option<String> {
         let is_shorter = |camera: &Option<&str>| {
             self.get(*camera)
@@ -66,7 +66,7 @@ impl Retentions {
             .collect();
         (!names.is_empty()).then(|| {
             format!(
-                "WARNING: this shortens the retention, which deletes older recordings of \
+                "WARNING: this shortens the retention. After 24 hours, the nodes delete older recordings of \
                  {cameras}.",
                 cameras = abbreviate(&names)
             )

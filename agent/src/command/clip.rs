@@ -10,14 +10,14 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use mtxfleet_recordings::timeline::Timeline;
 use mtxfleet_sys::clock::Clock;
-use mtxfleet_wire::{StreamName, UnixMillis};
+use mtxfleet_wire::{StreamName, UnixMillis, file_size};
 
 use self::download::Download;
 use super::api::{AgentAccess, Api};
 use super::exit::Exit;
 use super::local_time::{self, LocalTime, length};
 use super::output::print_text;
-use super::recordings::{self, file_size};
+use super::recordings;
 
 #[derive(Debug, clap::Args)]
 pub struct Clip {

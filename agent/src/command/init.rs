@@ -359,8 +359,7 @@ fn render(mut config: Config, own_settings: Option<&str>) -> anyhow::Result<Stri
     if let Some(directory) = has_recordings.filter(|_| config.node.role == Role::Ingestion)
         && config.recording.defaults.retention.is_none()
     {
-        // MediaMTX deletes expired files as soon as it starts, and the default retention is five
-        // minutes.
+        // This machine was a recorder, so the default of five minutes is unlikely to be wanted.
         eprintln!(
             "note: {directory} already contains recordings, so the node keeps all recordings \
              until you set recording.retention",

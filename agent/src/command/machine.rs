@@ -11,7 +11,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use mtxfleet_wire::{
     BalancerDrainCommand, BalancerState, BalancerView, DrainCommand, DrainRefusal, DrainView,
-    FleetView, Liveness, NodeId, NodeState, Role,
+    FleetView, KeptRecordings, Liveness, NodeId, NodeState, Role,
 };
 use tokio::time::Instant;
 
@@ -38,6 +38,8 @@ struct Node {
     id: NodeId,
     role: Role,
     state: NodeState,
+    /// The recordings that would be lost with the machine.
+    only_copy: Option<KeptRecordings>,
     agent: Api,
 }
 
@@ -82,10 +84,12 @@ impl Machine {
                     .filter(|_| member.liveness != Liveness::Dead)?
                     .role;
                 let agent = api.for_member(&fleet, &member.node).ok()?;
+                let load = agent.load().await.ok()?;
                 Some(Node {
                     id: member.node.clone(),
                     role,
-                    state: agent.load().await.ok()?.state,
+                    state: load.state,
+                    only_copy: only_copy(&load),
                     agent,
                 })
             };
@@ -134,6 +138,13 @@ impl Machine {
         self.balancer
             .take_if(|(_, state)| *state == BalancerState::Drained);
 
+        for recordings in self.nodes.iter().filter_map(|node| node.only_copy.as_ref()) {
+            eprintln!(
+                "warning: {} has the only copy of the {recordings}. A drain does not move them, so before you \
+                 remove this machine for good, archive them or export them with `mtxfleet clip`.",
+                self.name
+            );
+        }
         self.preview(&command, json).await?;
         if command.dry_run {
             return Ok(());
@@ -287,6 +298,19 @@ impl Node {
             }
         }
     }
+}
+
+/// A drain uploads what is waiting for the archive, unless the archive fails.
+fn only_copy(load: &mtxfleet_wire::LoadReport) -> Option<KeptRecordings> {
+    let report = load.recording.as_deref()?;
+    let is_stuck = load
+        .findings
+        .iter()
+        .any(|it| it.problem == mtxfleet_node::problems::kinds::ARCHIVE_FAILS.id);
+    report
+        .kept
+        .clone()
+        .or(report.unarchived.clone().filter(|_| is_stuck))
 }
 
 fn for_balancer(command: &DrainCommand, started: Instant) -> BalancerDrainCommand {

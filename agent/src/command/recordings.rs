@@ -104,14 +104,6 @@ pub(super) fn check_complete(view: &RecordingsView, timeline: &Timeline) -> anyh
     }
 }
 
-pub(super) fn file_size(bytes: u64) -> String {
-    match bytes {
-        ..1_000_000 => format!("{} kB", bytes.div_ceil(1_000)),
-        1_000_000..1_000_000_000 => format!("{:.1} MB", bytes as f64 / 1e6),
-        _ => format!("{:.1} GB", bytes as f64 / 1e9),
-    }
-}
-
 fn describe(
     view: &RecordingsView,
     start: Option<UnixMillis>,

@@ -6,6 +6,8 @@ use mtxfleet_wire::ReloadView;
 use super::api::{AGENT_RESTART_TIMEOUT, NodeArgs, wait_for};
 use super::output::print_result;
 
+const FILE_UPDATE_TIME: std::time::Duration = std::time::Duration::from_secs(3);
+
 /// Requests the reload, and waits for the agent if a change makes it restart. An invalid file
 /// changes nothing.
 pub async fn run(flags: NodeArgs) -> anyhow::Result<()> {
@@ -36,7 +38,13 @@ pub async fn run(flags: NodeArgs) -> anyhow::Result<()> {
             .with_context(timeout_error)?;
     }
 
-    print_result(flags.json, &view, describe(&view))
+    print_result(flags.json, &view, describe(&view))?;
+    if view.applied.iter().any(|key| key.starts_with("recording")) {
+        // The node follows the new retention once it has updated MediaMTX's file.
+        tokio::time::sleep(FILE_UPDATE_TIME).await;
+        super::expire::warn(&agent).await;
+    }
+    Ok(())
 }
 
 fn describe(view: &ReloadView) -> String {

@@ -240,10 +240,16 @@ impl Mediamtx {
         rendered.record &= !self.no_recordings;
         mediamtx.recording_dir = self.recordings.or(mediamtx.recording_dir.take());
         let Composed {
-            document,
+            mut document,
             warnings: notes,
             ..
         } = compose(&config)?;
+        if config.node.role == mtxfleet_wire::Role::Ingestion
+            && config.mediamtx.rendered.file.is_some()
+            && config.mediamtx.recording_dir.is_some()
+        {
+            document.leave_expiry_to_agent(None);
+        }
         notes.iter().for_each(|line| eprintln!("note: {line}"));
         Ok(document.to_string())
     }

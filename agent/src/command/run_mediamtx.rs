@@ -13,7 +13,7 @@ use mtxfleet_sys::clock::Clock;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
 
-use super::stop_cleaner;
+use super::{prepare_recordings, stop_cleaner};
 
 /// The agent creates this file to request a restart (`mediamtx.restart_command`).
 const RESTART_FILE: &str = "restart";
@@ -37,6 +37,7 @@ pub struct RunMediamtx {
 impl RunMediamtx {
     pub async fn run(self) -> anyhow::Result<()> {
         init_default_logging();
+        prepare_recordings::restrict_new_files();
         self.supervise(Path::new("."), stop_signal()?).await
     }
 
@@ -63,6 +64,10 @@ impl RunMediamtx {
                 () = &mut stop => return Ok(()),
                 () = tokio::time::sleep(CONFIG_POLL_INTERVAL) => {}
             }
+        }
+
+        if let Err(error) = prepare_recordings::prepare(&self.file) {
+            tracing::warn!("{error:#}");
         }
 
         let take_restart_request = || std::fs::remove_file(directory.join(RESTART_FILE)).is_ok();

@@ -139,7 +139,9 @@ async fn edit(api: &Api, file: Option<PathBuf>, force: bool, why: String) -> any
         let began = Instant::now();
         let request = new_request(from.clone(), new, why.clone(), Vec::new());
         let error = match settings_change::submit(api, &text, &request).await {
-            Ok(Some(made)) => return report_rollout(api, &made.version, began).await,
+            Ok(Some(made)) => {
+                return report_rollout(api, &made.version, began, [&text, &request.text]).await;
+            }
             Ok(None) => {
                 return Err(Exit::Refused.with(format!(
                     "{CONFLICT_MESSAGE}; your edits are saved in {file}",
@@ -193,15 +195,21 @@ fn new_request(
 async fn submit(api: &Api, current: &str, request: SettingsCommand) -> anyhow::Result<()> {
     let began = Instant::now();
     match settings_change::submit(api, current, &request).await? {
-        Some(made) => report_rollout(api, &made.version, began).await,
+        Some(made) => report_rollout(api, &made.version, began, [current, &request.text]).await,
         None => Err(Exit::Refused.with(CONFLICT_MESSAGE)),
     }
 }
 
-async fn report_rollout(api: &Api, version: &SettingsId, began: Instant) -> anyhow::Result<()> {
+async fn report_rollout(
+    api: &Api,
+    version: &SettingsId,
+    began: Instant,
+    [old, new]: [&str; 2],
+) -> anyhow::Result<()> {
     match wait_for_rollout(api, version).await? {
         Some(rollout) => {
             print_text(format!("Version {version}. {rollout}\n"))?;
+            super::expire::warn_after_change(api, old, new).await;
             let ended = Ended::wait(api, began, None).await;
             if ended.count > 0 || ended.is_withdrawn {
                 print_text(format!("{ended}\n"))

@@ -47,7 +47,10 @@ pub async fn change<T>(
         };
 
         match wait_for_rollout(api, &made.version).await? {
-            Some(rollout) => return Ok((result, rollout)),
+            Some(rollout) => {
+                super::expire::warn_after_change(api, &current.text, &request.text).await;
+                return Ok((result, rollout));
+            }
             // A simultaneous change on another node overrode this version. Try again, and mark this
             // version as resolved in the next attempt.
             None => settles.push(made.version),

@@ -24,6 +24,7 @@ const GROUPS: [(&str, &[&str]); 5] = [
             "protect",
             "unprotect",
             "forget",
+            "expire",
             "backup",
             "restore",
         ],
@@ -48,7 +49,7 @@ const GROUPS: [(&str, &[&str]); 5] = [
 ];
 
 /// The commands that units, images and scripts run. Only the reference lists them.
-const HELPERS: [&str; 17] = [
+const HELPERS: [&str; 18] = [
     "before-shutdown",
     "after-boot",
     "balancer-ready",
@@ -57,6 +58,7 @@ const HELPERS: [&str; 17] = [
     "auth-fallback",
     "run-mediamtx",
     "stop-cleaner",
+    "prepare-recordings",
     "node-relay",
     "local-cloud",
     "send-logs",
@@ -143,6 +145,10 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("Keep autoscaling from draining a node", "protect dist-1"),
     ("Remove that protection", "unprotect dist-1"),
     ("Stop reporting a camera that was removed", "forget gate"),
+    (
+        "Show what a shortened retention will delete",
+        "expire --dry-run",
+    ),
     ("Refresh the status every second", "status --watch"),
     (
         "Check another machine's fleet from a monitoring script",

@@ -30,7 +30,7 @@ impl Document {
     /// Turns the cleaner off for every path if this server has no recording directory, or if its
     /// agent deletes the expired recordings.
     pub fn stop_unwanted_cleaner(&mut self) {
-        let has_directory = self.has_recording_directory();
+        let has_directory = self.record_path().is_some();
         if !has_directory {
             self.settings.set_or_remove(DELETE_AFTER, None);
         }
@@ -83,10 +83,13 @@ impl Document {
         })
     }
 
-    /// An operator cannot override `recordPath`. Before 0.3.0, it was set only if the node recorded.
-    fn has_recording_directory(&self) -> bool {
-        let path = self.settings.map("pathDefaults").get("recordPath");
-        matches!(path, Some(Yaml::Text(path)) if path != UNMANAGED_PATH)
+    /// Returns the `recordPath` of a server that has a recording directory. An operator cannot
+    /// override it. Before 0.3.0, it was set only if the node recorded.
+    pub fn record_path(&self) -> Option<&str> {
+        match self.settings.map("pathDefaults").get("recordPath")? {
+            Yaml::Text(path) if path != UNMANAGED_PATH => Some(path),
+            _ => None,
+        }
     }
 }
 

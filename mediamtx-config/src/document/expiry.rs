@@ -1,9 +1,9 @@
-//! Moves long retentions from MediaMTX to the agent.
+//! Moves the retentions from MediaMTX to the agent.
 //!
-//! MediaMTX's cleaner parses the name of every file in each pass, and configuration changes wait
-//! for that pass. With weeks of recordings this blocks drains for minutes. The file therefore tells
-//! MediaMTX to keep everything, and lists the real retentions in comments, from which the agent
-//! reads them back.
+//! MediaMTX's cleaner deletes as soon as it has read a retention, whether or not that is a mistake.
+//! It also parses the name of every file in each pass, which blocks drains for minutes with weeks of
+//! recordings. The file therefore tells MediaMTX to keep everything, and lists the real retentions
+//! in comments, from which the agent reads them back.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -25,19 +25,23 @@ pub struct Expiry {
     pub default: Retention,
     /// The retentions of the paths that have their own.
     pub paths: BTreeMap<String, Retention>,
-    /// The retentions that removed paths had, each with the Unix time of the removal. They still
-    /// apply to what was recorded until then.
+    /// The retentions of paths that were removed before 0.3.0, each with the Unix time of the
+    /// removal. The agent copies them into the ledger on the recording disk.
     pub former: BTreeMap<String, (Retention, Duration)>,
 }
 
 impl Expiry {
     /// Returns the retention of a configured path, or of the path that pulls a camera.
     pub fn of_path(&self, name: &str) -> Retention {
-        let own = self
-            .paths
+        self.own(name).unwrap_or(self.default)
+    }
+
+    /// Like [`Self::of_path`], but returns `None` for a path that has the default.
+    pub fn own(&self, name: &str) -> Option<Retention> {
+        self.paths
             .get(name)
-            .or_else(|| self.paths.get(&override_path(name)));
-        own.copied().unwrap_or(self.default)
+            .or_else(|| self.paths.get(&override_path(name)))
+            .copied()
     }
 
     pub(super) fn parse(file: &str) -> Option<Self> {
@@ -91,37 +95,20 @@ impl Document {
         self.expiry.as_ref()
     }
 
-    /// Leaves all deletion to the agent if any retention is long-term. `old` is the current file
-    /// without its pulled cameras, and `now` is the Unix time.
-    pub fn leave_expiry_to_agent(&mut self, old: Option<&Self>, now: Duration) {
+    /// Leaves all deletion to the agent. `old` is the current file.
+    pub fn leave_expiry_to_agent(&mut self, old: Option<&Self>) {
         let Some(mut expiry) = self.retentions() else {
             return;
         };
-        if let Some(old) = old.and_then(Self::retentions) {
-            let removed_at = Duration::from_secs(now.as_secs());
-            let removed = old
-                .paths
-                .into_iter()
-                .map(|(path, retention)| (path, (retention, removed_at)));
-            expiry.former = old.former.into_iter().chain(removed).collect();
-            expiry.former.retain(|path, (retention, removed)| {
-                let is_replaced = expiry.paths.contains_key(path)
-                    || expiry.paths.contains_key(&override_path(path));
-                retention.is_long_term()
-                    && !is_replaced
-                    && *retention > Retention::For(now.saturating_sub(*removed))
-            });
-        }
+        let mut former = old
+            .and_then(Self::expiry)
+            .map(|old| old.former.clone())
+            .unwrap_or_default();
+        former.retain(|path, _| expiry.own(path).is_none());
+        expiry.former = former;
 
-        let is_long_term = expiry
-            .paths
-            .values()
-            .chain([&expiry.default])
-            .any(|retention| retention.is_long_term());
-        if is_long_term || !expiry.former.is_empty() {
-            self.set_everywhere(DELETE_AFTER, |_| Duration::ZERO.into());
-            self.expiry = Some(expiry);
-        }
+        self.set_everywhere(DELETE_AFTER, |_| Duration::ZERO.into());
+        self.expiry = Some(expiry);
     }
 
     /// Undoes [`Self::leave_expiry_to_agent`].
@@ -187,25 +174,27 @@ mod tests {
 
     const DAY: Duration = Duration::from_secs(86_400);
 
-    /// Returns the file as the agent reads it back after writing it on this day.
-    fn written(default: &str, paths: &str, old: Option<&Document>, day: u32) -> Document {
+    /// Returns the file as the agent reads it back.
+    fn written(default: &str, paths: &str, old: Option<&Document>) -> Document {
         let text = format!("pathDefaults: {{recordDeleteAfter: {default}}}\npaths: {{{paths}}}\n");
         let mut document = Document::parse(&text).unwrap();
-        document.leave_expiry_to_agent(old, DAY * day);
+        document.leave_expiry_to_agent(old);
         let read = Document::parse(&document.to_string()).unwrap();
         assert_eq!(read.expiry, document.expiry);
         read
     }
 
     #[test]
-    fn only_long_retentions_move_to_the_agent() {
-        assert_eq!(written("5m", "", None, 0).expiry(), None);
+    fn retentions_move_to_the_agent() {
+        assert_eq!(
+            written("5m", "", None).retention(),
+            Some(Retention::Forever)
+        );
 
         let file = written(
             "5m",
             "gate: {recordDeleteAfter: 0s}, yard: {recordDeleteAfter: 7d}",
             None,
-            0,
         );
         assert_eq!(
             file.to_string()
@@ -225,27 +214,13 @@ mod tests {
     }
 
     #[test]
-    fn removed_path_keeps_its_retention_until_that_has_passed_or_is_set_again() {
-        let with_camera = written("5m", "gate: {recordDeleteAfter: 30d}", None, 0);
-        let removed = written("5m", "", Some(&with_camera), 10);
-        let later = written("5m", "", Some(&removed), 39);
-        assert_eq!(
-            later.expiry().unwrap().former["gate"],
-            (Retention::For(DAY * 30), DAY * 10)
-        );
-
-        assert_eq!(written("5m", "", Some(&later), 41).expiry(), None);
-        assert_eq!(
-            written("5m", "gate: {recordDeleteAfter: 2m}", Some(&later), 39).expiry(),
-            None
-        );
-    }
-
-    #[test]
     fn released_comments_are_read() {
         let file = include_str!("../../../tests/data/released/recordings/expiry.yml");
         let expiry = Expiry::parse(file).unwrap();
         assert_eq!(expiry.of_path("gate"), Retention::For(DAY * 30));
         assert_eq!(expiry.former[&override_path("yard")].0, Retention::Forever);
+
+        let rewritten = written("7d", "", Some(&Document::parse(file).unwrap()));
+        assert_eq!(rewritten.expiry().unwrap().former, expiry.former);
     }
 }

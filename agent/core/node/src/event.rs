@@ -31,7 +31,7 @@ pub enum Event {
     Server(Result<ServerSample, ServerProblem>),
     Machine(MachineSample),
     /// The recordings on this node's disk, or `None` if they cannot be read.
-    Stored(Option<std::collections::BTreeMap<StreamName, crate::server::sample::StoredStream>>),
+    Stored(Option<crate::server::sample::Stored>),
     /// The complete list of problems that the adapters currently detect on this node.
     Diagnostics(Vec<ProblemReport>),
     /// The addresses that the fleet's DNS names resolve to, and the addresses that load balancers

@@ -365,7 +365,6 @@ impl Node {
             Event::ProtectRequested { protected } => self.sizing.controls.protect(protected),
             Event::ForgetRequested { stream } => {
                 self.health.availability.forget(&stream);
-                self.problems.recordings.forget(stream.as_str());
                 self.publishing.balancers.forget(now.mono, stream.as_str());
                 self.out.push(Effect::SaveAvailability);
             }

@@ -46,7 +46,6 @@ const SETTLED_AFTER: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
 pub struct ProblemTracker {
-    pub recordings: recordings::RecordingHolders,
     updated_at: Option<Mono>,
     /// The problems that this node's I/O code has detected and reported to the state machine.
     pub diagnostics: Vec<ProblemReport>,
@@ -84,8 +83,7 @@ impl ProblemTracker {
     /// announces each change. Called about once per second.
     pub fn update(&mut self, view: View<'_>, of: Parts<'_>, out: &mut Outbox) {
         let now = view.now;
-        for (key, (kind, subject, remedy)) in detect::all(view, of, &self.recordings.problems(view))
-        {
+        for (key, (kind, subject, remedy)) in detect::all(view, of, &recordings::problems(view)) {
             let known = self.known.remove(&key);
             let (since, reported) = known.map_or(((now.mono, now.wall), false), |known| {
                 (known.since, known.reported)

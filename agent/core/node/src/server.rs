@@ -23,7 +23,7 @@ use mtxfleet_wire::{
     Bitrate, CameraSource, KeptRecordings, Mono, Role, ServerHealth, StreamName, StreamReport,
 };
 use readers::Readers;
-use sample::{MachineSample, OwnFile, PathSample, ServerProblem, ServerSample, StoredStream};
+use sample::{MachineSample, OwnFile, PathSample, ServerProblem, ServerSample, Stored};
 use traffic::Traffic;
 
 use super::NodeSettings;
@@ -48,7 +48,7 @@ pub struct Server {
     pub last_new_session: Option<Mono>,
     pub machine: MachineSample,
     /// The recordings on the disk. `None` if their directory is unknown or cannot be read.
-    pub stored: Option<BTreeMap<StreamName, StoredStream>>,
+    pub stored: Option<Stored>,
     /// The recordings that an operator asked to keep and that exist only on this node.
     pub kept: Option<KeptRecordings>,
     /// Warnings about MediaMTX settings that do not work in a fleet.

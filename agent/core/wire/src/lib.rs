@@ -11,7 +11,7 @@
 //! - Gossiped state: `report`, `health`, `cameras` and `settings`.
 //! - Messages and records of workers and balancers: `notice`, `event`, `checkpoint`, `registry`,
 //!   `balancer` and `access`.
-//! - HTTP API bodies: `http`, `summary`, `orchestration` and `playback`.
+//! - HTTP API bodies: `http`, `summary`, `orchestration`, `playback` and `retention`.
 //! - Shared helpers: `backoff`, `rendezvous`, `causes`, `plural` and `text`.
 
 mod access;
@@ -34,6 +34,7 @@ mod refusals;
 mod registry;
 mod rendezvous;
 mod report;
+mod retention;
 mod settings;
 mod summary;
 mod term;
@@ -59,6 +60,7 @@ pub use refusals::*;
 pub use registry::*;
 pub use rendezvous::*;
 pub use report::*;
+pub use retention::*;
 pub use settings::*;
 pub use summary::*;
 pub use term::*;

@@ -1,19 +1,23 @@
 //! Starts the components that look after recordings: the archive's uploads, the keeper of the disk,
 //! and the memory of nodes that hold recordings.
 
+use std::collections::BTreeSet;
 use std::convert::identity;
 use std::sync::Arc;
+use std::time::Duration;
 
 use mtxfleet_archive::Archive;
 use mtxfleet_mediamtx::MediaMtx;
 use mtxfleet_node::event::Event;
-use mtxfleet_recordings::{Disk, Holders, Keeper, PlaybackSettings};
+use mtxfleet_recordings::{Confirmation, Disk, Holders, Keeper, KeeperHandle, PlaybackSettings};
 use mtxfleet_sys::clock::Clock;
-use mtxfleet_wire::Role;
+use mtxfleet_wire::{NodeId, Role};
 use tokio::sync::watch;
 
 use super::wiring::Wiring;
 use crate::auth;
+
+const CONFIRMATION_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) fn start(
     wiring: &mut Wiring,
@@ -34,23 +38,37 @@ pub(super) fn start(
         .map(|archive| Archive::new(archive, signer()?))
         .transpose()?;
 
+    let holders = remember_holders(wiring, archive.is_some())?;
     let mut disk = None;
+    let mut keeper = KeeperHandle::default();
     if let Some(directory) = config.mediamtx.recording_dir.clone().filter(|_| records) {
-        if let Some(archive) = &archive {
-            let uploads = archive.follow(directory.clone(), wiring.clock, wiring.pace.subscribe());
-            wiring.add_event_source(uploads, identity);
-        }
         let own = Arc::new(Disk::new(
-            directory,
+            directory.clone(),
             config.mediamtx.rendered.file.is_some(),
         ));
-        keep(wiring, disk.insert(own), mediamtx, archive.clone())?;
+        if let Some(archive) = &archive {
+            let uploads = archive.follow(
+                directory,
+                own.name_test(),
+                wiring.clock,
+                wiring.pace.subscribe(),
+            );
+            wiring.add_event_source(uploads, identity);
+        }
+        keeper = keep(
+            wiring,
+            disk.insert(own),
+            mediamtx,
+            archive.clone(),
+            &holders,
+        )?;
     }
 
     Ok(PlaybackSettings {
         server: records.then(|| config.mediamtx.playback.clone()),
         disk,
-        holders: remember_holders(wiring, archive.is_some())?,
+        holders,
+        keeper,
         archive,
         credentials: config.cluster.key.fleet_credentials(),
         agent_login: auth::agent_credentials(&config),
@@ -63,7 +81,8 @@ fn keep(
     disk: &Arc<Disk>,
     mediamtx: &Arc<MediaMtx>,
     archive: Option<Archive>,
-) -> std::io::Result<()> {
+    holders: &Holders,
+) -> anyhow::Result<KeeperHandle> {
     let snapshots = wiring.snapshot.subscribe();
     let live_streams = Box::new(move || {
         let snapshot = Arc::clone(&snapshots.borrow());
@@ -86,18 +105,57 @@ fn keep(
         archive,
         min_free: wiring.config.mediamtx.min_disk_free,
         storage: wiring.watch(|config| config.storage),
+        policy: wiring.watch(|config| config.recording.clone()),
+        is_confirmed: confirm_retention(wiring, holders)?,
+        state_dir: wiring.config.node.state_dir.clone(),
+        holders: holders.clone(),
         live_streams,
         state: wiring.disk_state.clone(),
         stored: wiring.event_sender(1, Event::Stored),
         problems,
     };
-    keeper.start()
+    Ok(keeper.start()?)
 }
 
-fn remember_holders(wiring: &Wiring, has_archive: bool) -> anyhow::Result<Holders> {
+fn confirm_retention(wiring: &Wiring, holders: &Holders) -> anyhow::Result<watch::Receiver<bool>> {
+    let (file, saved) = wiring.file(Confirmation::FILE)?;
+    let mut saved: BTreeSet<NodeId> = saved.unwrap_or_default();
+    let clock = wiring.clock;
+    let mut confirmation = Confirmation::new(&saved | &holders.nodes(Clock::wall()), clock.mono());
+    let mut snapshots = wiring.snapshot.subscribe();
+    let (sender, receiver) = watch::channel(false);
+
+    tokio::spawn(async move {
+        while snapshots.changed().await.is_ok() {
+            let is_confirmed = confirmation.update(&snapshots.borrow().fleet, clock.mono());
+            match (sender.send_replace(is_confirmed), is_confirmed) {
+                (false, true) => tracing::info!("recordings expire from now on"),
+                (true, false) => tracing::warn!(
+                    "no recording expires until the other nodes confirm the retention"
+                ),
+                _ => {}
+            }
+            if *confirmation.peers() != saved {
+                saved.clone_from(confirmation.peers());
+                if let Err(error) = file.save(Some(saved.clone())).await {
+                    tracing::warn!(%error, "cannot save the names of the other nodes; retrying");
+                }
+            }
+            tokio::time::sleep(CONFIRMATION_INTERVAL).await;
+        }
+    });
+    Ok(receiver)
+}
+
+fn remember_holders(wiring: &mut Wiring, has_archive: bool) -> anyhow::Result<Holders> {
     let (file, saved) = wiring.file(Holders::FILE)?;
     let holders = Holders::new(saved.unwrap_or_default());
     let mut snapshots = wiring.snapshot.subscribe();
+
+    let shared = holders.clone();
+    wiring
+        .finders
+        .push(Box::new(move || shared.problems(Clock::wall())));
 
     let shared = holders.clone();
     tokio::spawn(async move {

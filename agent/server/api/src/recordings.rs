@@ -1,16 +1,17 @@
-//! The routes `GET /v1/recordings/{stream}` and `GET /v1/playback/{stream}`. `mtxfleet-recordings`
-//! does the work.
+//! The routes `GET /v1/recordings/{stream}`, `GET /v1/playback/{stream}` and `POST /v1/expire`.
+//! `mtxfleet-recordings` does the work.
 
-use axum::Extension;
 use axum::body::Body;
 use axum::extract::Query;
 use axum::extract::rejection::QueryRejection;
 use axum::http::{StatusCode, header};
 use axum::response::{AppendHeaders, IntoResponse as _, Response};
+use axum::{Extension, Json};
 use mtxfleet_recordings::{Error, Fleet, ListQuery, PLAYBACK_USAGE, Playback, PlaybackQuery};
-use mtxfleet_wire::StreamName;
+use mtxfleet_wire::{ExpireCommand, PendingDeletion, StreamName};
 
 use crate::budget::json;
+use crate::commands::JsonBody;
 use crate::error::ApiError;
 use crate::routes::AppState;
 
@@ -44,6 +45,13 @@ pub(super) async fn playback(
         )
             .into_response()),
     }
+}
+
+pub(super) async fn expire(
+    app: AppState,
+    JsonBody(command): JsonBody<ExpireCommand>,
+) -> Result<Json<Option<PendingDeletion>>, ApiError> {
+    Ok(Json(app.recordings.keeper().expire(command).await?))
 }
 
 fn fleet(app: &AppState) -> Fleet {

@@ -12,9 +12,9 @@ use axum::{Json, Router};
 use mtxfleet_recordings::{ListQuery, PlaybackQuery, Recordings};
 use mtxfleet_state_dir::availability_file;
 use mtxfleet_wire::{
-    Control, ControlCommand, DecisionView, DrainCommand, DrainRefusal, DrainView, ForgetCommand,
-    Forgotten, MemberView, RecordingsView, ReloadView, Renewal, RenewalCommand, ReportedRecords,
-    Role, WorkerReport, WorkersView,
+    Control, ControlCommand, DecisionView, DrainCommand, DrainRefusal, DrainView, ExpireCommand,
+    ForgetCommand, Forgotten, MemberView, PendingDeletion, RecordingsView, ReloadView, Renewal,
+    RenewalCommand, ReportedRecords, Role, WorkerReport, WorkersView,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -218,6 +218,17 @@ pub(super) fn api() -> Routes {
         .summary("Removes this node's protection from autoscaling.")
         .needs(RequiredAuth::Operator)
         .returns::<MemberView>();
+    api.post("/v1/expire", recordings::expire)
+        .summary("Ends the grace period of shortened retentions on this node.")
+        .details(
+            "The node then deletes the recordings that exceed their current retention. Returns \
+             an estimate of those, or `null` if there are none. `mtxfleet expire` sends this to all \
+             nodes.",
+        )
+        .needs(RequiredAuth::Operator)
+        .body::<ExpireCommand>()
+        .returns::<Option<PendingDeletion>>()
+        .fails_with(&[StatusCode::BAD_GATEWAY]);
     api.post("/v1/forget", commands::forget)
         .summary(
             "Stops this agent from reporting a decommissioned camera or load balancer as missing.",

@@ -88,6 +88,7 @@ fn no_playback() -> PlaybackSettings {
     PlaybackSettings {
         server: None,
         disk: None,
+        keeper: Default::default(),
         holders: Default::default(),
         archive: None,
         credentials,

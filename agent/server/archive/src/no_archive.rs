@@ -77,7 +77,17 @@ impl Archive {
         match *self {}
     }
 
-    pub fn follow(&self, _: PathBuf, _: Clock, _: watch::Receiver<Pace>) -> mpsc::Receiver<Event> {
+    pub async fn backlog(&self) -> std::collections::BTreeMap<StreamName, PathBuf> {
+        match *self {}
+    }
+
+    pub fn follow(
+        &self,
+        _: PathBuf,
+        _: fn(&str) -> bool,
+        _: Clock,
+        _: watch::Receiver<Pace>,
+    ) -> mpsc::Receiver<Event> {
         match *self {}
     }
 }

@@ -119,6 +119,8 @@ pub struct MediaMtx {
     pub file_status: watch::Sender<FileStatus>,
     /// The retentions that the configuration file leaves to the agent.
     pub expiry: watch::Sender<Option<mediamtx_config::Expiry>>,
+    /// Whether the last attempt to update the configuration file has failed.
+    pub is_file_outdated: std::sync::atomic::AtomicBool,
     /// The paths that the operator has removed from the configuration file. The end of a drain must
     /// not restore them.
     pub dropped_paths: watch::Sender<BTreeSet<String>>,
@@ -180,6 +182,7 @@ impl MediaMtx {
 
             file_status: watch::Sender::default(),
             expiry: watch::Sender::default(),
+            is_file_outdated: false.into(),
             dropped_paths: watch::Sender::default(),
             starts: watch::Sender::default(),
             marks,

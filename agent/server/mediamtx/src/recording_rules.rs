@@ -21,24 +21,46 @@ pub struct Rule {
     pub retention: Retention,
     /// Whether MediaMTX leaves the deletion of expired files to the agent.
     pub agent_expires: bool,
-    /// The retention that a removed path had, and the time of its removal.
+    /// Whether the retention is that of the path, and not the default.
+    pub is_own: bool,
+    /// The retention of a path that was removed before 0.3.0, and the time of its removal.
     pub former: Option<(Retention, UnixMillis)>,
 }
 
 #[derive(Debug, Default)]
 pub struct Rules {
+    /// Whether the rules include the retentions that the agent enforces.
+    pub has_expiry: bool,
     paths: BTreeMap<String, Rule>,
+    /// The regular expressions that can match more than one stream.
+    patterns: BTreeMap<String, Rule>,
     former: Vec<(String, (Retention, UnixMillis))>,
 }
 
 impl Rules {
+    fn insert(&mut self, path: String, rule: Rule) {
+        if path.starts_with('~') && overridden_stream(&path).is_none() {
+            self.patterns.insert(path, rule);
+        } else {
+            self.paths.insert(path, rule);
+        }
+    }
+
+    /// Returns the streams that have a retention under their exact name.
+    pub fn with_own_retention(&self) -> impl Iterator<Item = String> {
+        let own = self.paths.iter().filter(|(_, rule)| rule.is_own);
+        own.filter_map(|(path, _)| {
+            overridden_stream(path).or_else(|| (!is_wildcard(path)).then(|| path.clone()))
+        })
+    }
+
     /// Returns the rule of the path that MediaMTX uses for the stream. If several regular
     /// expressions may match, the longest retention counts.
     pub fn of(&self, stream: &str) -> Option<Rule> {
         let matching = self
-            .paths
+            .patterns
             .iter()
-            .filter(|(path, _)| path.starts_with('~') && may_match(path, stream));
+            .filter(|(path, _)| may_match(path, stream));
         let rule = self
             .paths
             .get(stream)
@@ -81,7 +103,23 @@ impl MediaMtx {
         let configured = self.configured().await?;
         let expiry = self.expiry_for(&self.poller.lock().await.own_file);
 
-        let mut rules = Rules::default();
+        let mut rules = Rules {
+            has_expiry: expiry.is_some(),
+            ..Rules::default()
+        };
+        // MediaMTX may not have loaded a camera's new retention yet.
+        for (path, retention) in expiry.iter().flat_map(|expiry| &expiry.paths) {
+            if overridden_stream(path).is_some() {
+                let rule = Rule {
+                    records: false,
+                    retention: *retention,
+                    agent_expires: true,
+                    is_own: true,
+                    former: None,
+                };
+                rules.paths.insert(path.clone(), rule);
+            }
+        }
         for path in configured {
             let own = Retention::of_mediamtx(&path.record_delete_after);
             let by_agent = expiry
@@ -99,12 +137,16 @@ impl MediaMtx {
                 .or(own)
                 .filter(|_| is_understood && !is_inherited)
                 .unwrap_or(Retention::Forever);
-            rules.paths.insert(
+            let is_own = expiry
+                .as_ref()
+                .is_some_and(|expiry| expiry.own(&path.name).is_some());
+            rules.insert(
                 path.name,
                 Rule {
                     records: path.record == Some(true),
                     retention,
                     agent_expires: by_agent.is_some(),
+                    is_own,
                     former: None,
                 },
             );
@@ -126,20 +168,11 @@ impl MediaMtx {
     }
 }
 
-/// Summarizes the agent's retentions for the node, including those of removed paths.
+/// Summarizes the agent's retentions for the node.
 pub(crate) fn retentions(expiry: &Expiry) -> Retentions {
     let mut default = expiry.default;
     let mut streams = BTreeMap::new();
-    let current = expiry
-        .paths
-        .iter()
-        .map(|(path, retention)| (path, *retention));
-    let former = expiry
-        .former
-        .iter()
-        .map(|(path, (retention, _))| (path, expiry.default.max(*retention)));
-
-    for (path, retention) in current.chain(former) {
+    for (path, &retention) in &expiry.paths {
         match overridden_stream(path) {
             None if is_wildcard(path) => default = default.max(retention),
             stream => {
@@ -173,15 +206,17 @@ mod tests {
             records: true,
             retention: kept(seconds),
             agent_expires: true,
+            is_own: true,
             former: None,
         };
         let former = (kept(9), UnixMillis(1));
-        let rules = Rules {
-            paths: paths
-                .map(|(path, seconds)| (path.to_owned(), rule(seconds)))
-                .into(),
+        let mut rules = Rules {
             former: vec![(override_path("hall"), former)],
+            ..Rules::default()
         };
+        for (path, seconds) in paths {
+            rules.insert(path.to_owned(), rule(seconds));
+        }
 
         let streams = ["site/gate", "site/roof", "site/door", "site/yard", "hall"];
         let found = streams.map(|stream| rules.of(stream).unwrap());

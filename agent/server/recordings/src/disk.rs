@@ -3,6 +3,7 @@
 //! A month of one camera is 86,400 files. Their names are kept in memory, and only the files near a
 //! requested time are opened.
 
+mod dating;
 mod directory;
 mod names;
 mod player;
@@ -20,6 +21,7 @@ use std::sync::{Arc, Mutex};
 
 use mtxfleet_mp4::segment::{Head, SegmentFile};
 use mtxfleet_node::server::sample::StoredStream;
+use mtxfleet_sys::clock::Clock;
 use mtxfleet_wire::{StreamName, UnixMillis};
 
 use self::directory::Directory;
@@ -56,6 +58,15 @@ impl Disk {
             has_all_streams,
             watcher: Watcher::new(),
             directories: Mutex::default(),
+        }
+    }
+
+    /// Returns a test for the names of the files that MediaMTX may have written here.
+    pub fn name_test(&self) -> fn(&str) -> bool {
+        if self.has_all_streams {
+            |name| Name::parse(name).is_some_and(|name| name.has_own_form())
+        } else {
+            |_| true
         }
     }
 
@@ -108,9 +119,44 @@ impl Disk {
         self.with(stream, |directory| {
             let first = after.map_or(Ok(0), |time| directory.started_by(time))?;
             Ok((first..directory.names.len())
-                .take(count)
                 .map(|at| directory.names.get(at))
+                .filter(Name::has_own_form)
+                .take(count)
                 .collect())
+        })
+    }
+
+    /// Returns up to `count` files whose names have an absurd date, in the order of their writing.
+    pub(crate) fn misdated(&self, stream: &StreamName, count: usize) -> io::Result<Vec<Name>> {
+        let mut names: Vec<Name> = self.with(stream, |directory| {
+            Ok((0..directory.misdated.len().min(count))
+                .map(|at| directory.misdated.get(at))
+                .collect())
+        })?;
+        names.sort_by_cached_key(|name| {
+            self.path(stream, name)
+                .symlink_metadata()
+                .ok()
+                .map(|it| modified(&it))
+        });
+        Ok(names)
+    }
+
+    pub(crate) fn date(&self, stream: &StreamName, name: &Name, now: UnixMillis) -> dating::Dated {
+        dating::date(&self.path(stream, name), name, now).unwrap_or_default()
+    }
+
+    /// Returns the number of files that started in the period, and the number of all files.
+    pub(crate) fn count(
+        &self,
+        stream: &StreamName,
+        period: Range<UnixMillis>,
+    ) -> io::Result<(u64, u64)> {
+        self.with(stream, |directory| {
+            let within = directory
+                .started_by(period.end)?
+                .saturating_sub(directory.started_by(period.start)?);
+            Ok((within as u64, directory.names.len() as u64))
         })
     }
 
@@ -120,13 +166,23 @@ impl Disk {
         &self,
         stream: &StreamName,
     ) -> io::Result<Option<(UnixMillis, UnixMillis)>> {
-        let last: Vec<Name> = self.with(stream, |directory| {
-            Ok((0..directory.names.len())
-                .rev()
-                .take(2)
+        let now = Clock::wall();
+        let mut last: Vec<Name> = self.with(stream, |directory| {
+            // A camera's clock may be ahead now, or may have left files with future times.
+            Ok([directory.names.len(), directory.started_by(now)?]
+                .into_iter()
+                .flat_map(|end| (0..end).rev().take(2))
                 .map(|at| directory.names.get(at))
                 .collect())
         })?;
+        last.sort_by_cached_key(|name| {
+            let written = self
+                .path(stream, name)
+                .metadata()
+                .ok()
+                .map(|it| modified(&it));
+            std::cmp::Reverse(written.filter(|time| dating::is_credible(*time, now)))
+        });
         for name in last {
             let path = self.path(stream, &name);
             if let Some(mut file) = open(&path, &name)?
@@ -156,8 +212,15 @@ impl Disk {
                         .map(|child| format!("{stream}/{child}")),
                 );
                 directory.summary()
-            })?;
-            streams.extend(summary.map(|summary| (stream, summary)));
+            });
+            if summary.is_ok()
+                || !mtxfleet_sys::disk::is_private_to_another(
+                    &self.root,
+                    &self.root.join(stream.as_str()),
+                )
+            {
+                streams.extend(summary?.map(|summary| (stream, summary)));
+            }
         }
 
         self.trim_cache(&streams);
@@ -201,7 +264,9 @@ impl Disk {
         let directory = Arc::clone(
             lock(&self.directories)
                 .entry(path.clone())
-                .or_insert_with(|| Arc::new(Mutex::new(Directory::new(path)))),
+                .or_insert_with(|| {
+                    Arc::new(Mutex::new(Directory::new(path, self.has_all_streams)))
+                }),
         );
         let mut directory = lock(&directory);
         let result = directory
@@ -216,9 +281,10 @@ impl Disk {
     }
 }
 
-/// Opens a segment file. Returns `None` if it has no valid header.
+/// Opens a segment file. Returns `None` if it has no valid header that fits its name.
 pub(crate) fn open(path: &Path, name: &Name) -> io::Result<Option<SegmentFile<File>>> {
-    SegmentFile::open(File::open(path)?, name.as_utc())
+    let file = SegmentFile::open(File::open(path)?, name.as_utc())?;
+    Ok(file.filter(|file| name.fits(file.head.start)))
 }
 
 /// Whether an error says something about one file. The others, such as a lack of permissions or

@@ -1,23 +1,29 @@
 //! Remembers which nodes hold recordings, because gossip forgets a node minutes after it has
-//! stopped. A node is remembered until its recordings have expired, or until an operator forgets
-//! it.
+//! stopped, and reports the recordings that are gone. A node that had the only copy of recordings
+//! is remembered until an operator forgets it, and any other until its recordings have expired.
 
-use std::collections::BTreeMap;
+mod holder;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
-use mediamtx_config::DEFAULT_RETENTION;
+use mtxfleet_node::problems::kinds;
 use mtxfleet_sys::clock::Clock;
 use mtxfleet_wire::{
-    Liveness, LoadReport, MemberView, NodeId, NodeState, UnansweredNode, UnixMillis,
+    KeptRecordings, Liveness, MemberView, NodeId, ProblemReport, UnansweredNode, UnixMillis,
 };
-use serde::{Deserialize, Serialize};
 
+use self::holder::{Cause, Holder, Loss};
 use crate::fleet::ingestion_nodes;
 use crate::{Fleet, ListQuery, lock};
 
-/// The times of a node are saved again when they have moved by this many milliseconds.
-const SAVE_STEP: u64 = 600_000;
 const MAX_NODES: usize = 1_000;
+/// A starting agent may take a dead node for alive, or miss a live one, for this long.
+const SETTLING_TIME: Duration = Duration::from_secs(3);
+/// A drained node has this long to reboot before its recordings are reported as missing.
+const REBOOT_TIME: Duration = Duration::from_secs(60);
+pub(crate) const IS_DOWN: &str = "the node is down";
 
 /// It is cheap to clone.
 #[derive(Debug, Clone, Default)]
@@ -27,84 +33,12 @@ pub struct Holders(Arc<Mutex<State>>);
 struct State {
     nodes: Saved,
     saved: Saved,
+    /// The liveness of each node, and since when it has had that.
+    liveness: BTreeMap<NodeId, (Liveness, UnixMillis)>,
 }
 
 /// The contents of [`Holders::FILE`].
 pub type Saved = BTreeMap<NodeId, Holder>;
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Holder {
-    /// The start of the node's oldest recording, or 0 if that is unknown.
-    from: UnixMillis,
-    /// When the node left service. Without that, its MediaMTX may have continued to record.
-    until: Option<UnixMillis>,
-    /// When the last recording expires. `None` means never.
-    expires: Option<UnixMillis>,
-    /// The node's `node.recording_volume`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    volume: Option<String>,
-}
-
-impl Holder {
-    const EMPTY: Self = Self {
-        from: UnixMillis(0),
-        until: None,
-        expires: Some(UnixMillis(0)),
-        volume: None,
-    };
-
-    fn of(load: &LoadReport, known: Option<&Self>, has_archive: bool, now: UnixMillis) -> Self {
-        let is_offline = load.state == NodeState::Offline;
-        if has_archive && is_offline && load.unarchived == 0 {
-            return Self::EMPTY;
-        }
-
-        let report = load.recording.clone().unwrap_or_default();
-        let until = is_offline.then(|| known.and_then(|known| known.until).unwrap_or(now));
-        let after = |seconds: u64| {
-            Some(UnixMillis(
-                until
-                    .unwrap_or(now)
-                    .0
-                    .saturating_add(seconds.saturating_mul(1_000)),
-            ))
-        };
-        let expires = match (
-            report
-                .longest_retention_seconds
-                .or(report.retention_seconds),
-            known,
-        ) {
-            (Some(0), _) => None,
-            (Some(seconds), _) => after(seconds),
-            // The node does not know its retention while MediaMTX is down.
-            (None, Some(known)) if known.is_current(now) => known.expires,
-            (None, _) => after(DEFAULT_RETENTION.as_secs()),
-        };
-        Self {
-            from: report.oldest.unwrap_or_default(),
-            until,
-            expires,
-            volume: report.volume,
-        }
-    }
-
-    fn is_current(&self, now: UnixMillis) -> bool {
-        self.expires.is_none_or(|expires| now < expires)
-    }
-
-    fn is_on(&self, volumes: &[&String]) -> bool {
-        self.volume.as_ref().is_some_and(|it| volumes.contains(&it))
-    }
-
-    fn rounded(&self) -> (u64, Option<UnixMillis>, Option<u64>) {
-        (
-            self.from.0 / SAVE_STEP,
-            self.until,
-            self.expires.map(|time| time.0 / SAVE_STEP),
-        )
-    }
-}
 
 impl Holders {
     /// The name of the file in the state directory.
@@ -114,7 +48,18 @@ impl Holders {
         Self(Arc::new(Mutex::new(State {
             nodes: saved.clone(),
             saved,
+            liveness: BTreeMap::new(),
         })))
+    }
+
+    /// Returns the nodes that may still have recordings.
+    pub fn nodes(&self, now: UnixMillis) -> BTreeSet<NodeId> {
+        let nodes = &lock(&self.0).nodes;
+        nodes
+            .iter()
+            .filter(|(_, holder)| holder.is_current(now))
+            .map(|(node, _)| node.clone())
+            .collect()
     }
 
     /// Learns from gossip, and returns the state if it should be saved.
@@ -124,39 +69,119 @@ impl Holders {
         has_archive: bool,
         now: UnixMillis,
     ) -> Option<Saved> {
-        let State { nodes, saved } = &mut *lock(&self.0);
-        // A live node inherits the recordings of the departed nodes that used its volume.
-        let live = members.iter().filter(|it| it.liveness == Liveness::Alive);
-        let mounted: Vec<&String> = live
-            .filter_map(|it| it.load.as_ref()?.recording.as_ref()?.volume.as_ref())
-            .collect();
-        nodes.retain(|node, holder| {
-            (holder.is_current(now) && !holder.is_on(&mounted))
-                || members.iter().any(|member| member.node == *node)
-        });
+        let State {
+            nodes,
+            saved,
+            liveness,
+        } = &mut *lock(&self.0);
         for (member, _) in ingestion_nodes(members) {
-            let known = nodes.get(&member.node);
-            let is_news = match known {
-                Some(_) => member.liveness == Liveness::Alive,
-                None => nodes.len() < MAX_NODES,
-            };
-            if let Some(load) = member.load.as_ref().filter(|_| is_news) {
-                nodes.insert(
-                    member.node.clone(),
-                    Holder::of(load, known, has_archive, now),
-                );
+            if let Some(load) = &member.load
+                && !nodes.contains_key(&member.node)
+                && nodes.len() < MAX_NODES
+            {
+                nodes
+                    .entry(member.node.clone())
+                    .or_insert(Holder::EMPTY)
+                    .update_period(load, has_archive, now);
             }
         }
 
-        let is_saved = nodes.keys().eq(saved.keys())
+        // A live node inherits the recordings of the departed nodes that used its volume or disk.
+        let live = members.iter().filter(|it| it.liveness == Liveness::Alive);
+        let reports = live.filter_map(|it| it.load.as_ref()?.recording.as_deref());
+        let mounted: Vec<&String> = reports
+            .flat_map(|it| it.volume.iter().chain(&it.disk))
+            .collect();
+
+        let mut is_saved = true;
+        nodes.retain(|node, holder| {
+            let member = ingestion_nodes(members).find(|(member, _)| member.node == *node);
+            let current = member.map_or(Liveness::Dead, |(member, _)| member.liveness);
+            let (known, since) = liveness.entry(node.clone()).or_insert((current, now));
+            if std::mem::replace(known, current) != current || now < *since {
+                *since = now;
+                is_saved &= current != Liveness::Dead;
+            }
+
+            if let Some((
+                MemberView {
+                    load: Some(load), ..
+                },
+                facts,
+            )) = member
+                && current == Liveness::Alive
+                && now.since(*since) >= SETTLING_TIME
+            {
+                if let Some(report) = &load.recording {
+                    holder.update_contents(report, facts.instance.is_some(), now);
+                }
+                holder.update_period(load, has_archive, now);
+            }
+
+            let is_inherited = current == Liveness::Dead && holder.is_on(&mounted);
+            holder.only_copy.take_if(|_| is_inherited);
+            holder.losses.retain(|loss| {
+                loss.disk
+                    .as_ref()
+                    .is_none_or(|disk| !mounted.contains(&disk))
+            });
+            member.is_some()
+                || holder.only_copy.is_some()
+                || !holder.losses.is_empty()
+                || (holder.is_current(now) && !is_inherited)
+        });
+        liveness.retain(|node, _| nodes.contains_key(node));
+
+        is_saved &= nodes.keys().eq(saved.keys())
             && nodes
                 .values()
-                .map(Holder::rounded)
-                .eq(saved.values().map(Holder::rounded));
+                .zip(saved.values())
+                .all(|(new, old)| new.is_close_to(old));
         (!is_saved).then(|| {
             saved.clone_from(nodes);
             nodes.clone()
         })
+    }
+
+    /// Notes that a full disk has forced this node to delete recordings that were not archived.
+    pub(crate) fn note_overflow(&self, own: &NodeId, recordings: &KeptRecordings) {
+        let loss = Loss {
+            cause: Cause::Overflow,
+            disk: None,
+            recordings: recordings.clone(),
+            until: recordings.to.unwrap_or_default(),
+        };
+        lock(&self.0)
+            .nodes
+            .entry(own.clone())
+            .or_insert(Holder::EMPTY)
+            .add(loss);
+    }
+
+    /// Returns the losses that no operator has acknowledged.
+    pub fn problems(&self, now: UnixMillis) -> Vec<ProblemReport> {
+        let State {
+            nodes, liveness, ..
+        } = &*lock(&self.0);
+        let of_node = |(node, holder): (&NodeId, &Holder)| {
+            let delay = holder.until.map_or(SETTLING_TIME, |_| REBOOT_TIME);
+            let is_down = matches!(liveness.get(node), Some((Liveness::Dead, since)) if now.since(*since) >= delay);
+            let missing = holder
+                .only_copy
+                .iter()
+                .filter(|_| is_down)
+                .map(|it| format!("{IS_DOWN}: {it}"));
+            let lost = holder
+                .losses
+                .iter()
+                .map(|loss| format!("{}: {}", loss.cause, loss.recordings));
+            kinds::RECORDINGS_LOST.found_for(node, missing.chain(lost))
+        };
+        nodes
+            .iter()
+            .filter_map(of_node)
+            .take(ProblemReport::MAX_PER_NODE / 2)
+            .collect()
     }
 
     /// Returns whether the node was remembered.
@@ -169,7 +194,8 @@ impl Holders {
         holder.map(|(_, holder)| *holder = Holder::EMPTY).is_some()
     }
 
-    /// Returns the nodes that may have recordings for this query, but cannot be asked.
+    /// Returns the nodes that may have recordings for this query, but cannot be asked or have
+    /// lost them.
     pub(crate) fn absent(&self, fleet: &Fleet, query: &ListQuery) -> Vec<UnansweredNode> {
         let nodes = &lock(&self.0).nodes;
         let period = query.period();
@@ -178,7 +204,9 @@ impl Holders {
         let asked = nodes
             .iter()
             .filter(|(node, _)| fleet.source(node.as_str()).is_ok());
-        let mounted: Vec<&String> = asked.filter_map(|(_, it)| it.volume.as_ref()).collect();
+        let mounted: Vec<&String> = asked
+            .flat_map(|(_, it)| it.volume.iter().chain(&it.disk))
+            .collect();
 
         let remembered = nodes.iter().filter(|(node, holder)| {
             !is_for_worker
@@ -192,58 +220,29 @@ impl Holders {
             .dead
             .iter()
             .filter(|node| !query.here && (is_for_worker || !nodes.contains_key(*node)));
+        let lost = nodes
+            .iter()
+            .filter(|_| !is_for_worker)
+            .filter_map(|(node, holder)| {
+                let loss = holder.losses.iter().find(|loss| {
+                    loss.recordings.from < Some(period.end) && period.start < loss.until
+                })?;
+                Some(UnansweredNode {
+                    node: node.clone(),
+                    why: loss.cause.to_string(),
+                })
+            });
         remembered
             .map(|(node, _)| node)
             .chain(dead)
             .map(|node| UnansweredNode {
                 node: node.clone(),
-                why: "the node is down".to_owned(),
+                why: IS_DOWN.to_owned(),
             })
+            .chain(lost)
             .collect()
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn departed_node_is_not_named_if_another_has_its_volume() {
-        let saved = r#"{"me": {"from": 0, "volume": "a"}, "same": {"from": 0, "volume": "a"},
-            "other": {"from": 0, "volume": "b"}, "local": {"from": 0}}"#;
-        let absent = Holders::new(serde_json::from_str(saved).unwrap()).absent(
-            &Fleet::new(&NodeId::new("me").unwrap(), &[]),
-            &ListQuery::between(&(UnixMillis(0)..UnixMillis(1_000))),
-        );
-        let names: Vec<&str> = absent.iter().map(|it| it.node.as_str()).collect();
-        assert_eq!(names, ["local", "other"]);
-    }
-
-    #[test]
-    fn saved_node_is_named_for_its_period_until_it_expires_or_is_forgotten() {
-        let saved = include_str!("../../../../tests/data/released/recordings/holders.json");
-        let holders = Holders::new(serde_json::from_str(saved).unwrap());
-        let fleet = Fleet::new(&NodeId::new("me").unwrap(), &[]);
-        let absent = |from, to| -> Vec<String> {
-            let query = ListQuery::between(&(UnixMillis(from)..UnixMillis(to)));
-            holders
-                .absent(&fleet, &query)
-                .iter()
-                .map(|absent| absent.node.to_string())
-                .collect()
-        };
-
-        assert_eq!(absent(1_500, 2_500), ["crashed", "drained"]);
-        assert_eq!(absent(2_000, 3_000), ["crashed"]);
-        assert!(absent(0, 1_000).is_empty());
-
-        assert!(holders.forget("crashed") && !holders.forget("other"));
-        assert_eq!(absent(1_500, 2_500), ["drained"]);
-        assert_eq!(
-            holders
-                .update(&[], false, Clock::wall())
-                .map(|saved| saved.len()),
-            Some(1)
-        );
-    }
-}
+pub(crate) mod tests;

@@ -2,29 +2,40 @@
 //! are not being recorded, and reports what is stored.
 
 mod deletion;
+mod expiry;
+mod unrecorded;
 
 use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::time::Duration;
 
+use mediamtx_config::RecordingPolicy;
 use mtxfleet_archive::Archive;
 use mtxfleet_mediamtx::MediaMtx;
 use mtxfleet_mediamtx::recording_rules::Rules;
 use mtxfleet_mediamtx::settings::recording::Storage;
 use mtxfleet_node::problems::kinds;
-use mtxfleet_node::server::sample::StoredStream;
+use mtxfleet_node::server::sample::{Stored, StoredStream};
 use mtxfleet_sys::clock::Clock;
 use mtxfleet_sys::disk::free_space;
-use mtxfleet_wire::{NodeId, ProblemReport, StreamName, UnixMillis, counted};
+use mtxfleet_wire::{
+    ExpireCommand, KeptRecordings, NodeId, PendingDeletion, ProblemReport, StreamName, counted,
+};
 use tokio::runtime::Handle;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 use self::deletion::{Deleted, Deletion, Server};
-use crate::Disk;
+use self::expiry::{Expiry, pending};
 use crate::disk::Name;
+use crate::retention::Conditions;
+use crate::retention::ledger::{Entry, Ledger};
+use crate::retention::store::Store;
+use crate::{Disk, Error, Holders};
 
 /// How often the free space is checked.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -32,10 +43,8 @@ const INTERVAL: Duration = Duration::from_secs(2);
 const SUMMARY_ROUNDS: u64 = 5;
 /// The number of intervals between two searches for expired files and unrecorded streams.
 const EXPIRY_ROUNDS: u64 = 15;
-/// A stream that was live for this long must have recordings of a third of that time. Some cameras
-/// send one frame every 20 s, and MediaMTX writes a frame only after the next two.
-const LIVE_WINDOW: Duration = Duration::from_secs(50);
 const DELETION_REPORTED_FOR: Duration = Duration::from_secs(86_400);
+const MAX_WAITING_REQUESTS: usize = 8;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct DiskState {
@@ -54,15 +63,57 @@ pub struct Keeper {
     /// a quarter of it, and resumes above half of it.
     pub min_free: u64,
     pub storage: watch::Receiver<Storage>,
+    pub policy: watch::Receiver<RecordingPolicy>,
+    /// The result of [`crate::Confirmation`].
+    pub is_confirmed: watch::Receiver<bool>,
+    pub state_dir: PathBuf,
+    pub holders: Holders,
     /// Returns the streams that this node receives from their cameras.
     pub live_streams: Box<dyn Fn() -> Vec<StreamName> + Send>,
     pub state: watch::Sender<DiskState>,
     /// Receives `None` if the directory cannot be read.
-    pub stored: mpsc::Sender<Option<BTreeMap<StreamName, StoredStream>>>,
+    pub stored: mpsc::Sender<Option<Stored>>,
     pub problems: watch::Sender<Vec<ProblemReport>>,
 }
 
+type Request = (
+    ExpireCommand,
+    oneshot::Sender<Result<Option<PendingDeletion>, String>>,
+);
+
+/// Passes an operator's requests to the keeper. The default is for a node that has none.
+#[derive(Debug, Clone, Default)]
+pub struct KeeperHandle(Option<SyncSender<Request>>);
+
+impl KeeperHandle {
+    /// Answers `POST /v1/expire`.
+    pub async fn expire(&self, command: ExpireCommand) -> Result<Option<PendingDeletion>, Error> {
+        let Some(requests) = &self.0 else {
+            return Ok(None);
+        };
+        let (answer, answered) = oneshot::channel();
+        _ = requests.try_send((command, answer));
+        match tokio::time::timeout(crate::RESPONSE_TIMEOUT, answered).await {
+            Ok(Ok(result)) => result.map_err(Error::Failed),
+            _ => Err(Error::Failed(
+                "the recording disk is busy; try again".to_owned(),
+            )),
+        }
+    }
+}
+
 struct Running {
+    store: Store,
+    ledger: Result<Ledger, String>,
+    /// MediaMTX's rules, and the retentions that its file had when they were read.
+    rules: Option<(Arc<Rules>, Option<mediamtx_config::Expiry>)>,
+    /// Whether the retention was confirmed before the rules were read.
+    is_confirmed: bool,
+    /// Whether an operator has asked for the deletion, which ends the wait for other nodes.
+    is_vouched_for: bool,
+    /// What decides on each stream's files.
+    entries: Vec<(StreamName, mtxfleet_wire::UnixMillis, Entry)>,
+    pending: Option<PendingDeletion>,
     keeper: Keeper,
     runtime: Handle,
     streams: io::Result<BTreeMap<StreamName, StoredStream>>,
@@ -78,8 +129,16 @@ impl Keeper {
     ///
     /// The work has a thread of its own. A network file system can block forever, and a blocked
     /// Tokio task would keep the agent from exiting.
-    pub fn start(self) -> io::Result<()> {
+    pub fn start(self) -> io::Result<KeeperHandle> {
+        let (sender, requests) = sync_channel(MAX_WAITING_REQUESTS);
         let running = Running {
+            store: Store::new(self.disk.root().to_owned(), self.state_dir.clone()),
+            ledger: Ok(Ledger::default()),
+            rules: None,
+            is_confirmed: false,
+            is_vouched_for: false,
+            entries: Vec::new(),
+            pending: None,
             keeper: self,
             runtime: Handle::current(),
             streams: Ok(BTreeMap::new()),
@@ -90,45 +149,138 @@ impl Keeper {
         };
         std::thread::Builder::new()
             .name("recordings".to_owned())
-            .spawn(|| running.run())
-            .map(drop)
+            .spawn(move || running.run(&requests))
+            .map(|_| KeeperHandle(Some(sender)))
     }
 }
 
 impl Running {
-    fn run(mut self) {
+    fn run(mut self, requests: &Receiver<Request>) {
+        let mut is_ordered = false;
         for round in 0.. {
-            if round % SUMMARY_ROUNDS == 0 {
-                self.streams = self.keeper.disk.stored();
-                _ = self
-                    .keeper
-                    .stored
-                    .blocking_send(self.streams.as_ref().ok().cloned());
+            // The first search waits for MediaMTX to start.
+            let is_due = round % EXPIRY_ROUNDS == 2 || is_ordered;
+            if self.read_rules(is_due) || round % SUMMARY_ROUNDS == 0 {
+                self.survey();
             }
             self.follow_live_streams();
 
-            // The first search waits for MediaMTX to start.
-            let is_due = round % EXPIRY_ROUNDS == 2;
-            let may_free_space =
-                self.keeper.storage.borrow().deletes_oldest || self.keeper.archive.is_some();
-            if (is_due || may_free_space && self.shortage() > 0)
-                && let Some(rules) = self.rules()
-            {
-                self.delete_files(&rules, is_due);
-                if is_due {
-                    self.find_unrecorded(&rules);
-                }
+            if is_due || self.shortage() > 0 {
+                self.delete_files();
+            }
+            if is_due && let Some((rules, _)) = &self.rules {
+                self.find_unrecorded(&Arc::clone(rules));
             }
             self.report();
 
-            if self.keeper.stored.is_closed()
-                || self
-                    .call(async { tokio::time::sleep(INTERVAL).await })
-                    .is_none()
-            {
-                return;
+            is_ordered = match requests.recv_timeout(INTERVAL) {
+                _ if self.keeper.stored.is_closed() => return,
+                Err(RecvTimeoutError::Disconnected) => return,
+                // A request that has timed out must not take effect.
+                Ok((command, answer)) if !answer.is_closed() => {
+                    _ = answer.send(self.answer(command));
+                    !command.dry_run
+                }
+                _ => false,
+            };
+        }
+    }
+
+    fn answer(&mut self, command: ExpireCommand) -> Result<Option<PendingDeletion>, String> {
+        self.read_rules(true);
+        self.rules.as_ref().ok_or("MediaMTX is not responding")?;
+        self.survey();
+        let ledger = self.ledger.as_ref()?;
+        let streams = self.streams.as_ref().map_err(ToString::to_string)?;
+        if command.dry_run {
+            return Ok(self.pending.clone());
+        }
+
+        let overdue = pending(&self.keeper.disk, ledger, streams, Some(Clock::wall()));
+        self.store.update(|ledger| {
+            ledger
+                .streams
+                .values_mut()
+                .for_each(Entry::end_grace_periods)
+        })?;
+        self.is_vouched_for = true;
+        tracing::warn!("an operator has ended the grace period of the shortened retentions");
+        Ok(overdue)
+    }
+
+    /// Summarizes the files, brings the ledger up to date, and informs the node.
+    fn survey(&mut self) {
+        self.streams = self.keeper.disk.stored();
+        self.entries.clear();
+        let Ok(streams) = &self.streams else {
+            _ = self.keeper.stored.blocking_send(None);
+            return;
+        };
+
+        let policy = self.keeper.policy.borrow().clone();
+        let is_file_outdated = self
+            .keeper
+            .mediamtx
+            .is_file_outdated
+            .load(Ordering::Relaxed);
+        let expiry = self.rules.as_ref().map(|(rules, _)| Expiry {
+            rules,
+            policy: &policy,
+            is_file_outdated,
+            streams,
+        });
+        self.ledger = self.store.update(|ledger| {
+            if let Some(expiry) = &expiry {
+                expiry.update(ledger, Clock::wall());
+                if self.is_confirmed {
+                    ledger.release(Clock::wall());
+                }
+            }
+        });
+
+        let mut stored = Stored {
+            streams: streams.clone(),
+            disk: None,
+            unarchived: self.unarchived(streams),
+        };
+        if let Ok(ledger) = &self.ledger {
+            stored.disk = Some(ledger.disk.clone());
+            for (stream, summary) in &mut stored.streams {
+                summary.held_for = ledger
+                    .streams
+                    .get(stream.as_str())
+                    .and_then(Entry::longest_hold);
+                let entry = expiry
+                    .as_ref()
+                    .and_then(|expiry| expiry.entry(ledger, stream));
+                self.entries
+                    .extend(entry.map(|entry| (stream.clone(), summary.oldest, entry)));
+            }
+
+            let before = std::mem::replace(
+                &mut self.pending,
+                pending(&self.keeper.disk, ledger, streams, None),
+            );
+            if let (None, Some(pending)) = (before, &self.pending) {
+                tracing::warn!("the retention was shortened: {pending}");
             }
         }
+        _ = self.keeper.stored.blocking_send(Some(stored));
+    }
+
+    fn unarchived(&self, streams: &BTreeMap<StreamName, StoredStream>) -> Option<KeptRecordings> {
+        let archive = self.keeper.archive.clone()?;
+        let mut all = None::<KeptRecordings>;
+        for (stream, oldest) in self.call(async move { archive.backlog().await })? {
+            if let (Some(stored), Ok(Some((head, _)))) = (
+                streams.get(&stream),
+                mtxfleet_mediamtx::recorded::head(&oldest),
+            ) {
+                all.get_or_insert_default()
+                    .add(&stream, head.start.max(stored.oldest)..stored.newest);
+            }
+        }
+        all
     }
 
     /// Waits for a future on the agent's runtime. Returns `None` if the agent is exiting.
@@ -139,11 +291,29 @@ impl Running {
         result.recv().ok()
     }
 
-    /// Returns `None` while MediaMTX does not respond, which is a problem of its own.
-    fn rules(&self) -> Option<Rules> {
+    /// Reads MediaMTX's rules if they are due or may have changed, and returns whether to survey.
+    /// There are none while MediaMTX does not respond, which is a problem of its own.
+    fn read_rules(&mut self, is_due: bool) -> bool {
+        let is_confirmed = *self.keeper.is_confirmed.borrow();
         let mediamtx = Arc::clone(&self.keeper.mediamtx);
-        self.call(async move { mediamtx.recording_rules().await })?
-            .ok()
+        let expiry = mediamtx.expiry.borrow().clone();
+        let is_current = |(rules, read_with): &(Arc<Rules>, _)| {
+            *read_with == expiry && rules.has_expiry == expiry.is_some()
+        };
+        if !is_due && self.rules.as_ref().is_some_and(is_current) {
+            return false;
+        }
+
+        self.is_vouched_for &= !is_confirmed;
+        self.is_confirmed = is_confirmed || self.is_vouched_for;
+        let rules = self
+            .call(async move { mediamtx.recording_rules().await.ok() })
+            .flatten();
+        let old = std::mem::replace(
+            &mut self.rules,
+            rules.map(|rules| (Arc::new(rules), expiry)),
+        );
+        old.is_some() || self.rules.is_some()
     }
 
     fn free(&self) -> u64 {
@@ -157,41 +327,32 @@ impl Running {
             .saturating_sub(self.free())
     }
 
-    fn delete_files(&mut self, rules: &Rules, expires: bool) {
-        let streams = match &self.streams {
-            Ok(streams) => streams
-                .iter()
-                .filter_map(|(stream, stored)| {
-                    Some((stream.clone(), stored.oldest, rules.of(stream.as_str())?))
-                })
-                .collect(),
-            Err(error) => {
-                self.failure = self
-                    .keeper
-                    .mediamtx
-                    .expiry
-                    .borrow()
-                    .is_some()
-                    .then(|| error.to_string());
-                return;
-            }
-        };
-        let storage = *self.keeper.storage.borrow();
+    fn delete_files(&mut self) {
         let mut deletion = Deletion {
             disk: &self.keeper.disk,
             server: self,
-            streams,
-            now: Clock::wall(),
-            failure: None,
+            streams: &self.entries,
+            conditions: Conditions {
+                now: Clock::wall(),
+                is_confirmed: self.is_confirmed,
+                has_archive: self.keeper.archive.is_some(),
+                storage: *self.keeper.storage.borrow(),
+            },
+            failure: match (&self.streams, &self.ledger) {
+                _ if self.keeper.mediamtx.expiry.borrow().is_none() => None,
+                (Err(error), _) => Some(error.to_string()),
+                (_, ledger) => ledger.as_ref().err().cloned(),
+            },
+            lost: KeptRecordings::default(),
         };
-        if expires {
-            deletion.expire();
-        }
-        let deleted = deletion.free_space(self.shortage(), storage);
+        deletion.expire();
+        let deleted = deletion.free_space(self.shortage());
 
-        self.failure = deletion
-            .failure
-            .or(self.failure.take().filter(|_| !expires));
+        let Deletion { failure, lost, .. } = deletion;
+        self.failure = failure;
+        if lost.streams > 0 {
+            self.keeper.holders.note_overflow(&self.keeper.node, &lost);
+        }
         if deleted.files > 0 {
             let before = self
                 .deleted_early
@@ -204,57 +365,6 @@ impl Running {
             };
             self.deleted_early = Some((total, Instant::now()));
         }
-    }
-
-    fn follow_live_streams(&mut self) {
-        let live = if self.keeper.state.borrow().is_full {
-            Vec::new()
-        } else {
-            (self.keeper.live_streams)()
-        };
-        let since = |stream| {
-            let since = self
-                .live_since
-                .get(&stream)
-                .copied()
-                .unwrap_or_else(Instant::now);
-            (stream, since)
-        };
-        self.live_since = live.into_iter().map(since).collect();
-        self.unrecorded
-            .retain(|stream| self.live_since.contains_key(stream));
-    }
-
-    fn find_unrecorded(&mut self, rules: &Rules) {
-        self.live_since
-            .retain(|stream, _| rules.of(stream.as_str()).is_some_and(|rule| rule.records));
-        let disk = &self.keeper.disk;
-        let is_unrecorded = |stream: &StreamName| -> io::Result<bool> {
-            // Use the files' own times, which may come from the camera's clock.
-            let recorded = match disk.newest(stream)? {
-                Some((end, written)) if Clock::wall().since(written) < LIVE_WINDOW => {
-                    let spans = disk
-                        .list(
-                            stream,
-                            UnixMillis(end.0.saturating_sub(LIVE_WINDOW.as_millis() as u64))..end,
-                        )?
-                        .spans;
-                    spans.iter().map(|span| span.end.since(span.start)).sum()
-                }
-                _ => Duration::ZERO,
-            };
-            Ok(recorded < LIVE_WINDOW / 3 && disk.is_responsible_for(stream)?)
-        };
-
-        let settled = self
-            .live_since
-            .iter()
-            .filter(|(_, since)| since.elapsed() >= LIVE_WINDOW)
-            .map(|(stream, _)| stream);
-        self.unrecorded = settled
-            .filter(|stream| matches!(is_unrecorded(stream), Ok(true)))
-            .cloned()
-            .collect();
     }
 
     fn report(&mut self) {
@@ -282,6 +392,11 @@ impl Running {
             self.failure
                 .iter()
                 .map(|why| kinds::RECORDINGS_NOT_EXPIRED.found(node, why)),
+        );
+        problems.extend(
+            self.pending
+                .iter()
+                .map(|pending| kinds::RETENTION_SHORTENED.found(node, pending.to_string())),
         );
         problems.extend(self.deleted_early.map(|(deleted, _)| {
             let what = format!(
@@ -312,10 +427,9 @@ impl Server for Running {
     }
 
     fn are_archived(&self, paths: Vec<PathBuf>) -> Vec<bool> {
-        let none = vec![false; paths.len()];
         let archive = self.keeper.archive.clone();
         archive
             .and_then(|archive| self.call(async move { archive.has_files(&paths).await }))
-            .unwrap_or(none)
+            .unwrap_or_default()
     }
 }

@@ -9,8 +9,9 @@
 //! | Job | Modules |
 //! |---|---|
 //! | This node's files | `disk`, `segments` (for workers), `playback_server` (if the agent cannot read them) |
-//! | The whole fleet | `fleet`, `listing`, `archived`, `holders` (nodes that are gone) |
+//! | The whole fleet | `fleet`, `listing`, `archived`, `holders` (nodes and disks that are gone) |
 //! | One MP4 from several sources | [`timeline`], `clips` |
+//! | Deciding what may be deleted | `retention` |
 //! | Deleting files and reporting problems | `keeper` |
 
 mod archived;
@@ -23,6 +24,7 @@ mod listing;
 mod playback;
 mod playback_server;
 mod query;
+mod retention;
 mod segments;
 pub mod timeline;
 
@@ -43,9 +45,11 @@ use url::Url;
 pub use disk::Disk;
 pub use fleet::{Fleet, fetch};
 pub use holders::Holders;
-pub use keeper::{DiskState, Keeper};
+pub use keeper::{DiskState, Keeper, KeeperHandle};
 pub use playback::Playback;
 pub use query::{ListQuery, PLAYBACK_USAGE, PlaybackQuery};
+pub use retention::confirmation::Confirmation;
+pub use retention::store::prepare_directory;
 
 /// The maximum number of concurrent playback responses per agent. Most are waiting for a worker to
 /// read, and cost only a connection.
@@ -69,6 +73,7 @@ pub struct PlaybackSettings {
     /// The directory to which MediaMTX records. `None` if it is unknown or recording is off.
     pub disk: Option<Arc<Disk>>,
     pub holders: Holders,
+    pub keeper: KeeperHandle,
     /// The object storage that keeps recordings beyond a node's lifetime, if configured.
     pub archive: Option<Archive>,
     /// The fleet's internal user, for the playback server.
@@ -135,6 +140,10 @@ impl Recordings {
             playback_slots: Arc::new(Semaphore::new(MAX_CONCURRENT_PLAYBACKS)),
             seams: clips::Seams::default(),
         }
+    }
+
+    pub const fn keeper(&self) -> &KeeperHandle {
+        &self.settings.keeper
     }
 
     pub const fn holders(&self) -> &Holders {

@@ -14,6 +14,7 @@ use reqwest::StatusCode;
 
 use crate::disk::Listing;
 use crate::fleet::{Peer, read_limited};
+use crate::holders::IS_DOWN;
 use crate::{Disk, Error, Fleet, ListQuery, Recordings, blocking};
 
 /// The shorter timeout for listing the recordings of a node that gossip suspects to be down.
@@ -88,9 +89,11 @@ impl Recordings {
             }
         }
 
-        let mut named = BTreeSet::new();
+        let mut named: BTreeSet<NodeId> =
+            view.unanswered.iter().map(|it| it.node.clone()).collect();
         absent.retain(|absent| {
-            fleet.source(absent.node.as_str()).is_err() && named.insert(absent.node.clone())
+            let has_answered = absent.why == IS_DOWN && fleet.source(absent.node.as_str()).is_ok();
+            !has_answered && named.insert(absent.node.clone())
         });
         view.unanswered.extend(absent);
         view

@@ -10,13 +10,12 @@ use anyhow::{Context as _, ensure};
 use mtxfleet_mp4::join::{JoinError, Joiner, OVERLAP};
 use mtxfleet_mp4::progressive::FileWriter;
 use mtxfleet_recordings::timeline::Piece;
-use mtxfleet_wire::{StreamName, UnixMillis};
+use mtxfleet_wire::{StreamName, UnixMillis, file_size};
 use tokio::time::Instant;
 
 use super::{Clip, later};
 use crate::command::api::Api;
 use crate::command::local_time::length;
-use crate::command::recordings::file_size;
 
 /// The longest time range of one request to the agent. Together with the overlap between requests,
 /// it must stay within the API's limit of one hour.

@@ -11,11 +11,10 @@ use mtxfleet_import::recordings::Segment;
 use mtxfleet_import::retentions::Retentions;
 use mtxfleet_import::{Source, recordings};
 use mtxfleet_sys::clock::Clock;
-use mtxfleet_wire::{Role, counted};
+use mtxfleet_wire::{Role, counted, file_size};
 use toml_edit::DocumentMut;
 
 use crate::command::local_time::LocalTime;
-use crate::command::recordings::file_size;
 
 #[derive(Debug, Default)]
 pub(crate) struct OldRecordings {

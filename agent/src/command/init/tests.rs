@@ -676,6 +676,7 @@ fn existing_recordings_are_not_deleted_before_a_retention_is_set() {
             std::fs::read_to_string(root.path().join(name).join(MEDIAMTX_YML)).expect("written");
         mediamtx_config::Document::parse(&text)
             .expect("valid")
+            .with_own_retentions()
             .retention()
     };
 

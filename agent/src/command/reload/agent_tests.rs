@@ -47,6 +47,7 @@ async fn serve(
         playback: PlaybackSettings {
             server: None,
             disk: None,
+            keeper: Default::default(),
             holders: Default::default(),
             archive: None,
             credentials: config.cluster.key.fleet_credentials(),

@@ -14,7 +14,7 @@ use super::layout::Layout;
 use super::plan::Plan;
 use super::{Part, ROLES, Supervisor, floating, nodes};
 use crate::command::run_mediamtx::terminate;
-use crate::command::stop_cleaner;
+use crate::command::{prepare_recordings, stop_cleaner};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A log that grows beyond this size is moved to `NAME.old`.
@@ -41,7 +41,9 @@ struct Process {
 impl Foreground {
     pub(super) fn new(layout: &Layout) -> anyhow::Result<Self> {
         let logs = layout.config.join("logs");
+        prepare_recordings::restrict_new_files();
         fs::create_dir_all(&logs)?;
+        fs::set_permissions(&logs, std::os::unix::fs::PermissionsExt::from_mode(0o700))?;
         let guard = Command::new("/bin/sh")
             .args(["-c", "read -r _; kill 0"])
             .stdin(Stdio::piped())
@@ -146,6 +148,9 @@ impl Supervisor for Foreground {
                 let file = layout.node(role).join("mediamtx.yml");
                 if file.exists() {
                     stop_cleaner::correct(&file)?;
+                    if let Err(error) = prepare_recordings::prepare(&file) {
+                        eprintln!("warning: {error:#}");
+                    }
                 }
 
                 let mut command = Command::new(&mtxfleet);

@@ -1,5 +1,4 @@
-//! Reads and writes the segment files of a recording. Each is in MediaMTX's format and is named
-//! `START_STREAM_NUMBER.mp4`, where START is in microseconds since the Unix epoch.
+//! Reads and writes the segment files of a recording. They have MediaMTX's format and names.
 //!
 //! ```text
 //! ftyp
@@ -11,7 +10,7 @@
 
 use std::{
     fs::{self, File},
-    io::Write,
+    io::{Read, Write},
     path::Path,
     time::Duration,
 };
@@ -34,21 +33,24 @@ pub(super) struct Segment {
 
 impl Segment {
     fn name(&self) -> String {
-        format!(
-            "{}_{}_{}.mp4",
-            self.start.as_micros(),
-            self.stream.simple(),
-            self.number
-        )
+        let start = jiff::Timestamp::UNIX_EPOCH + self.start;
+        format!("{}.mp4", start.strftime("%Y-%m-%d_%H-%M-%S-%6f"))
     }
 
-    fn of_name(name: &str) -> Option<Self> {
-        let mut parts = name.strip_suffix(".mp4")?.split('_');
-        let start = Duration::from_micros(parts.next()?.parse().ok()?);
+    /// Reads the `mtxi` box.
+    fn of_file(path: &Path) -> Option<Self> {
+        let mut head = Vec::new();
+        File::open(path)
+            .ok()?
+            .take(8 << 10)
+            .read_to_end(&mut head)
+            .ok()?;
+        let fields = head.get(head.windows(4).position(|kind| kind == b"mtxi")? + 8..)?;
+        let number_at = |at: usize| Some(u64::from_be_bytes(*fields.get(at..)?.first_chunk()?));
         Some(Self {
-            start,
-            stream: parts.next()?.parse().ok()?,
-            number: parts.next()?.parse().ok()?,
+            start: Duration::from_micros(number_at(32)? / 1_000),
+            stream: Uuid::from_bytes(*fields.first_chunk()?),
+            number: number_at(16)?.try_into().ok()?,
         })
     }
 
@@ -156,14 +158,12 @@ impl Writer {
 
 /// Lists the segments, oldest first. A missing directory has no segments.
 pub(super) fn segments(directory: &Path) -> Vec<Segment> {
-    let names = fs::read_dir(directory)
+    let paths = fs::read_dir(directory)
         .into_iter()
         .flatten()
         .flatten()
-        .map(|entry| entry.file_name());
-    let mut found: Vec<Segment> = names
-        .filter_map(|name| Segment::of_name(name.to_str()?))
-        .collect();
+        .map(|entry| entry.path());
+    let mut found: Vec<Segment> = paths.filter_map(|path| Segment::of_file(&path)).collect();
     found.sort_by_key(|segment| (segment.start, segment.number));
     found
 }

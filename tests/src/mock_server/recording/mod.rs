@@ -216,10 +216,12 @@ impl Recorder {
                 parameters: self.parameters.all().to_vec(),
                 begin: first.dts,
             };
-            file::delete_older(
-                &self.directory,
-                start.saturating_sub(self.settings.delete_after),
-            );
+            if !self.settings.delete_after.is_zero() {
+                file::delete_older(
+                    &self.directory,
+                    start.saturating_sub(self.settings.delete_after),
+                );
+            }
             self.open = Some((
                 Writer::create(&self.directory, &segment, &header)?,
                 first.pts,

@@ -279,19 +279,31 @@ kinds! {
     WORKER_DEAF = "worker_deaf", Warning, 3,
         "An AI worker is not in contact with the fleet.",
         "mtxfleet workers, to list the workers that are still in contact";
-    /// A cloud instance failed or was terminated, and its recordings had not been uploaded to an
-    /// archive.
-    /// Impact: Those recordings cannot be played unless the instance returns.
+    /// A node had the only copy of some recordings. It is down, it has returned with another disk,
+    /// or a full disk has forced it to delete files before their upload.
+    /// Impact: Those recordings cannot be played, unless the machine or its disk returns.
     /// Diagnosis: `mtxfleet status` shows the affected streams and times. List the recordings that
     /// remain of a stream.
     /// $ mtxfleet recordings NAME
-    /// Fix: Configure an [archive](../connect/recordings.md#archive-to-object-storage) to prevent
-    /// further losses. The problem is reported for one day, or until you acknowledge it with this
-    /// command.
+    /// Fix: Start the machine, or mount its disk on a new one. If the recordings are gone for good,
+    /// acknowledge that with the command below, which deletes nothing. Configure an
+    /// [archive](../connect/recordings.md#archive-to-object-storage) to prevent further losses.
     /// $ mtxfleet forget NODE
     RECORDINGS_LOST = "recordings_lost", Warning, 0,
-        "Recordings were lost with an instance.",
-        "mtxfleet forget NAME, to acknowledge the loss";
+        "Recordings are missing, and there is no other copy.",
+        "mtxfleet forget NAME, to acknowledge the loss if they will not return";
+    /// The earlier retention still applies for a [grace
+    /// period](../connect/recordings.md#shorten-the-retention) of 24 hours.
+    /// Impact: At the time shown, the node deletes the recordings that exceed the new retention.
+    /// Diagnosis: The history shows who changed the fleet settings.
+    /// $ mtxfleet settings history
+    /// Fix: If the change was a mistake, set the longer retention again, which loses nothing.
+    /// Otherwise wait, or run `mtxfleet expire` to delete the recordings now.
+    /// $ mtxfleet settings edit
+    RETENTION_SHORTENED = "retention_shortened", Warning, 0,
+        "Recordings will be deleted, because their retention was shortened.",
+        "mtxfleet settings edit, to keep them with a longer retention; `mtxfleet expire` deletes \
+         them now";
     /// You have set a retention, but the ingestion pods have neither a persistent volume nor an
     /// archive.
     /// Impact: An upgrade, an eviction or any other replacement of a pod deletes its recordings.
@@ -369,7 +381,9 @@ kinds! {
     /// Diagnosis: `mtxfleet status` shows the error. The agent must be able to read the directory,
     /// and MediaMTX to delete from it.
     /// $ ls -ld /var/lib/mediamtx/recordings
-    /// Fix: Correct the permissions, or repair the file system.
+    /// Fix: Correct the permissions, or repair the file system. If you remove a damaged
+    /// `ledger.json`, the node forgets [earlier
+    /// retentions](../connect/recordings.md#what-protects-a-recording).
     RECORDINGS_NOT_EXPIRED = "recordings_not_expired", Warning, 0,
         "Old recordings cannot be deleted.",
         "on NAME: journalctl --unit mediamtx --grep API";
@@ -395,7 +409,7 @@ kinds! {
         "on NAME: systemctl restart mtxfleet && systemctl restart mediamtx";
     /// Impact: Recordings [wait on the node's
     /// disk](../connect/recordings.md#archive-to-object-storage) until the upload succeeds. They
-    /// are lost if they expire before then.
+    /// are lost if the disk fills up before then.
     /// Diagnosis: `mtxfleet status` and the agent's log show the error. Common causes are a wrong
     /// access key, a bucket policy that denies access, and a recording directory that the agent
     /// cannot read.

@@ -1,97 +1,41 @@
 //! Detects the problems of recordings that show only when nodes are compared: different retentions,
-//! different `own.yml` files, nodes that cannot be scaled in, and recordings that were lost with an
-//! instance.
+//! different `own.yml` files, and nodes that cannot be scaled in.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use mediamtx_config::Retention;
 use mtxfleet_leader::Member;
-use mtxfleet_wire::{
-    KeptRecordings, Liveness, Mono, NodeId, NodeState, ProblemReport, RecordingReport, Role,
-};
+use mtxfleet_wire::{NodeId, NodeState, ProblemReport, RecordingReport, Role};
 
 use super::{Supervisor, kinds};
 use crate::View;
 
-/// How long lost recordings are reported, unless an operator runs `mtxfleet forget`.
-const LOSS_REPORTED_FOR: Duration = Duration::from_secs(24 * 3_600);
-
-/// Remembers which instances hold the only copy of recordings, because gossip soon forgets a node
-/// that is gone.
-#[derive(Debug, Default)]
-pub struct RecordingHolders {
-    /// The recordings of each node, and since when the node has been gone.
-    nodes: BTreeMap<NodeId, (KeptRecordings, Option<Mono>)>,
-}
-
-impl RecordingHolders {
-    /// Stops reporting the recordings of a node that is gone.
-    pub fn forget(&mut self, name: &str) {
-        self.nodes.retain(|node, _| node.as_str() != name);
-    }
-
-    /// Returns all current problems that concern recordings or differing MediaMTX overrides.
-    pub(super) fn problems(&mut self, view: View<'_>) -> Vec<ProblemReport> {
-        let mut found = self.lost(view);
-        found.extend(different_retentions(view));
-        found.extend(
-            [Role::Ingestion, Role::Distribution]
-                .into_iter()
-                .flat_map(|role| different_files(view, role)),
-        );
-        if view
+/// Returns all current problems that concern recordings or differing MediaMTX overrides.
+pub(super) fn problems(view: View<'_>) -> Vec<ProblemReport> {
+    let mut found = different_retentions(view);
+    found.extend(
+        [Role::Ingestion, Role::Distribution]
+            .into_iter()
+            .flat_map(|role| different_files(view, role)),
+    );
+    if view
+        .fleet
+        .everyone_of(Role::Ingestion)
+        .any(|member| view.may_be_elected(member))
+    {
+        let active = view
             .fleet
-            .everyone_of(Role::Ingestion)
-            .any(|member| view.may_be_elected(member))
-        {
-            let active = view
-                .fleet
-                .everyone_alive()
-                .filter(|member| member.is_in(NodeState::Active));
-            let holders = active
-                .filter_map(|member| Some((&member.peer.node, report(member)?.kept.as_ref()?)));
-            found.extend(
-                holders
-                    .map(|(node, kept)| kinds::RECORDINGS_PIN_NODE.found(node, kept.to_string())),
-            );
-        }
-
-        found
+            .everyone_alive()
+            .filter(|member| member.is_in(NodeState::Active));
+        let holders =
+            active.filter_map(|member| Some((&member.peer.node, report(member)?.kept.as_ref()?)));
+        found.extend(
+            holders.map(|(node, kept)| kinds::RECORDINGS_PIN_NODE.found(node, kept.to_string())),
+        );
     }
 
-    fn lost(&mut self, view: View<'_>) -> Vec<ProblemReport> {
-        let now = view.now.mono;
-        for member in view.fleet.others_alive() {
-            match report(member)
-                .and_then(|report| report.kept.clone())
-                .filter(|_| member.instance().is_some())
-            {
-                Some(kept) => self.nodes.insert(member.peer.node.clone(), (kept, None)),
-                None => self.nodes.remove(&member.peer.node),
-            };
-        }
-
-        for (node, (_, gone_since)) in &mut self.nodes {
-            if view
-                .fleet
-                .get(node)
-                .is_none_or(|member| member.liveness == Liveness::Dead)
-            {
-                gone_since.get_or_insert(now);
-            }
-        }
-
-        self.nodes.retain(|_, (_, gone_since)| {
-            gone_since.is_none_or(|since| now.since(since) < LOSS_REPORTED_FOR)
-        });
-        let gone = self
-            .nodes
-            .iter()
-            .filter(|(_, (_, gone_since))| gone_since.is_some());
-        gone.map(|(node, (kept, _))| kinds::RECORDINGS_LOST.found(node, kept.to_string()))
-            .collect()
-    }
+    found
 }
 
 /// Reports this node if it is a pod whose storage does not last as long as its retention.

@@ -2,7 +2,6 @@
 //! holds recordings that an operator asked to keep, and whether the disk is large enough for the
 //! retention.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mediamtx_config::Retention;
@@ -23,7 +22,14 @@ const FOREVER_WARNING: Duration = Duration::from_secs(7 * 86_400);
 impl Server {
     /// Returns what an ingestion node gossips about its recordings.
     pub fn recording_report(&self, settings: &NodeSettings) -> Option<RecordingReport> {
+        let stored = self.stored.as_ref();
+        let streams = || stored.into_iter().flat_map(|it| it.streams.values());
+        let held_for = streams().filter_map(|it| it.held_for);
         (settings.facts.role == Role::Ingestion).then(|| RecordingReport {
+            disk: stored.and_then(|it| it.disk.clone()),
+            unarchived: stored
+                .filter(|_| settings.recording_volume.is_none())
+                .and_then(|it| it.unarchived.clone()),
             retention_seconds: self
                 .own_file
                 .retentions
@@ -36,13 +42,9 @@ impl Server {
                 .own_file
                 .retentions
                 .longest()
+                .map(|longest| held_for.fold(longest, Ord::max))
                 .map(|retention| retention.delete_after().as_secs()),
-            oldest: self
-                .stored
-                .iter()
-                .flat_map(BTreeMap::values)
-                .map(|stored| stored.oldest)
-                .min(),
+            oldest: streams().map(|stored| stored.oldest).min(),
         })
     }
 
@@ -85,6 +87,7 @@ impl Server {
         };
         let mut streams: Vec<(&StreamName, Option<&StoredStream>)> = match &self.stored {
             Some(stored) => stored
+                .streams
                 .iter()
                 .map(|(stream, stored)| (stream, Some(stored)))
                 .collect(),
@@ -95,7 +98,12 @@ impl Server {
                 .collect(),
         };
 
-        streams.retain(|(stream, _)| is_long_term(stream));
+        streams.retain(|(stream, stored)| {
+            is_long_term(stream)
+                || stored
+                    .and_then(|it| it.held_for)
+                    .is_some_and(Retention::is_long_term)
+        });
         let is_only_copy = settings.facts.role == Role::Ingestion
             && !settings.archives
             && settings.recording_volume.is_none()
@@ -127,7 +135,7 @@ impl Server {
         let mut has_forever = false;
 
         // Recordings of cameras that have moved away will expire, which frees their space.
-        for (stream, on_disk) in stored {
+        for (stream, on_disk) in &stored.streams {
             let Some(retention) = self
                 .own_file
                 .retentions

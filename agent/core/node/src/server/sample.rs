@@ -211,6 +211,16 @@ pub struct MachineSample {
     pub disk_free: Option<u64>,
 }
 
+/// The recordings on this node's disk.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Stored {
+    pub streams: BTreeMap<StreamName, StoredStream>,
+    /// The name by which other nodes recognise the disk.
+    pub disk: Option<String>,
+    /// The recordings that are waiting for their upload.
+    pub unarchived: Option<mtxfleet_wire::KeptRecordings>,
+}
+
 /// The recordings of one stream on this node's disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StoredStream {
@@ -219,4 +229,6 @@ pub struct StoredStream {
     /// When the oldest file and the newest file were last written.
     pub oldest: UnixMillis,
     pub newest: UnixMillis,
+    /// The longest earlier retention that still protects some of the files.
+    pub held_for: Option<Retention>,
 }

@@ -60,6 +60,7 @@ async fn every_metric_of(snapshot: &Snapshot) -> String {
     let playback = PlaybackSettings {
         server: None,
         disk: None,
+        keeper: Default::default(),
         holders: Default::default(),
         archive: None,
         credentials: Credentials {

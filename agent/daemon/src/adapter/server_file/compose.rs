@@ -13,9 +13,7 @@ use mtxfleet_auth::ticket;
 use mtxfleet_config::{Access, ClusterKey, ClusterTls, Config};
 use mtxfleet_config_reader::file::read_text;
 use mtxfleet_mediamtx::Credentials;
-use mtxfleet_mediamtx::{MARK, MARK_KEY};
 use mtxfleet_recordings::DiskState;
-use mtxfleet_sys::clock::Clock;
 use mtxfleet_tls::Identity;
 use mtxfleet_wire::Role;
 use url::Url;
@@ -108,14 +106,10 @@ impl Composed {
     /// Lets the agent expire the recordings if it can read them, and pauses recording on a full
     /// disk. `old` is the current file.
     pub fn adapt_to(&mut self, disk: DiskState, old: Option<&Document>) {
-        // Once the agent has the retentions it keeps them, or a brief failure would lose those of
-        // removed cameras.
-        if disk.is_readable || old.is_some_and(|old| old.expiry().is_some()) {
-            let old = old.map(|old| old.without_marked(MARK_KEY, MARK));
-            self.document.leave_expiry_to_agent(
-                old.as_ref(),
-                Clock::wall().since(mtxfleet_wire::UnixMillis(0)),
-            );
+        // Once the agent has the retentions it keeps them, because MediaMTX's cleaner would ignore
+        // the grace periods.
+        if disk.is_readable || old.is_none_or(|old| old.expiry().is_some()) {
+            self.document.leave_expiry_to_agent(old);
         }
         if disk.is_full {
             self.document.pause_recording();
@@ -126,7 +120,7 @@ impl Composed {
     /// no longer sets a retention.
     ///
     /// A retention also disappears when a node loses the fleet settings. Without this step,
-    /// MediaMTX would then delete all but the last five minutes of recordings.
+    /// new recordings would then be kept for only five minutes.
     pub fn keep_retentions_of(&mut self, old: &Document, config: &Config) {
         if config.node.role != Role::Ingestion {
             return;

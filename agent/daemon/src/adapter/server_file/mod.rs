@@ -213,6 +213,9 @@ impl ServerFileWriter {
 
     async fn sync(&mut self) -> anyhow::Result<SyncOutcome> {
         let outcome = self.sync_all().await;
+        self.mediamtx
+            .is_file_outdated
+            .store(outcome.is_err(), std::sync::atomic::Ordering::Relaxed);
         let has_users = |kept: &SyncOutcome| *kept != SyncOutcome::AwaitingCameras;
         self.has_users = match &outcome {
             Ok(kept) => has_users(kept),

@@ -463,14 +463,14 @@ async fn segments_are_read_in_order_despite_misleading_names_and_corrupt_files()
     std::fs::create_dir_all(&stream_dir).expect("create a temporary directory");
     let files = [
         // When clocks are set back, a later file gets an earlier name.
-        ("2026-10-25_02-59-30-000000.mp4", segment(0, 1_000)),
+        ("1970-01-01_02-59-30-000000.mp4", segment(0, 1_000)),
         (
-            "2026-10-25_02-00-00-000000.mp4",
+            "1970-01-01_02-00-00-000000.mp4",
             segment(1, 1_002)[..6_500].to_vec(),
         ),
-        ("2026-10-25_02-00-01-000000.mp4", Vec::new()),
-        ("2026-10-25_02-00-02-000000.mp4", vec![0; 5_000]),
-        ("2026-10-25_02-00-03-000000.mp4", segment(3, 1_006)),
+        ("1970-01-01_02-00-01-000000.mp4", Vec::new()),
+        ("1970-01-01_02-00-02-000000.mp4", vec![0; 5_000]),
+        ("1970-01-01_02-00-03-000000.mp4", segment(3, 1_006)),
     ];
 
     for (name, bytes) in &files {
@@ -480,7 +480,7 @@ async fn segments_are_read_in_order_despite_misleading_names_and_corrupt_files()
     let playback = PlaybackSettings {
         disk: Some(Arc::new(mtxfleet_recordings::Disk::new(
             temp_dir.path().to_owned(),
-            true,
+            false,
         ))),
         ..settings.playback.clone()
     };

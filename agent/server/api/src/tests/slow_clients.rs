@@ -117,7 +117,7 @@ async fn every_large_response_counts_against_the_budget() {
     let begin = box_at(b"moof");
     let end = box_at(b"mfra");
     let long = [&file[..begin], &file[begin..end].repeat(40)].concat();
-    std::fs::write(stream_dir.join("2026-11-23_15-22-33-000000.mp4"), long).expect("written");
+    std::fs::write(stream_dir.join("1970-01-01_00-16-40-000000.mp4"), long).expect("written");
 
     let mut settings = HttpSettings { record, ..tokens() };
     settings.playback.disk = Some(Arc::new(mtxfleet_recordings::Disk::new(

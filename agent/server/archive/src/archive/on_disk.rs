@@ -35,6 +35,8 @@ pub(super) struct Disk(Arc<Mutex<OnDisk>>);
 #[derive(Debug)]
 pub(super) struct OnDisk {
     dir: PathBuf,
+    /// Whether MediaMTX may have written a file with this name.
+    is_own: fn(&str) -> bool,
     dirs: BTreeMap<PathBuf, Directory>,
     /// Files that were deleted before they were uploaded, and have not been reported yet.
     lost: BTreeSet<PathBuf>,
@@ -75,9 +77,14 @@ pub(super) struct Recorded {
 }
 
 impl Disk {
-    pub(super) fn new(dir: PathBuf) -> Self {
+    pub(super) fn new(dir: PathBuf, is_own: fn(&str) -> bool) -> Self {
         let (dirs, lost) = Default::default();
-        Self(Arc::new(Mutex::new(OnDisk { dir, dirs, lost })))
+        Self(Arc::new(Mutex::new(OnDisk {
+            dir,
+            is_own,
+            dirs,
+            lost,
+        })))
     }
 
     /// Scans the disk. If `full` is set, lists every directory regardless of its modification time.
@@ -129,7 +136,9 @@ impl OnDisk {
                     ..Directory::default()
                 }
             });
-            let lost = dir.scan(&path, now, full);
+            let lost = dir.scan(&path, now, full, self.is_own);
+            dir.unlisted
+                .take_if(|_| mtxfleet_sys::disk::is_private_to_another(&self.dir, &path));
             self.lost
                 .extend(lost.into_iter().map(|name| path.join(name)));
             paths.extend(dir.dirs.iter().cloned());
@@ -214,7 +223,13 @@ impl OnDisk {
 impl Directory {
     /// Updates this directory's state. Returns the names of files that disappeared before they were
     /// uploaded.
-    fn scan(&mut self, path: &Path, now: UnixMillis, full: bool) -> Vec<OsString> {
+    fn scan(
+        &mut self,
+        path: &Path,
+        now: UnixMillis,
+        full: bool,
+        is_own: fn(&str) -> bool,
+    ) -> Vec<OsString> {
         let changed = fs::metadata(path).ok().map(|metadata| modified(&metadata));
         let is_unchanged = |(last, since): (UnixMillis, UnixMillis)| {
             Some(last) == changed && since <= now && now.since(since) < MAX_LISTING_AGE
@@ -227,7 +242,7 @@ impl Directory {
             self.listed = settled.map(|changed| (changed, now));
             let lost = entries
                 .as_ref()
-                .map(|entries| self.update_entries(entries))
+                .map(|entries| self.update_entries(entries, is_own))
                 .unwrap_or_default();
             self.unlisted = entries.err();
             lost
@@ -237,7 +252,7 @@ impl Directory {
         lost
     }
 
-    fn update_entries(&mut self, entries: &[DirEntry]) -> Vec<OsString> {
+    fn update_entries(&mut self, entries: &[DirEntry], is_own: fn(&str) -> bool) -> Vec<OsString> {
         let mut names = HashSet::new();
         self.dirs.clear();
         for entry in entries {
@@ -246,7 +261,10 @@ impl Directory {
                 continue;
             }
             let name = entry.file_name();
-            if self.stream.is_some() && Path::new(&name).extension().is_some_and(|it| it == "mp4") {
+            if self.stream.is_some()
+                && Path::new(&name).extension().is_some_and(|it| it == "mp4")
+                && is_own(&name.to_string_lossy())
+            {
                 names.insert(name);
             }
         }
@@ -327,7 +345,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         fs::create_dir(folder.path().join("cam1")).unwrap();
         fs::write(folder.path().join("cam1/1.mp4"), [0]).unwrap();
-        let disk = Disk::new(folder.path().to_owned());
+        let disk = Disk::new(folder.path().to_owned(), |_| true);
 
         let unlisted = disk.update(|_| panic!("a bug")).await.unlisted();
         assert_eq!(unlisted.len(), 1);

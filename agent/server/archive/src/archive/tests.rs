@@ -474,7 +474,7 @@ async fn directory_is_relisted_on_change_on_expiry_and_during_a_drain() {
             .and_then(|folder| folder.set_modified(time))
             .expect("its time is set");
     };
-    let disk = Disk::new(folder.path().to_owned());
+    let disk = Disk::new(folder.path().to_owned(), |_| true);
     let began = Clock::wall();
     let sizes = async |after: u64, is_draining: bool| {
         let known = disk.scan(UnixMillis(began.0 + after), is_draining).await;

@@ -109,15 +109,16 @@ fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Archive {
     /// Starts uploading, until the receiver is dropped. After each round, an event reports how many
-    /// files remain.
+    /// files remain. Only files whose names pass `is_own` count.
     pub fn follow(
         &self,
         dir: PathBuf,
+        is_own: fn(&str) -> bool,
         clock: Clock,
         pace: watch::Receiver<Pace>,
     ) -> mpsc::Receiver<Event> {
         let (events, receiver) = mpsc::channel(1);
-        let disk = self.disk.get_or_init(|| Disk::new(dir)).clone();
+        let disk = self.disk.get_or_init(|| Disk::new(dir, is_own)).clone();
         tokio::spawn(Uploads::new(self.clone(), disk, pace).run(clock, ENDED_AFTER, events));
         receiver
     }
@@ -131,10 +132,27 @@ impl Archive {
         paths.iter().map(|path| disk.is_saved(path)).collect()
     }
 
+    /// Returns each stream's oldest local file that the archive lacks.
+    pub async fn backlog(&self) -> BTreeMap<StreamName, PathBuf> {
+        let Some(disk) = self.disk.get() else {
+            return BTreeMap::new();
+        };
+        let files = disk.known().await.files(|file| !file.is_saved);
+        files
+            .into_iter()
+            .rev()
+            .map(|file| (file.stream, file.path))
+            .collect()
+    }
+
     #[cfg(test)]
     pub(super) fn upload_by(&self, dir: PathBuf, ended_after: Duration) -> mpsc::Receiver<Event> {
         let (events, receiver) = mpsc::channel(1);
-        let uploads = Uploads::new(self.clone(), Disk::new(dir), watch::channel(Pace::Normal).1);
+        let uploads = Uploads::new(
+            self.clone(),
+            Disk::new(dir, |_| true),
+            watch::channel(Pace::Normal).1,
+        );
         tokio::spawn(uploads.run(Clock::start(), ended_after, events));
         receiver
     }
@@ -216,8 +234,7 @@ impl Uploads {
         let mut disk = self.disk.scan(scanned_at, is_draining).await;
         for path in disk.take_lost() {
             let path = path.display();
-            tracing::error!(%path, "a recording was deleted before it was archived, because the storage was \
-                 unreachable for too long or the disk was nearly full");
+            tracing::error!(%path, "a recording was deleted before it was archived");
         }
 
         let mut left =
@@ -437,7 +454,7 @@ mod tests {
         let store = mtxfleet_test_support::storage::Store::default();
         let mut uploads = Uploads::new(
             archive_at(store.start().await),
-            Disk::new(folder.path().to_owned()),
+            Disk::new(folder.path().to_owned(), |_| true),
             watch::channel(Pace::Normal).1,
         );
 

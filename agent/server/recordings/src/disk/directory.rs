@@ -9,9 +9,11 @@ use std::{fs, io};
 
 use mtxfleet_mp4::segment::Head;
 use mtxfleet_node::server::sample::StoredStream;
+use mtxfleet_sys::clock::Clock;
 use mtxfleet_wire::UnixMillis;
 use tokio::time::Instant;
 
+use super::dating;
 use super::names::Names;
 use super::watcher::Watcher;
 use super::{Name, Selection, concerns_one_file, if_exists, modified, open};
@@ -31,6 +33,10 @@ const SAMPLED_FILES: usize = 16;
 pub(super) struct Directory {
     pub path: PathBuf,
     pub names: Names,
+    /// The files whose names have an absurd date. They are not in `names`.
+    pub misdated: Names,
+    /// Whether the agent chose the names of the recordings, so that any other file is foreign.
+    is_managed: bool,
     pub subdirectories: Vec<String>,
     /// The valid headers that have been read.
     pub heads: HashMap<Name, Head>,
@@ -42,9 +48,10 @@ pub(super) struct Directory {
 }
 
 impl Directory {
-    pub(super) fn new(path: PathBuf) -> Self {
+    pub(super) fn new(path: PathBuf, is_managed: bool) -> Self {
         Self {
             path,
+            is_managed,
             ..Self::default()
         }
     }
@@ -62,7 +69,9 @@ impl Directory {
                 for (name, exists) in changes {
                     self.heads.remove(&name);
                     self.damaged.remove(&name);
-                    self.names.set(name, exists);
+                    if let Some(names) = self.list_for(&name, Clock::wall()) {
+                        names.set(name, exists);
+                    }
                 }
                 Ok(())
             }
@@ -70,11 +79,21 @@ impl Directory {
         }
     }
 
+    fn list_for(&mut self, name: &Name, now: UnixMillis) -> Option<&mut Names> {
+        if !self.is_managed || name.is_credible(now) {
+            Some(&mut self.names)
+        } else {
+            name.has_own_form().then_some(&mut self.misdated)
+        }
+    }
+
     fn list(&mut self, watcher: &Watcher) -> io::Result<()> {
         let watch = watcher.watch(&self.path);
         self.watch = None;
         self.names = Names::default();
+        self.misdated = Names::default();
         self.subdirectories.clear();
+        let now = Clock::wall();
 
         for entry in if_exists(fs::read_dir(&self.path))?.into_iter().flatten() {
             let entry = entry?;
@@ -83,12 +102,15 @@ impl Directory {
             };
             if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
                 self.subdirectories.push(name);
-            } else if let Some(name) = Name::parse(&name) {
-                self.names.push(name);
+            } else if let Some(name) = Name::parse(&name)
+                && let Some(names) = self.list_for(&name, now)
+            {
+                names.push(name);
             }
         }
 
         self.names.sort();
+        self.misdated.sort();
         self.heads
             .retain(|name, _| self.names.position(name).is_some());
         self.damaged
@@ -251,9 +273,17 @@ impl Directory {
         let sampled: Vec<fs::Metadata> = sampled
             .filter_map(|at| fs::metadata(self.path.join(self.names.get(at).to_string())).ok())
             .collect();
-        let written = || sampled.iter().map(modified);
+        let now = Clock::wall();
+        let credible = |time| {
+            if dating::is_credible(time, now) {
+                time
+            } else {
+                now
+            }
+        };
+        let written = || sampled.iter().map(modified).map(credible);
         let Some((first_written, newest)) = written().min().zip(written().max()) else {
-            return Ok(None);
+            return Ok(self.misdated_summary(now));
         };
 
         let first = self
@@ -265,6 +295,21 @@ impl Directory {
                 * count as u64,
             oldest: first.map_or(first_written, |(_, head)| head.start),
             newest,
+            held_for: None,
         }))
+    }
+
+    /// A camera whose clock has always been wrong has only misdated files, which must expire too.
+    fn misdated_summary(&self, now: UnixMillis) -> Option<StoredStream> {
+        let count = self.misdated.len();
+        let first = (0..count.min(SAMPLED_FILES))
+            .map(|at| self.misdated.get(at))
+            .find_map(|name| dating::date(&self.path.join(name.to_string()), &name, now))?;
+        Some(StoredStream {
+            bytes: first.bytes * count as u64,
+            oldest: first.recorded?.start,
+            newest: now,
+            held_for: None,
+        })
     }
 }

@@ -6,6 +6,10 @@ use mtxfleet_wire::UnixMillis;
 
 /// The names that the generated configuration gives to files. Each `0` stands for a digit.
 const PATTERN: &[u8] = b"2000-00-00_00-00-00-000000.mp4";
+const MILLIS_PER_YEAR: u64 = 31_556_952_000;
+const MAX_ZONE_OFFSET_MILLIS: u64 = 15 * 3_600_000;
+/// A clock that shows an earlier year has not been set yet.
+const RELEASE_YEAR: u64 = 2027;
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Name {
@@ -32,6 +36,37 @@ impl Name {
             None => (text.ends_with(".mp4") || text.ends_with(".ts"))
                 .then(|| Self::Other(text.to_owned())),
         }
+    }
+
+    /// Whether the name follows [`PATTERN`], with any year.
+    pub(crate) fn has_own_form(&self) -> bool {
+        match self {
+            Self::Digits(_) => true,
+            Self::Other(name) => name
+                .strip_prefix(|first: char| first.is_ascii_digit())
+                .is_some_and(|rest| {
+                    matches!(Self::parse(&format!("2{rest}")), Some(Self::Digits(_)))
+                }),
+        }
+    }
+
+    /// Whether the name has a date between 2010 and next year. It avoids parsing, because a disk
+    /// has millions of files.
+    pub(crate) fn is_credible(&self, now: UnixMillis) -> bool {
+        let Self::Digits(digits) = self else {
+            return false;
+        };
+        let date = digits / 10_u64.pow(12);
+        let this_year = (1970 + now.0 / MILLIS_PER_YEAR).max(RELEASE_YEAR);
+        (2010..=this_year + 1).contains(&(2000 + date / 10_000))
+            && (1..=12).contains(&(date / 100 % 100))
+            && (1..=31).contains(&(date % 100))
+    }
+
+    /// Whether a file with this name can start at this time, in any time zone.
+    pub(crate) fn fits(&self, start: UnixMillis) -> bool {
+        self.as_utc()
+            .is_none_or(|named| named.0.abs_diff(start.0) <= MAX_ZONE_OFFSET_MILLIS)
     }
 
     /// Returns the time in the name. It is right if MediaMTX runs in UTC, and for imported files.

@@ -34,7 +34,7 @@ pub(crate) struct Listing {
 pub(crate) enum Damage {
     #[error("it is empty")]
     Empty,
-    #[error("it has no valid fMP4 header")]
+    #[error("it has no valid fMP4 header for the time in its name")]
     NoHeader,
     #[error("it has no readable frame")]
     NoFrames,

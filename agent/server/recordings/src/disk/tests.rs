@@ -95,6 +95,7 @@ impl Fixture {
         let recordings = Arc::new(Recordings::new(PlaybackSettings {
             server: None,
             disk: Some(Arc::clone(&self.disk)),
+            keeper: Default::default(),
             holders: Default::default(),
             archive: None,
             credentials: mtxfleet_mediamtx::Credentials {

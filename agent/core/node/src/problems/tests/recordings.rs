@@ -6,7 +6,7 @@ use mtxfleet_wire::{
 };
 
 use super::*;
-use crate::server::sample::{MachineSample, Retentions, StoredStream};
+use crate::server::sample::{MachineSample, Retentions, Stored, StoredStream};
 
 const WEEK: u64 = 7 * 86_400;
 
@@ -46,11 +46,15 @@ fn recorder(seconds: u64, archives: bool) -> World {
     })));
 
     let stored = StoredStream {
+        held_for: None,
         bytes: 10_000_000_000,
         oldest: UnixMillis(0),
         newest: UnixMillis(3_600_000),
     };
-    world.apply(Event::Stored(Some([(gate(), stored)].into())));
+    world.apply(Event::Stored(Some(Stored {
+        streams: [(gate(), stored)].into(),
+        ..Stored::default()
+    })));
     world
 }
 
@@ -101,32 +105,14 @@ fn different_own_files_are_reported_within_a_role() {
 }
 
 #[test]
-fn recordings_of_a_vanished_instance_are_reported_until_acknowledged() {
-    let kept = recorder(WEEK, false).node.server.kept;
-    let mut fleet = fleet_with("b", |load| {
-        load.state = NodeState::Offline;
-        load.recording = Some(Box::new(RecordingReport {
-            kept: kept.clone(),
-            ..Default::default()
-        }));
-    });
-    fleet[0].facts.as_mut().expect("set").instance = InstanceId::new("i-2").ok();
+fn earlier_retention_still_protects_the_node() {
+    let mut world = recorder(60, false);
+    assert_eq!(world.node.server.kept, None);
 
-    let mut world = world();
-    advance(&mut world, 10, &fleet);
-    assert_eq!(details(&world), [] as [&str; 0]);
-
-    advance(&mut world, 60, &fleet[1..]);
-    assert_eq!(
-        details(&world),
-        ["recordings_lost: b (recordings of gate from 1970-01-01 00:00 to 1970-01-01 01:00 UTC)"]
-    );
-
-    world.apply(Event::ForgetRequested {
-        stream: StreamName::new("b").expect("valid"),
-    });
-    advance(&mut world, 5, &fleet[1..]);
-    assert_eq!(details(&world), [] as [&str; 0]);
+    let mut stored = world.node.server.stored.clone().expect("set");
+    stored.streams.get_mut(&gate()).expect("set").held_for = Some(Retention::Forever);
+    world.apply(Event::Stored(Some(stored)));
+    assert!(world.node.server.kept.is_some());
 }
 
 #[test]
@@ -179,7 +165,7 @@ fn node_declines_plans_only_for_unarchived_long_term_recordings() {
         assert_eq!(declines(&world), expected, "{step:?}, force: {force}");
     }
 
-    world.apply(Event::Stored(Some([].into())));
+    world.apply(Event::Stored(Some(Stored::default())));
     assert!(!declines(&world), "the recordings have expired");
 }
 

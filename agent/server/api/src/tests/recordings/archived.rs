@@ -97,7 +97,7 @@ async fn worker_gets_a_partial_list_when_a_node_and_the_archive_hang() {
     let mut settings = tokens();
     settings.playback.disk = Some(Arc::new(mtxfleet_recordings::Disk::new(
         temp_dir.path().to_owned(),
-        true,
+        false,
     )));
     settings.playback.archive = Some(archive_at(address(&storage)));
 

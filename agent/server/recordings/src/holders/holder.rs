@@ -1,0 +1,197 @@
+//! What is remembered about the recordings of one node.
+
+use std::time::Duration;
+
+use mediamtx_config::DEFAULT_RETENTION;
+use mtxfleet_wire::{KeptRecordings, LoadReport, NodeState, RecordingReport, UnixMillis};
+use serde::{Deserialize, Serialize};
+
+/// The times of a node are saved again when they have moved by this many milliseconds.
+const SAVE_STEP: u64 = 600_000;
+const MAX_LOSSES: usize = 16;
+/// A cloud replaces a failed instance without an operator, so the loss of the segments that were
+/// still open needs no acknowledgement.
+const USUAL_BACKLOG: Duration = Duration::from_secs(120);
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Holder {
+    /// The start of the node's oldest recording, or 0 if that is unknown.
+    pub(super) from: UnixMillis,
+    /// When the node left service. Without that, its MediaMTX may have continued to record.
+    pub(super) until: Option<UnixMillis>,
+    /// When the last recording expires. `None` means never.
+    expires: Option<UnixMillis>,
+    /// The node's `node.recording_volume`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) volume: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) disk: Option<String>,
+    /// What is lost if the node does not return.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) only_copy: Option<KeptRecordings>,
+    /// What is lost although a node of this name has been running since.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) losses: Vec<Loss>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Loss {
+    pub cause: Cause,
+    /// The loss is void if this disk appears again.
+    pub disk: Option<String>,
+    pub recordings: KeptRecordings,
+    /// Nothing after this time is affected.
+    pub until: UnixMillis,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Cause {
+    #[error("its disk was replaced or emptied")]
+    Replaced,
+    #[error("it deleted files before their upload, because its disk was nearly full")]
+    Overflow,
+}
+
+impl Holder {
+    pub(super) const EMPTY: Self = Self {
+        from: UnixMillis(0),
+        until: None,
+        expires: Some(UnixMillis(0)),
+        volume: None,
+        disk: None,
+        only_copy: None,
+        losses: Vec::new(),
+    };
+
+    /// Follows the period for which listings name the node if it cannot be asked.
+    pub(super) fn update_period(&mut self, load: &LoadReport, has_archive: bool, now: UnixMillis) {
+        let is_offline = load.state == NodeState::Offline;
+        if has_archive && is_offline && load.unarchived == 0 {
+            *self = Self {
+                losses: std::mem::take(&mut self.losses),
+                ..Self::EMPTY
+            };
+            return;
+        }
+
+        let report = load.recording.as_deref();
+        self.until = is_offline.then(|| self.until.unwrap_or(now));
+        let after = |seconds: u64| {
+            Some(UnixMillis(
+                self.until
+                    .unwrap_or(now)
+                    .0
+                    .saturating_add(seconds.saturating_mul(1_000)),
+            ))
+        };
+        self.expires =
+            match report.and_then(|it| it.longest_retention_seconds.or(it.retention_seconds)) {
+                Some(0) => None,
+                Some(seconds) => after(seconds),
+                // The node does not know its retention while MediaMTX is down.
+                None if self.is_current(now) => self.expires,
+                None => after(DEFAULT_RETENTION.as_secs()),
+            };
+        self.from = report.and_then(|it| it.oldest).unwrap_or_default();
+        self.volume = report.and_then(|it| it.volume.clone());
+    }
+
+    /// Follows what exists only on the node, and notes a loss if it has another disk than before.
+    pub(super) fn update_contents(
+        &mut self,
+        report: &RecordingReport,
+        is_instance: bool,
+        now: UnixMillis,
+    ) {
+        let is_starting =
+            report.retention_seconds.is_none() || (self.disk.is_some() && report.disk.is_none());
+        if is_starting {
+            return;
+        }
+
+        let is_unusual = |backlog: &&KeptRecordings| {
+            !is_instance
+                || backlog
+                    .to
+                    .zip(backlog.from)
+                    .is_none_or(|(to, from)| to.since(from) > USUAL_BACKLOG)
+        };
+        let only_copy = report
+            .kept
+            .as_ref()
+            .or(report.unarchived.as_ref().filter(is_unusual));
+        let old = std::mem::replace(&mut self.only_copy, only_copy.cloned());
+        if self.disk == report.disk {
+            return;
+        }
+
+        // The disk's name also changes in an upgrade, and if only the ledger was removed.
+        let disk = std::mem::replace(&mut self.disk, report.disk.clone());
+        let is_gone = |old: &KeptRecordings| match disk {
+            Some(_) => only_copy.is_none_or(|new| new.from != old.from),
+            None => old
+                .to
+                .is_some_and(|to| report.oldest.is_none_or(|oldest| oldest > to)),
+        };
+        if let Some(recordings) = old.filter(is_gone) {
+            self.add(Loss {
+                cause: Cause::Replaced,
+                disk,
+                recordings,
+                until: now,
+            });
+        }
+    }
+
+    pub(super) fn add(&mut self, loss: Loss) {
+        let is_full = self.losses.len() >= MAX_LOSSES;
+        match self
+            .losses
+            .iter_mut()
+            .find(|it| it.cause == loss.cause && (is_full || it.disk == loss.disk))
+        {
+            Some(earlier) => {
+                earlier.recordings.merge(&loss.recordings);
+                earlier.until = earlier.until.max(loss.until);
+                earlier
+                    .disk
+                    .take_if(|disk| Some(&*disk) != loss.disk.as_ref());
+            }
+            None => self.losses.push(loss),
+        }
+    }
+
+    pub(super) fn is_current(&self, now: UnixMillis) -> bool {
+        self.expires.is_none_or(|expires| now < expires)
+    }
+
+    /// Whether one of these volumes and disks has the node's recordings.
+    pub(super) fn is_on(&self, mounted: &[&String]) -> bool {
+        self.volume
+            .iter()
+            .chain(&self.disk)
+            .any(|it| mounted.contains(&it))
+    }
+
+    /// Whether the difference is too small to save the file again.
+    pub(super) fn is_close_to(&self, saved: &Self) -> bool {
+        self.rounded() == saved.rounded()
+    }
+
+    fn rounded(&self) -> impl PartialEq {
+        let round = |time: Option<UnixMillis>| time.map(|time| time.0 / SAVE_STEP);
+        let only_copy = self
+            .only_copy
+            .as_ref()
+            .map(|it| (it.streams, &it.first, round(it.from), round(it.to)));
+        (
+            round(Some(self.from)),
+            self.until,
+            round(self.expires),
+            &self.disk,
+            only_copy,
+            &self.losses,
+        )
+    }
+}

@@ -1,0 +1,68 @@
+//! Notices live streams that MediaMTX is not recording.
+
+use std::io;
+use std::time::Duration;
+
+use mtxfleet_mediamtx::recording_rules::Rules;
+use mtxfleet_sys::clock::Clock;
+use mtxfleet_wire::{StreamName, UnixMillis};
+use tokio::time::Instant;
+
+use super::Running;
+
+/// A stream that was live for this long must have recordings of a third of that time. Some cameras
+/// send one frame every 20 s, and MediaMTX writes a frame only after the next two.
+const LIVE_WINDOW: Duration = Duration::from_secs(50);
+
+impl Running {
+    pub(super) fn follow_live_streams(&mut self) {
+        let live = if self.keeper.state.borrow().is_full {
+            Vec::new()
+        } else {
+            (self.keeper.live_streams)()
+        };
+        let since = |stream| {
+            let since = self
+                .live_since
+                .get(&stream)
+                .copied()
+                .unwrap_or_else(Instant::now);
+            (stream, since)
+        };
+        self.live_since = live.into_iter().map(since).collect();
+        self.unrecorded
+            .retain(|stream| self.live_since.contains_key(stream));
+    }
+
+    pub(super) fn find_unrecorded(&mut self, rules: &Rules) {
+        self.live_since
+            .retain(|stream, _| rules.of(stream.as_str()).is_some_and(|rule| rule.records));
+        let disk = &self.keeper.disk;
+        let is_unrecorded = |stream: &StreamName| -> io::Result<bool> {
+            // Use the files' own times, which may come from the camera's clock.
+            let recorded = match disk.newest(stream)? {
+                Some((end, written)) if Clock::wall().since(written) < LIVE_WINDOW => {
+                    let spans = disk
+                        .list(
+                            stream,
+                            UnixMillis(end.0.saturating_sub(LIVE_WINDOW.as_millis() as u64))..end,
+                        )?
+                        .spans;
+                    spans.iter().map(|span| span.end.since(span.start)).sum()
+                }
+                _ => Duration::ZERO,
+            };
+            Ok(recorded < LIVE_WINDOW / 3 && disk.is_responsible_for(stream)?)
+        };
+
+        let settled = self
+            .live_since
+            .iter()
+            .filter(|(_, since)| since.elapsed() >= LIVE_WINDOW)
+            .map(|(stream, _)| stream);
+        self.unrecorded = settled
+            .filter(|stream| matches!(is_unrecorded(stream), Ok(true)))
+            .cloned()
+            .collect();
+    }
+}

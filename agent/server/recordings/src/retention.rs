@@ -1,0 +1,92 @@
+//! Decides whether a recording may be deleted. [`verdict`] is the only place that does so, and it
+//! keeps a file whenever it is in doubt.
+//!
+//! | Input | Module |
+//! |---|---|
+//! | The current and the earlier retentions of each stream | `ledger`, which `store` keeps next to the recordings |
+//! | Whether the other nodes know of no newer retention | `confirmation` |
+
+pub(crate) mod confirmation;
+pub(crate) mod ledger;
+pub(crate) mod store;
+#[cfg(test)]
+mod tests;
+
+use std::ops::Range;
+use std::time::Duration;
+
+use mediamtx_config::{ARCHIVE_BUFFER, DEFAULT_RETENTION, Retention};
+use mtxfleet_mediamtx::settings::recording::Storage;
+use mtxfleet_wire::UnixMillis;
+
+use self::ledger::{Entry, Origin};
+
+/// MediaMTX may still be writing to a file whose last frame is younger than this.
+const MIN_AGE: Duration = Duration::from_secs(3);
+
+#[derive(Debug, Clone)]
+pub(crate) struct File {
+    /// The period of its video. `None` if the fleet did not write the file.
+    pub recorded: Option<Range<UnixMillis>>,
+    /// Whether the node has an archive that lacks this file.
+    pub awaits_upload: bool,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Conditions {
+    pub now: UnixMillis,
+    pub is_confirmed: bool,
+    pub has_archive: bool,
+    pub storage: Storage,
+}
+
+/// A greater verdict allows more.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Verdict {
+    Keep,
+    /// The file may be deleted only because the disk is nearly full.
+    Expendable,
+    Expired,
+}
+
+pub(crate) fn verdict(file: &File, entry: &Entry, conditions: Conditions) -> Verdict {
+    let Conditions {
+        now,
+        is_confirmed,
+        has_archive,
+        storage,
+    } = conditions;
+    let Some(recorded) = file
+        .recorded
+        .as_ref()
+        .filter(|it| now.since(it.end) >= MIN_AGE)
+    else {
+        return Verdict::Keep;
+    };
+    let age = Retention::For(now.since(recorded.end));
+
+    let is_buffer = entry.current.origin == Origin::Unset;
+    let is_upload_buffer =
+        has_archive && is_buffer && entry.current.retention == Retention::For(ARCHIVE_BUFFER);
+    let retention = if is_upload_buffer {
+        Retention::For(DEFAULT_RETENTION)
+    } else {
+        entry.current.retention
+    };
+    let is_held = entry
+        .holds
+        .iter()
+        .any(|hold| hold.covers(recorded.start) && age < hold.setting.retention);
+    let is_overdue = !is_held && age >= retention;
+
+    if is_overdue && is_confirmed && !file.awaits_upload {
+        Verdict::Expired
+    } else if (is_overdue && (is_confirmed || is_buffer))
+        || (is_upload_buffer && !is_held)
+        || (storage.deletes_oldest && age >= Retention::For(storage.min_age))
+    {
+        Verdict::Expendable
+    } else {
+        Verdict::Keep
+    }
+}

@@ -1,0 +1,114 @@
+//! `mtxfleet expire` ends the grace period of a shortened retention. The commands that change a
+//! retention also use this module, to say what will be deleted.
+
+use anyhow::ensure;
+use mtxfleet_wire::{ExpireCommand, Liveness, NodeId, PendingDeletion, Role};
+
+use super::api::{AgentAccess, Api};
+use super::input;
+use super::output::print_text;
+
+const ROUTE: &str = "/v1/expire";
+
+#[derive(Debug, clap::Args)]
+pub struct Expire {
+    /// Do not ask for confirmation.
+    #[arg(long)]
+    yes: bool,
+    /// Only show what will be deleted, and when.
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    access: AgentAccess,
+}
+
+/// The responses of the ingestion nodes, with one line for each.
+#[derive(Default)]
+struct Answers {
+    deletions: String,
+    failures: String,
+}
+
+impl Expire {
+    pub async fn run(self) -> anyhow::Result<()> {
+        let api = Api::new(&self.access)?;
+        let mut answers = ask(&api, true).await?;
+        if answers.deletions.is_empty() && answers.failures.is_empty() {
+            print_text("No recordings are waiting for the end of a grace period.\n")?;
+        } else if self.dry_run || !self.yes {
+            print_text(answers.deletions.clone())?;
+        }
+
+        if !self.dry_run && (self.yes || !answers.deletions.is_empty()) {
+            input::confirm("End the grace period now? This cannot be undone.", self.yes)?;
+            answers = ask(&api, false).await?;
+            print_text(answers.deletions)?;
+            if answers.failures.is_empty() {
+                print_text("The nodes now delete all recordings that exceed their retention.\n")?;
+            }
+        }
+        ensure!(
+            answers.failures.is_empty(),
+            "cannot ask these nodes; run the command again when they work:\n{}",
+            answers.failures.trim_end()
+        );
+        Ok(())
+    }
+}
+
+/// Prints what will be deleted, if a change from the settings `old` to `new` concerns a retention.
+pub(super) async fn warn_after_change(api: &Api, old: &str, new: &str) {
+    let [old, new] = [old, new].map(|text| {
+        text.parse()
+            .ok()
+            .map(|it| mtxfleet_import::retentions::Retentions::of(&it))
+    });
+    if old != new {
+        warn(api).await;
+    }
+}
+
+/// Prints what will be deleted. Errors are ignored, because the change itself has succeeded.
+pub(super) async fn warn(api: &Api) {
+    let Answers {
+        deletions,
+        failures,
+    } = ask(api, true).await.unwrap_or_default();
+    if !deletions.is_empty() {
+        eprintln!(
+            "warning: the retention is shorter than before.\n{deletions}{failures}To keep these recordings, set the longer \
+             retention again before that time. To delete them now, run `mtxfleet expire`."
+        );
+    }
+}
+
+async fn ask(api: &Api, dry_run: bool) -> anyhow::Result<Answers> {
+    let fleet = api.fleet().await?;
+    let of_node = async |node: &NodeId, liveness| {
+        ensure!(liveness == Liveness::Alive, "its agent is not responding");
+        let agent = api.for_member(&fleet, node)?;
+        ensure!(
+            agent.has_route(ROUTE).await?,
+            "its older release has no grace period"
+        );
+        agent
+            .post::<Option<PendingDeletion>>(ROUTE, &ExpireCommand { dry_run })
+            .await
+    };
+    let recorders = fleet.members.iter().filter(|it| {
+        it.facts
+            .as_ref()
+            .is_some_and(|facts| facts.role == Role::Ingestion)
+    });
+    let asked = recorders.map(async |it| (&it.node, of_node(&it.node, it.liveness).await));
+
+    let mut answers = Answers::default();
+    for (node, answer) in futures::future::join_all(asked).await {
+        match answer {
+            Ok(Some(pending)) => answers.deletions += &format!("  On {node}, {pending}.\n"),
+            Ok(None) => {}
+            Err(error) => answers.failures += &format!("  {node}: {error:#}\n"),
+        }
+    }
+    Ok(answers)
+}

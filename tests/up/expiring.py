@@ -1,0 +1,76 @@
+"""A shorter retention waits for the operator, its history stays with the disk, and a lost disk is reported."""
+
+import re
+import shutil
+import time
+
+from tests.lab import segments
+from tests.lab.case import Case, main
+from tests.lab.foreground import Foreground
+from tests.lab.waiting import wait_for
+
+DAY = 86400
+VAULT = '[[recording.camera]]\nname = "vault"\nretention = "forever"\n'
+
+
+def health(machine):
+    return " ".join(machine.execute(machine.program, "status", "--check").stdout.split())
+
+
+class Expiring(Case):
+    def set_retention(self, machine, retention, cameras=""):
+        others = machine.mtxfleet("settings", "show").partition("[recording]")[0]
+        (file := self.directory / "settings.toml").write_text(
+            f'{others}[recording]\nretention = "{retention}"\n{cameras}'
+        )
+        return machine.mtxfleet("settings", "edit", "--from", file)
+
+    def rebuild(self, machine, inviter, kept=()):
+        machine.process.kill()
+        wait_for("the processes to exit", lambda: not machine.has_processes())
+        for path in machine.files.iterdir():
+            if path.name not in kept:
+                shutil.rmtree(path) if path.is_dir() else path.unlink()
+        wait_for(
+            "the report", lambda: re.search(r"m2 \(the node is down: recordings of gate, vault from", health(inviter))
+        )
+        machine.join(inviter)
+
+    def test_from_a_typo_to_the_loss_of_the_disk(self):
+        first, second = Foreground(self, 1).up(), Foreground(self, 2)
+        second.files.mkdir(mode=0o755)
+        second.join(first)
+        self.assertEqual([(second.files / name).stat().st_mode & 0o007 for name in ("logs", "recordings")], [0, 0])
+        self.set_retention(first, "30d", VAULT)
+
+        model, now = segments.encode(), int(time.time())
+        files = [
+            segments.write(second.files / "recordings" / stream, model, now - days * DAY, range(1))[0]
+            for stream, days in (("gate", 31), ("gate", 20), ("gate", 2), ("vault", 400))
+        ]
+        self.assertRegex(
+            self.set_retention(first, "30m"), r"On m2, about .* will be deleted at .* recordings of gate from"
+        )
+        wait_for("the expiry by the earlier retention", lambda: not files[0].exists())
+        self.assertIn("m2 has the only copy", first.mtxfleet("drain", "--machine", "m2", "--dry-run"))
+
+        self.rebuild(second, first, kept=["recordings"])
+        wait_for("the warning alone", lambda: "retention_shortened" in (text := health(first)) and "_lost" not in text)
+        self.assertIn("in 1 file will", self.set_retention(first, "7d"))
+        self.assertIn("pass --yes", first.mtxfleet("expire", status=3))
+        self.assertEqual([file.exists() for file in files[1:]], [True] * 3)
+
+        first.mtxfleet("expire", "--yes")
+        wait_for("the deletion", lambda: not files[1].exists())
+        wait_for("the warning to end", lambda: "Healthy" in health(first))
+        self.assertEqual([file.exists() for file in files[2:]], [True] * 2)
+
+        self.rebuild(second, first)
+        wait_for("the report", lambda: "its disk was replaced or emptied: recordings of gate, vault" in health(second))
+        clip = ("clip", "gate", "--start", "3d ago", "--duration", "2d", "--output", self.directory / "gate.mp4")
+        self.assertIn("Recordings on m2 may be missing: its disk", second.mtxfleet(*clip, status=6))
+        second.mtxfleet("forget", "m2")
+        wait_for("the acknowledgement", lambda: "Healthy" in health(first))
+
+
+main()
