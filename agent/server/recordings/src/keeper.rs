@@ -343,16 +343,21 @@ impl Running {
                 (Err(error), _) => Some(error.to_string()),
                 (_, ledger) => ledger.as_ref().err().cloned(),
             },
-            lost: KeptRecordings::default(),
+            lost: BTreeMap::new(),
         };
         deletion.expire();
         let deleted = deletion.free_space(self.shortage());
 
         let Deletion { failure, lost, .. } = deletion;
-        self.failure = failure;
-        if lost.streams > 0 {
-            self.keeper.holders.note_overflow(&self.keeper.node, &lost);
+        if !lost.is_empty() {
+            let mut recordings = KeptRecordings::default();
+            lost.iter()
+                .for_each(|(stream, period)| recordings.add(stream, period.clone()));
+            self.keeper
+                .holders
+                .note_overflow(&self.keeper.node, &recordings);
         }
+        self.failure = failure;
         if deleted.files > 0 {
             let before = self
                 .deleted_early
@@ -398,6 +403,12 @@ impl Running {
                 .iter()
                 .map(|pending| kinds::RETENTION_SHORTENED.found(node, pending.to_string())),
         );
+        let needs_ledger = self
+            .entries
+            .iter()
+            .any(|(.., entry)| entry.current.retention.is_long_term() || !entry.holds.is_empty());
+        let unsaved = self.store.failure.iter().filter(|_| needs_ledger);
+        problems.extend(unsaved.map(|why| kinds::LEDGER_NOT_SAVED.found(node, why)));
         problems.extend(self.deleted_early.map(|(deleted, _)| {
             let what = format!(
                 "{}, {} MB, recorded until {}",

@@ -304,6 +304,17 @@ kinds! {
         "Recordings will be deleted, because their retention was shortened.",
         "mtxfleet settings edit, to keep them with a longer retention; `mtxfleet expire` deletes \
          them now";
+    /// The agent keeps the [ledger](../connect/recordings.md#what-protects-a-recording) in its
+    /// state directory instead. This happens after you change `mediamtx.recording_dir`.
+    /// Impact: A rebuilt machine would not know the earlier retentions, and the loss of the disk
+    /// alone would not be reported.
+    /// Diagnosis: The directory `@retention` must exist, and the agent must be able to write to it.
+    /// $ ls -ld /var/lib/mediamtx/recordings/@retention
+    /// Fix: Create the directory as MediaMTX's user, or free some disk space.
+    /// $ runuser -u mediamtx -- mtxfleet prepare-recordings /etc/mtxfleet/mediamtx.yml
+    LEDGER_NOT_SAVED = "ledger_not_saved", Warning, 15,
+        "The retentions cannot be saved on the recording disk.",
+        "on NAME: runuser -u mediamtx -- mtxfleet prepare-recordings /etc/mtxfleet/mediamtx.yml";
     /// You have set a retention, but the ingestion pods have neither a persistent volume nor an
     /// archive.
     /// Impact: An upgrade, an eviction or any other replacement of a pod deletes its recordings.

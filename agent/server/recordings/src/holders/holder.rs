@@ -126,7 +126,7 @@ impl Holder {
             return;
         }
 
-        // The disk's name also changes in an upgrade, and if only the ledger was removed.
+        // The disk's name also changes in an upgrade, and if the recordings were copied without it.
         let disk = std::mem::replace(&mut self.disk, report.disk.clone());
         let is_gone = |old: &KeptRecordings| match disk {
             Some(_) => only_copy.is_none_or(|new| new.from != old.from),
@@ -152,7 +152,10 @@ impl Holder {
             .find(|it| it.cause == loss.cause && (is_full || it.disk == loss.disk))
         {
             Some(earlier) => {
+                // Successive losses mostly concern the same streams.
+                let streams = earlier.recordings.streams.max(loss.recordings.streams);
                 earlier.recordings.merge(&loss.recordings);
+                earlier.recordings.streams = streams.max(earlier.recordings.first.len() as u32);
                 earlier.until = earlier.until.max(loss.until);
                 earlier
                     .disk

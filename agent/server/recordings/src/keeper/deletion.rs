@@ -1,11 +1,11 @@
 //! Finds the files whose verdict allows a deletion, without opening more of them than necessary.
 //! MediaMTX deletes them, because the agent has no permission to.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::path::PathBuf;
 
-use mtxfleet_wire::{KeptRecordings, StreamName, UnixMillis};
+use mtxfleet_wire::{StreamName, UnixMillis};
 
 use crate::disk::{Disk, Name};
 use crate::retention::ledger::Entry;
@@ -40,7 +40,7 @@ pub(super) struct Deletion<'a> {
     /// The last error.
     pub failure: Option<String>,
     /// What was deleted although it was waiting for its upload.
-    pub lost: KeptRecordings,
+    pub lost: BTreeMap<&'a StreamName, Range<UnixMillis>>,
 }
 
 /// Files of one stream that differ only in their age, oldest first.
@@ -101,7 +101,8 @@ impl<'a> Deletion<'a> {
                     deleted.bytes += file.bytes;
                     deleted.until = deleted.until.max(file.recorded.end);
                     if awaits_upload {
-                        self.lost.add(queue.stream, file.recorded);
+                        let end = file.recorded.end;
+                        self.lost.entry(queue.stream).or_insert(file.recorded).end = end;
                     }
                 }
                 queues.extend(self.next(&mut queue).map(|file| (file, queue)));

@@ -7,6 +7,8 @@ use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as 
 use std::path::{Path, PathBuf};
 
 use rustix::process::{getegid, geteuid};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use super::ledger::Ledger;
 use crate::disk::if_exists;
@@ -14,6 +16,8 @@ use crate::disk::if_exists;
 /// No stream can have this name.
 const DIRECTORY: &str = "@retention";
 const FILE: &str = "ledger.json";
+/// A copy of the disk's name, which remains if an operator removes a damaged ledger.
+const NAME_FILE: &str = "disk.json";
 const MAX_BYTES: u64 = 64 << 20;
 
 /// Creates a recording directory that other accounts cannot read, with a subdirectory in which the
@@ -27,13 +31,31 @@ pub fn prepare_directory(root: &Path) -> io::Result<()> {
         .mode(0o750)
         .create(root)?;
 
-    // In the other cases, MediaMTX or the agent may depend on the permissions for others.
-    let found = root.metadata()?;
-    let is_own = (found.uid(), found.gid()) == (geteuid().as_raw(), getegid().as_raw());
-    if is_own && matches!(found.mode() & 0o007, 0o001 | 0o004 | 0o005) {
-        fs::set_permissions(root, Permissions::from_mode(found.mode() & !0o007))?;
-    }
+    // With another group, the agent may depend on the permissions for others.
+    make_private(root, Some(getegid().as_raw()));
+    create_ledger_directory(root)
+}
 
+/// Keeps other accounts out of `root`, or else out of its subdirectories. It changes only those
+/// that have this user and `group`, and to which MediaMTX does not write as one of the others.
+fn make_private(root: &Path, group: Option<u32>) {
+    let close = |path: &Path, found: fs::Metadata| {
+        let is_own = found.uid() == geteuid().as_raw() && group.is_none_or(|it| it == found.gid());
+        let closed = found.mode() & !0o007;
+        found.mode() == closed
+            || (is_own
+                && found.is_dir()
+                && found.mode() & 0o002 == 0
+                && fs::set_permissions(path, Permissions::from_mode(closed)).is_ok())
+    };
+    if root.metadata().is_ok_and(|found| !close(root, found)) {
+        for entry in root.read_dir().into_iter().flatten().flatten() {
+            _ = entry.metadata().map(|found| close(&entry.path(), found));
+        }
+    }
+}
+
+fn create_ledger_directory(root: &Path) -> io::Result<()> {
     let directory = root.join(DIRECTORY);
     match fs::create_dir(&directory) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
@@ -50,6 +72,8 @@ pub(crate) struct Store {
     state_dir: PathBuf,
     /// The ledger while neither place can take it.
     unsaved: Option<Ledger>,
+    /// Why the recording disk does not have the current ledger.
+    pub failure: Option<String>,
 }
 
 impl Store {
@@ -58,6 +82,7 @@ impl Store {
             root,
             state_dir,
             unsaved: None,
+            failure: None,
         }
     }
 
@@ -67,12 +92,12 @@ impl Store {
     /// Fails if a ledger exists but cannot be read. Nothing may then be deleted.
     pub(crate) fn update(&mut self, change: impl FnOnce(&mut Ledger)) -> Result<Ledger, String> {
         // Creating the root itself would give it the wrong owner.
-        if self.root.is_dir() {
-            _ = prepare_directory(&self.root);
-        }
+        _ = create_ledger_directory(&self.root);
+        make_private(&self.root, None);
         let directory = self.root.join(DIRECTORY);
-        let on_disk = read(&directory)?;
-        let spare = read(&self.state_dir)?;
+        let on_disk = read::<Ledger>(&directory.join(FILE))?;
+        let spare = read::<Ledger>(&self.state_dir.join(FILE))?;
+        let name = read::<String>(&directory.join(NAME_FILE)).ok().flatten();
 
         let is_for_this_disk =
             |newer: &Ledger| on_disk.as_ref().is_none_or(|it| it.disk == newer.disk);
@@ -82,25 +107,34 @@ impl Store {
             .or(spare.clone())
             .filter(is_for_this_disk);
         let mut ledger = newer.or(on_disk.clone()).unwrap_or_else(|| Ledger {
-            disk: format!("{:016x}", uuid::Uuid::new_v4().as_u64_pair().1),
+            disk: name
+                .clone()
+                .unwrap_or_else(|| format!("{:016x}", uuid::Uuid::new_v4().as_u64_pair().1)),
             ..Ledger::default()
         });
         change(&mut ledger);
 
-        if on_disk.as_ref() == Some(&ledger) || write(&directory, &ledger).is_ok() {
+        let written = (on_disk.as_ref() != Some(&ledger)).then(|| write(&directory, FILE, &ledger));
+        self.failure = written
+            .and_then(Result::err)
+            .map(|error| format!("cannot write to {}: {}", directory.display(), error.kind()));
+        if self.failure.is_none() {
+            if name.as_ref() != Some(&ledger.disk) {
+                _ = write(&directory, NAME_FILE, &ledger.disk);
+            }
             if spare.is_some() {
                 _ = fs::remove_file(self.state_dir.join(FILE));
             }
-        } else if spare.as_ref() != Some(&ledger) && write(&self.state_dir, &ledger).is_err() {
+        } else if spare.as_ref() != Some(&ledger) && write(&self.state_dir, FILE, &ledger).is_err()
+        {
             self.unsaved = Some(ledger.clone());
         }
         Ok(ledger)
     }
 }
 
-fn read(directory: &Path) -> Result<Option<Ledger>, String> {
-    let path = directory.join(FILE);
-    let parsed = File::open(&path).and_then(|file| {
+fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, String> {
+    let parsed = File::open(path).and_then(|file| {
         Ok(serde_json::from_reader(io::BufReader::new(
             file.take(MAX_BYTES),
         ))?)
@@ -114,15 +148,15 @@ fn read(directory: &Path) -> Result<Option<Ledger>, String> {
 }
 
 /// MediaMTX's user can write to the directory too, so this follows no link that it finds there.
-fn write(directory: &Path, ledger: &Ledger) -> io::Result<()> {
+fn write(directory: &Path, name: &str, content: &impl Serialize) -> io::Result<()> {
     let mut file = tempfile::NamedTempFile::new_in(directory)?;
     // The agent's user ID may differ on a rebuilt machine. The directory keeps other accounts out.
     _ = file
         .as_file()
         .set_permissions(Permissions::from_mode(0o644));
-    file.write_all(&serde_json::to_vec(ledger)?)?;
+    file.write_all(&serde_json::to_vec(content)?)?;
     file.as_file().sync_all()?;
-    file.persist(directory.join(FILE))?;
+    file.persist(directory.join(name))?;
     File::open(directory)?.sync_all()
 }
 
@@ -162,11 +196,27 @@ mod tests {
     }
 
     #[test]
+    fn streams_are_made_private_in_a_directory_that_must_stay_open() {
+        let root = tempfile::tempdir().unwrap();
+        let paths = [root.path(), &root.path().join("gate")];
+        for (path, mode) in paths.iter().zip([0o777, 0o755]) {
+            fs::create_dir_all(path).unwrap();
+            fs::set_permissions(path, Permissions::from_mode(mode)).unwrap();
+        }
+        prepare_directory(root.path()).unwrap();
+        assert_eq!(
+            paths.map(|path| path.metadata().unwrap().mode() & 0o777),
+            [0o777, 0o750]
+        );
+    }
+
+    #[test]
     fn disk_that_is_mounted_late_keeps_its_ledger_and_a_damaged_one_is_an_error() {
         let machine = tempfile::tempdir().unwrap();
         let root = machine.path().join("recordings");
         let mut store = Store::new(root.clone(), machine.path().to_owned());
         store.update(|_| ()).unwrap();
+        assert!(store.failure.is_some());
 
         prepare_directory(&root).unwrap();
         let file = root.join(DIRECTORY).join(FILE);
@@ -175,5 +225,9 @@ mod tests {
 
         fs::write(&file, &RELEASED[..40]).unwrap();
         assert!(store.update(|_| ()).unwrap_err().contains("ledger.json"));
+
+        fs::remove_file(&file).unwrap();
+        assert!(RELEASED.contains(&store.update(|_| ()).unwrap().disk));
+        assert_eq!(store.failure, None);
     }
 }

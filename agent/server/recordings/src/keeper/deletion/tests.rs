@@ -53,7 +53,7 @@ fn remaining(entry: &Entry, delete: impl FnOnce(&mut Deletion<'_>, u64)) -> [Vec
             },
         },
         failure: None,
-        lost: KeptRecordings::default(),
+        lost: BTreeMap::new(),
     };
     delete(&mut deletion, files[0][0].metadata().unwrap().len());
     assert_eq!(deletion.failure, None);
@@ -112,9 +112,9 @@ fn space_is_freed_from_archived_files_first_and_only_if_allowed() {
             deletion.conditions.has_archive = true;
             deletion.conditions.storage.deletes_oldest = deletes_oldest;
             deletion.free_space(files * size);
-            lost = deletion.lost.streams;
+            lost = deletion.lost.len();
         });
-        assert_eq!(lost, u32::from(left[0].len() < 6));
+        assert_eq!(lost, usize::from(left[0].len() < 6));
         left.map(|files| files.len())
     };
     assert_eq!(freed(9 * HOUR, false, 99), [6, 6]);
