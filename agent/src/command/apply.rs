@@ -163,7 +163,15 @@ impl Apply {
                 ordered_by,
                 ..DrainCommand::default()
             };
-            match agent.request_drain(&order).await? {
+            // The node may not have heard yet of a peer that has only just entered service.
+            let mut answer = agent.request_drain(&order).await?;
+            for _ in 0..self.looks {
+                if matches!(answer, Err(DrainRefusal::BelowMinimum { .. })) {
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                    answer = agent.request_drain(&order).await?;
+                }
+            }
+            match answer {
                 Ok(view) => watch(agent, view, self.json).await?,
                 Err(DrainRefusal::AlreadyDraining { drain }) => {
                     watch(agent, join(agent, &drain).await?, self.json).await?;

@@ -21,6 +21,8 @@ struct Fleet {
     requests: Vec<String>,
     /// If true, drain requests are refused.
     refuses: bool,
+    /// If true, the next drain request finds no other node in service.
+    lags: bool,
     /// If true, the agents run an older release that neither accepts nor reports `ordered_by`.
     is_old: bool,
     /// If set, the mock agent simulates a restart after this many responses, none of which shows
@@ -121,6 +123,14 @@ async fn serve(fleet: Shared, number: usize) -> String {
     let drain = drain.post(
         move |State(fleet): State<Shared>, Json(order): Json<Value>| async move {
             let mut fleet = fleet.lock().expect("not poisoned");
+            if std::mem::take(&mut fleet.lags) {
+                let refusal = DrainRefusal::BelowMinimum {
+                    role: Role::Distribution,
+                    serving: 0,
+                    minimum: 1,
+                };
+                return (StatusCode::CONFLICT, Json(refusal)).into_response();
+            }
             if fleet.refuses {
                 return (StatusCode::CONFLICT, Json(DrainRefusal::NoRegistry)).into_response();
             }
@@ -342,6 +352,15 @@ async fn only_named_nodes_are_drained_and_a_refusal_stops_the_run() {
         (Exit::Refused, 0),
         "{refusal}"
     );
+}
+
+#[tokio::test]
+async fn waits_until_the_node_knows_that_a_new_peer_serves() {
+    let fleet = fleet(&[(1, None), (0, None)]).await;
+    fleet.lock().expect("not poisoned").lags = true;
+    let (done, requests) = run(&fleet, &[]).await;
+    done.expect("applied");
+    assert_eq!(requests, ["drain d0", "undrain d0"]);
 }
 
 #[tokio::test]
