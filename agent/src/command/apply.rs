@@ -163,7 +163,7 @@ impl Apply {
                 ordered_by,
                 ..DrainCommand::default()
             };
-            // The node may not have heard yet of a peer that has only just entered service.
+            // The node may not know yet of a peer that has only just entered service.
             let mut answer = agent.request_drain(&order).await?;
             for _ in 0..self.looks {
                 if matches!(answer, Err(DrainRefusal::BelowMinimum { .. })) {

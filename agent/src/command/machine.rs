@@ -141,7 +141,7 @@ impl Machine {
         for recordings in self.nodes.iter().filter_map(|node| node.only_copy.as_ref()) {
             eprintln!(
                 "warning: {} has the only copy of the {recordings}. A drain does not move them, so before you \
-                 remove this machine for good, archive them or export them with `mtxfleet clip`.",
+                 remove this machine permanently, archive them or export them with `mtxfleet clip`.",
                 self.name
             );
         }

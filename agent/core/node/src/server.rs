@@ -3,7 +3,7 @@
 //! arrives.
 
 pub mod claims;
-mod own_file;
+pub(crate) mod own_file;
 mod players;
 pub mod readers;
 mod refused;

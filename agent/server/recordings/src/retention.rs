@@ -1,4 +1,4 @@
-//! Decides whether a recording may be deleted. [`verdict`] is the only place that does so, and it
+//! Decides whether a recording may be deleted. [`decide`] is the only place that does so, and it
 //! keeps a file whenever it is in doubt.
 //!
 //! | Input | Module |
@@ -40,16 +40,16 @@ pub(crate) struct Conditions {
     pub storage: Storage,
 }
 
-/// A greater verdict allows more.
+/// A greater decision allows more.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Verdict {
+pub(crate) enum Decision {
     Keep,
     /// The file may be deleted only because the disk is nearly full.
     Expendable,
     Expired,
 }
 
-pub(crate) fn verdict(file: &File, entry: &Entry, conditions: Conditions) -> Verdict {
+pub(crate) fn decide(file: &File, entry: &Entry, conditions: Conditions) -> Decision {
     let Conditions {
         now,
         is_confirmed,
@@ -61,7 +61,7 @@ pub(crate) fn verdict(file: &File, entry: &Entry, conditions: Conditions) -> Ver
         .as_ref()
         .filter(|it| now.since(it.end) >= MIN_AGE)
     else {
-        return Verdict::Keep;
+        return Decision::Keep;
     };
     let age = Retention::For(now.since(recorded.end));
 
@@ -80,13 +80,13 @@ pub(crate) fn verdict(file: &File, entry: &Entry, conditions: Conditions) -> Ver
     let is_overdue = !is_held && age >= retention;
 
     if is_overdue && is_confirmed && !file.awaits_upload {
-        Verdict::Expired
+        Decision::Expired
     } else if (is_overdue && (is_confirmed || is_buffer))
         || (is_upload_buffer && !is_held)
         || (storage.deletes_oldest && age >= Retention::For(storage.min_age))
     {
-        Verdict::Expendable
+        Decision::Expendable
     } else {
-        Verdict::Keep
+        Decision::Keep
     }
 }

@@ -14,6 +14,7 @@ use mtxfleet_wire::{
 use super::kinds::{self, Kind};
 use crate::View;
 use crate::publishing::Parts;
+use crate::server::own_file::NOT_RECORDING;
 
 /// A clock offset of at least this many milliseconds is reported as a problem. Smaller offsets do
 /// not affect the agents, and do not confuse people who read the logs.
@@ -142,9 +143,20 @@ fn check_load(member: &Member, load: &LoadReport, detected: &mut Detected) {
         detected.add_with(kind, node, tried, remedy.into());
     }
 
-    if !load.notes.is_empty() {
-        detected.add(&kinds::MEDIAMTX_SETTINGS, node, load.notes.join("; "));
-    }
+    // On a full disk, the agent itself has turned recording off.
+    let is_paused = load
+        .findings
+        .iter()
+        .any(|it| it.problem == kinds::RECORDING_PAUSED.id);
+    let notes = load
+        .notes
+        .iter()
+        .filter(|note| !(is_paused && note.starts_with(NOT_RECORDING)));
+    detected.add_reports(
+        kinds::MEDIAMTX_SETTINGS
+            .found_for(node, notes.cloned())
+            .as_slice(),
+    );
 
     // If anonymous access contradicts the configuration, the node already reports that MediaMTX
     // uses the wrong file (`OTHER_FILE`), so do not report it twice.

@@ -29,6 +29,10 @@ impl<'a> Intent<'a> {
             _ if remedy.contains("journalctl --unit mediamtx") => Self::ReadLog {
                 container: "mediamtx",
             },
+            // MediaMTX's container runs this command at each start, and logs its error.
+            _ if remedy.contains("prepare-recordings") => Self::ReadLog {
+                container: "mediamtx",
+            },
             _ if remedy.contains("journalctl") => Self::ReadLog { container: "agent" },
             _ => {
                 let runs_in_container = |command: &&str| {

@@ -285,7 +285,7 @@ kinds! {
     /// Diagnosis: `mtxfleet status` shows the affected streams and times. List the recordings that
     /// remain of a stream.
     /// $ mtxfleet recordings NAME
-    /// Fix: Start the machine, or mount its disk on a new one. If the recordings are gone for good,
+    /// Fix: Start the machine, or mount its disk on a new one. If the recordings are really lost,
     /// acknowledge that with the command below, which deletes nothing. Configure an
     /// [archive](../connect/recordings.md#archive-to-object-storage) to prevent further losses.
     /// $ mtxfleet forget NODE
@@ -397,8 +397,10 @@ kinds! {
     /// retentions](../connect/recordings.md#what-protects-a-recording).
     RECORDINGS_NOT_EXPIRED = "recordings_not_expired", Warning, 0,
         "Old recordings cannot be deleted.",
-        "on NAME: journalctl --unit mediamtx --grep API";
-    /// The node has deleted recordings in the last day because its disk was nearly full.
+        "on NAME: journalctl --unit mediamtx --grep API, if the error comes from MediaMTX; \
+         otherwise repair the file or directory that it names";
+    /// The node has deleted recordings because its disk was nearly full. This is reported for a
+    /// day, or until the agent restarts.
     /// Impact: Recordings are kept for less time than their retention.
     /// Diagnosis: The column `RECORDED` shows how far back each node's recordings go. The agent's
     /// log names every deleted file.

@@ -97,13 +97,16 @@ pub(super) fn notes(settings: &NodeSettings, file: &OwnFile) -> Vec<String> {
     notes
 }
 
+pub(crate) const NOT_RECORDING: &str =
+    "MediaMTX is not recording, so workers cannot recover frames after a crash";
+
 /// Returns a warning if MediaMTX records nothing, or records where workers cannot find it.
 /// `directory` is where this agent reads recordings.
 fn recording_warning(recorded: &BTreeSet<String>, directory: Option<&Path>) -> Option<String> {
     if recorded.is_empty() {
-        let warning = "MediaMTX is not recording, so workers cannot recover frames after a crash";
         return Some(format!(
-            "{warning}; set `record: yes` and `recordFormat: fmp4`, or set mediamtx.record to false"
+            "{NOT_RECORDING}; set `record: yes` and `recordFormat: fmp4`, or set \
+             mediamtx.record to false"
         ));
     }
 

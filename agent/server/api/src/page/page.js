@@ -162,7 +162,7 @@ let copied = { command: "", until: 0 };
 
 /** What helps is a command, with where to run it before it, and what it needs behind it. */
 function help(text) {
-  const [, place, command, rest] = /^(?:on ([^:]+): )?((?:mtxfleet|kubectl|docker|systemctl|journalctl|timedatectl|redis-cli|df|grep|dig|nft|scp|sed|certbot) .*?)(, (?:with|for|to|if|after) .*)?$/
+  const [, place, command, rest] = /^(?:on ([^:]+): )?((?:runuser|mtxfleet|kubectl|docker|systemctl|journalctl|timedatectl|redis-cli|df|grep|dig|nft|scp|sed|certbot) .*?)(, (?:with|for|to|if|after) .*)?$/
     .exec(text) ?? [];
   if (!command) return make("p", "next", make("b", null, "Next step: "), text);
   return make("p", "next", make("b", null, "Run"), place ? [" on ", strong(place)] : "", ": ", make("code", null, command),

@@ -1,4 +1,4 @@
-//! Finds the files whose verdict allows a deletion, without opening more of them than necessary.
+//! Finds the files that may be deleted, without opening more of them than necessary.
 //! MediaMTX deletes them, because the agent has no permission to.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -9,7 +9,7 @@ use mtxfleet_wire::{StreamName, UnixMillis};
 
 use crate::disk::{Disk, Name};
 use crate::retention::ledger::Entry;
-use crate::retention::{Conditions, File, Verdict, verdict};
+use crate::retention::{Conditions, Decision, File, decide};
 
 /// The number of a stream's oldest files that one pass considers. It exceeds a day of 30 s
 /// segments.
@@ -49,7 +49,7 @@ struct Queue<'a> {
     entry: &'a Entry,
     names: VecDeque<Name>,
     awaits_upload: bool,
-    required: Verdict,
+    required: Decision,
     failures: usize,
 }
 
@@ -63,7 +63,7 @@ impl<'a> Deletion<'a> {
     /// Deletes the files whose retention has passed.
     pub(super) fn expire(&mut self) {
         for stream in self.streams {
-            for mut queue in self.queues(stream, Verdict::Expired, false) {
+            for mut queue in self.queues(stream, Decision::Expired, false) {
                 while let Some(file) = self.next(&mut queue) {
                     self.delete(&mut queue, &file);
                 }
@@ -81,7 +81,7 @@ impl<'a> Deletion<'a> {
             }
             let mut queues = Vec::new();
             for stream in self.streams {
-                for mut queue in self.queues(stream, Verdict::Expendable, awaits_upload) {
+                for mut queue in self.queues(stream, Decision::Expendable, awaits_upload) {
                     queues.extend(self.next(&mut queue).map(|file| (file, queue)));
                 }
             }
@@ -115,7 +115,7 @@ impl<'a> Deletion<'a> {
     fn queues(
         &mut self,
         (stream, oldest, entry): &'a (StreamName, UnixMillis, Entry),
-        required: Verdict,
+        required: Decision,
         awaits_upload: bool,
     ) -> Vec<Queue<'a>> {
         let removed = entry.holds.iter().filter(|hold| hold.deadline.is_none());
@@ -126,7 +126,7 @@ impl<'a> Deletion<'a> {
                 recorded: Some(start..start),
                 awaits_upload,
             };
-            if verdict(&first, entry, self.conditions) >= required {
+            if decide(&first, entry, self.conditions) >= required {
                 lists.push(self.disk.oldest(stream, after, MAX_FILES));
             }
         }
@@ -164,7 +164,7 @@ impl<'a> Deletion<'a> {
                 recorded: dated.recorded,
                 awaits_upload: queue.awaits_upload,
             };
-            if verdict(&file, queue.entry, self.conditions) >= queue.required {
+            if decide(&file, queue.entry, self.conditions) >= queue.required {
                 return Some(Candidate {
                     name,
                     recorded: file.recorded?,

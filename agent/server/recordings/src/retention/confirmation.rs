@@ -1,4 +1,4 @@
-//! Decides whether this node's retention is the fleet's. A node that was off or is cut off may have
+//! Decides whether this node's retention is the fleet's. A node that was off or is isolated may have
 //! missed a change, so it waits for every node that it knew.
 
 use std::collections::BTreeSet;
@@ -14,7 +14,7 @@ pub struct Confirmation {
     /// The other nodes at the last time when the retention was confirmed.
     peers: BTreeSet<NodeId>,
     doubted_since: Option<Mono>,
-    was_cut_off: bool,
+    was_isolated: bool,
 }
 
 impl Confirmation {
@@ -25,7 +25,7 @@ impl Confirmation {
         Self {
             peers,
             doubted_since: Some(now),
-            was_cut_off: false,
+            was_isolated: false,
         }
     }
 
@@ -46,8 +46,8 @@ impl Confirmation {
             .iter()
             .filter(|member| !has_left(member) && host(member) != host(own))
             .peekable();
-        let is_cut_off = remote.peek().is_some() && !remote.any(|member| is_alive(&member));
-        if !std::mem::replace(&mut self.was_cut_off, is_cut_off) && is_cut_off {
+        let is_isolated = remote.peek().is_some() && !remote.any(|member| is_alive(&member));
+        if !std::mem::replace(&mut self.was_isolated, is_isolated) && is_isolated {
             self.doubted_since.get_or_insert(now);
         }
 

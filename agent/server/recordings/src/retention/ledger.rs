@@ -103,7 +103,8 @@ impl Entry {
 
     fn change_to(&mut self, new: Setting, now: UnixMillis) {
         let old = std::mem::replace(&mut self.current, new);
-        if old.origin != Origin::Unset && (new.retention < old.retention || new.origin < old.origin)
+        if old.origin != Origin::Unset
+            && (new.retention < old.retention || new.origin != old.origin)
         {
             self.holds.retain(|hold| hold.setting != old);
             self.holds.push(Hold::new(old.retention, old.origin, now));

@@ -1,4 +1,4 @@
-//! Drives the ledger, the confirmation and the verdict through generated histories. The model knows
+//! Drives the ledger, the confirmation and the decision through generated histories. The model knows
 //! only what the operator has set and when, and shares no code with them.
 
 use std::collections::BTreeSet;
@@ -100,7 +100,7 @@ struct Site {
     version: usize,
     is_off: bool,
     is_archive_down: bool,
-    is_cut_off: bool,
+    is_isolated: bool,
     ledger: Ledger,
     confirmation: Option<Confirmation>,
     files: Vec<File>,
@@ -136,7 +136,7 @@ impl Site {
                 self.is_off = !is_on;
                 self.alone_since = None;
             }
-            Event::Network(is_up) => self.is_cut_off = !is_up,
+            Event::Network(is_up) => self.is_isolated = !is_up,
             Event::Archive(is_up) => self.is_archive_down = !is_up,
             Event::ForeignFile => self.files.push(File {
                 recorded: None,
@@ -155,7 +155,7 @@ impl Site {
             member.settings.get_or_insert_default().version =
                 SettingsId::new(format!("{version}-a")).ok();
         }
-        if self.is_cut_off {
+        if self.is_isolated {
             members[1].liveness = Liveness::Dead;
         }
         self.confirmation
@@ -169,7 +169,7 @@ impl Site {
         if self.is_off {
             return;
         }
-        if self.is_cut_off {
+        if self.is_isolated {
             self.alone_since.get_or_insert(self.now);
         } else {
             self.alone_since = None;
@@ -201,11 +201,11 @@ impl Site {
 
         for mut file in std::mem::take(&mut self.files) {
             file.awaits_upload &= self.is_archive_down;
-            if verdict(
+            if decide(
                 &file,
                 &self.ledger.streams["gate"],
                 conditions(self.now, is_confirmed),
-            ) == Verdict::Expired
+            ) == Decision::Expired
             {
                 assert!(
                     !self.must_keep(&file),
@@ -289,6 +289,16 @@ proptest! {
 }
 
 #[test]
+fn grace_period_covers_a_camera_that_briefly_had_its_own_retention() {
+    let mut site = Site::new();
+    for (level, retention) in [(0, Some(DAY)), (1, Some(DAY)), (0, Some(30)), (1, None)] {
+        site.apply(Event::Set(level, retention));
+    }
+    site.apply(Event::Wait(6 * HOUR));
+    assert_eq!(site.files.len(), 3);
+}
+
+#[test]
 fn starting_node_waits_until_it_has_applied_the_version_of_its_peers() {
     let mut members = [member("own"), member("peer")];
     let mut confirmation = Confirmation::new([members[1].node.clone()].into(), mono(0));
@@ -305,8 +315,8 @@ fn starting_node_waits_until_it_has_applied_the_version_of_its_peers() {
 }
 
 #[test]
-fn old_recordings_without_a_ledger_are_not_deleted_at_once() {
-    let verdicts = |settings, former| {
+fn old_recordings_without_a_ledger_are_not_deleted_immediately() {
+    let decisions = |settings, former| {
         let seen = Observation {
             setting: Some(setting(settings)),
             oldest: Some(wall(0)),
@@ -316,25 +326,25 @@ fn old_recordings_without_a_ledger_are_not_deleted_at_once() {
         [20 * DAY, 21 * DAY].map(|now| {
             ledger.update(&["gate".to_owned()].into(), |_| seen, wall(now));
             ledger.release(wall(now));
-            verdict(
+            decide(
                 &recorded_at(0, false),
                 &ledger.streams["gate"],
                 conditions(now, true),
             )
         })
     };
-    assert_eq!(verdicts([None, None], None), [Verdict::Keep; 2]);
+    assert_eq!(decisions([None, None], None), [Decision::Keep; 2]);
     assert_eq!(
-        verdicts([Some(DAY), None], None),
-        [Verdict::Keep, Verdict::Expired]
+        decisions([Some(DAY), None], None),
+        [Decision::Keep, Decision::Expired]
     );
     assert_eq!(
-        verdicts([Some(DAY), None], Some((Retention::Forever, wall(1)))),
-        [Verdict::Keep; 2]
+        decisions([Some(DAY), None], Some((Retention::Forever, wall(1)))),
+        [Decision::Keep; 2]
     );
     // An upgrade does not interrupt the usual expiry.
     assert_eq!(
-        verdicts([Some(20 * DAY), None], None),
-        [Verdict::Expired; 2]
+        decisions([Some(20 * DAY), None], None),
+        [Decision::Expired; 2]
     );
 }

@@ -275,3 +275,14 @@ fn pod_warns_of_a_long_retention_only_on_temporary_storage() {
         );
     }
 }
+
+#[test]
+fn full_disk_is_not_blamed_on_the_mediamtx_settings() {
+    let fleet = fleet_with("b", |load| {
+        load.notes = vec![crate::server::own_file::NOT_RECORDING.to_owned()];
+        load.findings = vec![kinds::RECORDING_PAUSED.found("b", "9 MiB free")];
+    });
+    let mut world = world();
+    advance(&mut world, 10, &fleet);
+    assert_eq!(details(&world), ["recording_paused: b (9 MiB free)"]);
+}
