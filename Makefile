@@ -10,6 +10,8 @@ CARGO ?= cargo
 DEMO_ARGS ?=
 BENCH_ARGS ?=
 SOAK_ARGS ?=
+LIFE_ARGS ?=
+DEBIAN ?=
 FUZZ_ARGS ?=
 FUZZ_SECONDS ?= 600
 IMAGE ?= localhost/mtxfleet:$(shell sed -n 's/^appVersion: //p' packaging/helm/mtxfleet/Chart.yaml)
@@ -100,6 +102,13 @@ soak: lint ## Run all tests with new seeds and many cases, plus the failure scen
 	@$(CLIPPY) tests/setup/soak.sh "$(TARGET)/debug" $(SOAK_ARGS)
 	tests/setup/notes.sh summary
 
+.PHONY: life-test
+life-test: setup build $(if $(DEBIAN),deb) ## Take a fleet through generated maintenance and failures; needs root (slow; LIFE_ARGS=--help, DEBIAN=13)
+	@tests/setup/install-missing.sh keepalived nftables:nft iproute2:ip openssl $(if $(DEBIAN),systemd-container:systemd-nspawn mmdebstrap)
+	MEDIAMTX_BIN=$$($(TARGET)/debug/mtxfleet-find-server)
+	export MEDIAMTX_BIN MACHINES="$(TARGET)/machines"
+	python3 -Bm tests.life $(if $(DEBIAN),"$(TARGET)"/package/mtxfleet_*.deb --debian $(DEBIAN),"$(TARGET)/debug") $(LIFE_ARGS)
+
 .PHONY: fuzz
 fuzz: ## Fuzz each parser for ten minutes, before a release (slow)
 	@tests/setup/install-missing.sh g++
@@ -111,7 +120,7 @@ dependency-check: ## Check the licences and security advisories of the dependenc
 	tests/setup/notes.sh summary
 
 .PHONY: release-test
-release-test: setup deb wheel ## Check the API docs, dependencies, wheel and packaged binary; as root, also run image-test (slow)
+release-test: setup deb wheel ## Check the API docs, dependencies, wheel and packaged binary; as root, also run image-test and life-test (slow)
 	@$(UNPACK)
 	if [ "$$(stat --format=%s "$(PACKAGED)")" -gt $(MAX_BINARY_BYTES) ]; then
 		echo "The packaged binary is larger than $(MAX_BINARY_BYTES) bytes; find the cause, or raise MAX_BINARY_BYTES" >&2
@@ -126,8 +135,10 @@ release-test: setup deb wheel ## Check the API docs, dependencies, wheel and pac
 	$(MAKE) --no-print-directory soak SOAK_ARGS="release:: every_merge:: merge::python"
 	if [ "$$(id -u)" -eq 0 ]; then
 		$(MAKE) --no-print-directory image-test
+		$(MAKE) --no-print-directory life-test DEBIAN=12
+		$(MAKE) --no-print-directory life-test DEBIAN=13
 	else
-		tests/setup/notes.sh skipped "make image-test" "it needs root"
+		tests/setup/notes.sh skipped "make image-test and make life-test" "they need root"
 		tests/setup/notes.sh summary
 	fi
 

@@ -125,6 +125,8 @@ class Booted(Machine):
         # Without the prefix, killing nspawn would leave its container running.
         command = (
             *DIE_WITH_PARENT,
+            # The machine's /sys shows the interfaces of the namespace in which nspawn runs.
+            *("nsenter", f"--net=/run/netns/{self.link.namespace}"),
             *f"systemd-nspawn --quiet --register=no --keep-unit --capability=CAP_NET_ADMIN --machine={self.name} --boot".split(),
         )
         begun = time.monotonic()

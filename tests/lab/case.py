@@ -40,14 +40,14 @@ class Case(unittest.TestCase):
         process.output = lambda: log.read_text(errors="replace")
         return process
 
-    def serve(self, handler, host="127.0.0.1"):
+    def serve(self, handler, port=0):
         """Starts an HTTP server and returns its URL."""
-        server = http.server.ThreadingHTTPServer((host, 0), handler)
+        server = http.server.ThreadingHTTPServer(("127.0.0.1", port), handler)
         server.socket.listen(256)
         threading.Thread(target=server.serve_forever, daemon=True).start()
         self.addCleanup(server.server_close)
         self.addCleanup(server.shutdown)
-        return f"http://{host}:{server.server_port}"
+        return f"http://127.0.0.1:{server.server_port}"
 
     def mediamtx(self, host, env=None, **settings):
         """Starts a standalone server. Only RTSP over TCP is on, unless `settings` says otherwise."""

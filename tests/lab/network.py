@@ -1,9 +1,11 @@
 """A virtual Ethernet switch without a route to any other network, and the links of machines to it. This needs root."""
 
 import contextlib
+import ctypes
 import os
 import secrets
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from tests.lab.programs import run, shell
@@ -70,6 +72,17 @@ class Link:
 
     def plug(self):
         configure(SWITCH, f"link set {self.port} master br0")
+
+    def call_inside(self, function):
+        """Calls a function in a thread that has entered the namespace. The sockets that it opens stay there."""
+
+        def enter():
+            with open(f"/run/netns/{self.namespace}") as namespace:
+                assert ctypes.CDLL(None).setns(namespace.fileno(), 0) == 0, f"cannot enter {self.namespace}"
+            return function()
+
+        with ThreadPoolExecutor(1) as thread:
+            return thread.submit(enter).result()
 
     def has(self, address):
         return f" {address}/" in run("ip", "-n", self.namespace, "address")

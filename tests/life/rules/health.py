@@ -1,0 +1,61 @@
+"""Rules 4 and 5: compares the health check with the model's faults, and finds the advice that can be followed."""
+
+import re
+import time
+
+from tests.life.model import DAY
+
+# The other remedies only show information, or depend on a decision of the operator.
+ADVICE = re.compile(r"mtxfleet (apply|settings restore [\w-]+|forget m\d[\w-]*|undrain [\w-]+)")
+
+
+def is_harmless(model, problem):
+    """Returns whether a warning is true although nothing has failed."""
+    match problem["problem"]:
+        case "login_refused":
+            # The probes of rule 2 cause this.
+            return True
+        case "retention_shortened":
+            return not all(model.keeps(time.time() + DAY - recording.start) for recording in model.recordings)
+    return False
+
+
+def problems(site, name):
+    return [problem for problem in site.health(name)[1] if not is_harmless(site.model, problem)]
+
+
+def describe(problem):
+    return f"{problem['problem']}: {problem['concerns']}"
+
+
+def check(site):
+    faults = site.model.faults()
+    for name in site.model.reachable():
+        status, reported = site.health(name)
+        if bool(status) != bool(reported):
+            yield f"the check on {name} exits with {status} for {len(reported)} problems"
+        found = [problem for problem in reported if not is_harmless(site.model, problem)]
+        if faults and not found:
+            yield f"{name} reports nothing, although {' and '.join(faults)}"
+        for problem in found:
+            if not faults and not is_justified_advice(site.model, problem):
+                yield f"nothing is wrong, but {name} reports {describe(problem)}"
+
+
+def is_justified_advice(model, problem):
+    is_false_loss = problem["problem"] == "recordings_lost" and not model.unacknowledged
+    return ADVICE.match(problem["helps"]) and not is_false_loss
+
+
+def advice(site):
+    """Yields the ID and the command of each problem that is left after all faults have ended."""
+    for problem in [] if site.model.faults() else problems(site, site.model.serving()[0]):
+        if is_justified_advice(site.model, problem):
+            yield problem["problem"], ADVICE.match(problem["helps"])[1].split()
+
+
+def check_cleared(site, identifier):
+    for name in site.model.reachable():
+        for problem in problems(site, name):
+            if problem["problem"] == identifier:
+                yield f"{name} still reports {describe(problem)}"

@@ -1,0 +1,105 @@
+"""Performs the steps of one run, and checks the rules after each."""
+
+import random
+import re
+import subprocess
+import time
+
+from tests.life.model import ISOLATED
+from tests.life.rules import access, clients, health, recordings, settings
+from tests.life.site import Violation
+from tests.life.steps import DISRUPTIVE, KINDS, LOCAL, PLANNED
+
+# The seconds that the fleet has to settle. An archive outage is reported after a segment and another 30 seconds.
+PATIENCE, HEALTH_PATIENCE = 45, 100
+
+
+class Run:
+    def __init__(self, site, ignored):
+        self.site, self.model, self.ignored = site, site.model, ignored
+
+    def perform(self, words):
+        site, kind = self.site, KINDS[words[0]]
+        is_hit = kind.impact == DISRUPTIVE or (kind.impact == LOCAL and words[1] in site.holders())
+        is_about_holder = bool(set(words[1:2]) & set(site.holders()))
+        harm_before = None if is_hit else site.harm()
+
+        try:
+            kind.perform(site, *words[1:])
+        except (TimeoutError, subprocess.TimeoutExpired) as error:
+            raise Violation(6, str(error)) from error
+        site.settle()
+        self.require(7, clients.check_address)
+        if is_hit:
+            site.connect_clients()
+
+        client_rule = 6 if kind.impact == PLANNED else 7
+        if stuck := self.poll(clients.playing_check(site)):
+            self.report(client_rule, stuck)
+            site.connect_clients()
+        self.check_state(words)
+        self.follow_advice(words)
+
+        if not is_hit:
+            harm = site.harm() - harm_before
+            if kind.impact == PLANNED:
+                self.report(6, clients.describe(harm))
+            if harm["disconnections"] and not is_about_holder:
+                self.report(7, clients.describe(harm))
+        self.note_version()
+
+    def check_state(self, words):
+        self.require(3, settings.check)
+        self.require(2, self.access_check(words))
+        self.require(4, health.check, HEALTH_PATIENCE)
+        self.require(1, recordings.note_live)
+        self.require(1, recordings.check)
+
+    def access_check(self, words):
+        """A repeated check makes the same attempts, so that an open port cannot pass by not being drawn again."""
+        return lambda site: access.check(site, random.Random(str(words)))
+
+    def follow_advice(self, words):
+        site, checks = self.site, (clients.check_address, settings.check, self.access_check(words), recordings.check)
+        # An operator would not act on a warning that clears within seconds.
+        if 5 in self.ignored or not (found := self.poll(health.advice, 15)):
+            return
+
+        def complaints():
+            return {complaint for check in checks for complaint in check(site)}
+
+        # The advice is not to blame for what an ignored rule would already have found.
+        (problem, arguments), known = found[0], complaints()
+        site.say(f"following the advice for {problem}")
+        try:
+            site.command(self.model.serving()[0], *arguments)
+        except Violation as refusal:
+            raise Violation(5, str(refusal)) from refusal
+        if arguments[0] == "forget":
+            self.model.forget(arguments[1])
+        self.require(5, lambda _: health.check_cleared(site, problem))
+        self.require(5, lambda _: sorted(complaints() - known))
+
+    def note_version(self):
+        model = self.model
+        if not model.having(ISOLATED) and [model.settings] != [each for _, each in model.versions[-1:]]:
+            shown = self.site.ask(model.serving()[0], "settings", "show").stdout
+            model.versions.append((re.search(r"version: (\S+)", shown)[1], model.settings))
+
+    def poll(self, check, within=PATIENCE):
+        """Returns the complaints that remain after the fleet has had its time."""
+        deadline = time.monotonic() + within
+        while (complaints := list(check(self.site))) and time.monotonic() < deadline:
+            time.sleep(0.5)
+        return complaints
+
+    def require(self, rule, check, within=PATIENCE):
+        if rule not in self.ignored:
+            began = time.monotonic()
+            self.report(rule, self.poll(check, within))
+            if (seconds := time.monotonic() - began) > 15:
+                self.site.say(f"rule {rule} held after {seconds:.0f} s")
+
+    def report(self, rule, complaints):
+        if complaints and rule not in self.ignored:
+            raise Violation(rule, *complaints[:10])
