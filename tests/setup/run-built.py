@@ -43,7 +43,7 @@ def runs(messages: list[dict]) -> list[Run]:
         directory = message["manifest_path"].rpartition("/")[0]
         found.append(Run(name, [program, "--skip", FLEET_TESTS, *OTHER_TIERS], directory))
         if name == FLEET_TEST_BINARY:
-            found.append(Run(f"{name} {FLEET_TESTS}", [program, FLEET_TESTS], directory))
+            found.append(Run(f"{name} {FLEET_TESTS}", [program, FLEET_TESTS, *OTHER_TIERS], directory))
     return sorted(found, key=Run.priority)
 
 

@@ -15,8 +15,8 @@ use mtxfleet_tests::{compare, notes};
 use mtxfleet_wire::{DrainOutcome, NodeId, RecordedSpan, RecordingsView};
 use tempfile::TempDir;
 
-use super::aws_contract::{install_moto, start_moto};
-use super::resume::more;
+use crate::fleet::shared::aws_contract::{install_moto, start_moto};
+use crate::fleet::shared::resume::more;
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 

@@ -183,43 +183,6 @@ async fn wait_none_left_over(aws: &Aws, machines: usize) -> Result<()> {
     .await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn launch_hook_is_completed_only_when_the_node_is_ready() {
-    let _turn = cluster::turn().await;
-    let cluster = fleet(AwsSettings::default(), 0).await;
-    let aws = cluster.aws().expect("it is configured");
-    aws.hold_servers(true).expect("nothing is started");
-    aws.set_desired(1).await.expect("in range");
-
-    let held = wait_for(
-        "an agent that waits for its server",
-        TIMEOUT,
-        async || -> Result<String> {
-            let group = aws.group();
-            let instance = group.instances.first().context("none yet")?;
-            aws.api(&instance.id)?.member().await?;
-            ensure!(
-                instance.lifecycle_state() == "Pending:Wait",
-                "{}",
-                instance.lifecycle_state()
-            );
-            Ok(instance.id.clone())
-        },
-    );
-
-    let id = held.await.expect("it waits");
-    assert_eq!(aws.executed_calls(COMPLETE, &id), 0);
-    aws.hold_servers(false).expect("it starts");
-    assert_eq!(
-        cluster
-            .wait_aws_nodes(1, TEST_TIMEOUT)
-            .await
-            .expect("it serves"),
-        std::slice::from_ref(&id)
-    );
-    assert_eq!(aws.executed_calls(COMPLETE, &id), 1);
-}
-
 /// Terminates two instances at once while API calls fail at random. The busiest node's agent is
 /// killed in the middle of its drain and restarts.
 pub async fn instances_are_drained_before_their_group_terminates_them() {
@@ -333,92 +296,6 @@ async fn interrupt_spot_instance(notice: Duration, viewers: usize) {
     );
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn spot_notice_moves_workers_within_ten_seconds_and_then_viewers() {
-    interrupt_spot_instance(Timings::default().notice, 6).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_notice_of_thirty_seconds_is_enough_for_workers() {
-    interrupt_spot_instance(Duration::from_secs(30), 0).await;
-}
-
-/// Loses the response to an instance's call to terminate itself, and checks that the group shrinks
-/// only once. Simply retrying the call would lower the desired capacity again.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scale_in_terminates_once_despite_a_lost_response() {
-    let _turn = cluster::turn().await;
-    let policy = CloudSettings::policy(4, Duration::from_secs(1), Duration::from_secs(6));
-    let tables =
-        format!("[orchestrator]\nenabled = true\n[distribution]\nmin = 2\nmax = 4\n{policy}");
-    let cluster = fleet(
-        AwsSettings {
-            tables,
-            ..AwsSettings::default()
-        },
-        2,
-    )
-    .await;
-
-    let aws = cluster.aws().expect("it is configured");
-    aws.server
-        .cloud()
-        .undocumented
-        .repeated_terminate_decrements = true;
-
-    let audience = readers(&cluster, 0).await;
-    let crowd: Vec<_> = (0..8).map(|_| cluster.plain_reader("cam1")).collect();
-    cluster
-        .wait_aws_nodes(3, TEST_TIMEOUT)
-        .await
-        .expect("one more is launched");
-    assert_eq!(
-        aws.group().desired,
-        3,
-        "ten readers at four per node need three nodes"
-    );
-
-    aws.server
-        .cloud()
-        .faults
-        .fail_next(TERMINATE, Fault::LostAnswer);
-
-    let there: Vec<String> = aws
-        .group()
-        .instances
-        .into_iter()
-        .map(|instance| instance.id)
-        .collect();
-    drop(crowd);
-    wait_none_left_over(aws, 2).await.expect("one goes");
-
-    let now = aws.group();
-    let gone: Vec<&String> = there
-        .iter()
-        .filter(|id| now.instance(id).is_none())
-        .collect();
-    let [gone] = gone[..] else {
-        panic!("{gone:?} of {there:?}")
-    };
-
-    wait_accepted(aws, gone, TEST_TIMEOUT)
-        .await
-        .expect("drained, and its hook completed once");
-    assert_eq!(aws.executed_calls(TERMINATE, gone), 1);
-
-    audience
-        .wait_for_more(SETTLE_FRAMES, TIMEOUT)
-        .await
-        .expect("frames");
-    nothing_was_lost(audience).await.expect("no frame is lost");
-    wait_none_left_over(aws, 2)
-        .await
-        .expect("the size stays at two");
-    notes::ran(
-        "a cluster that scaled out and in by one node on the AWS model, despite a lost response",
-    );
-}
-
 /// Sends one RTSP request through a load balancer and returns whether it got a response.
 async fn is_answered(at: std::net::SocketAddr) -> std::io::Result<bool> {
     let mut stream = TcpStream::connect(at).await?;
@@ -428,176 +305,303 @@ async fn is_answered(at: std::net::SocketAddr) -> std::io::Result<bool> {
     Ok(stream.read(&mut [0; 64]).await? > 0)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn drained_instance_stays_while_its_nlb_still_routes_to_it() {
-    let _turn = cluster::turn().await;
-    let targets = TargetGroup {
-        deregistration_delay: Duration::from_secs(10),
-        first_checks: Duration::from_secs(1),
-        ..TargetGroup::new("rtsp", BalancerKind::Network, 8554)
-    };
-    let settings = AwsSettings {
-        group: short_hook_group(),
-        target_groups: vec![targets],
-        ..AwsSettings::default()
-    };
-    let cluster = fleet(settings, 2).await;
-    let aws = cluster.aws().expect("it is configured");
-    let balancer = aws.balancer().await.expect("a port");
-    let at = balancer.address;
-
-    wait_for(
-        "an answer through the balancer",
-        TIMEOUT,
-        async || match is_answered(at).await {
-            Ok(true) => Ok(()),
-            other => Err(format!("{other:?}")),
-        },
-    )
-    .await
-    .expect("both are healthy");
-
-    let asked = Arc::<AtomicU32>::default();
-    let unanswered = Arc::<AtomicU32>::default();
-    let all = Arc::clone(&asked);
-    let failures = Arc::clone(&unanswered);
-    let probes = tokio::spawn(async move {
-        loop {
-            let answered = tokio::time::timeout(Duration::from_secs(5), is_answered(at)).await;
-            all.fetch_add(1, Ordering::Relaxed);
-            failures.fetch_add(
-                u32::from(!matches!(answered, Ok(Ok(true)))),
-                Ordering::Relaxed,
-            );
-            tokio::time::sleep(Duration::from_millis(200)).await;
-        }
-    });
-
-    let audience = readers(&cluster, 0).await;
-    let (busiest, _) = busiest(&cluster).await;
-    let began = Instant::now();
-    aws.replace(&busiest).await.expect("it is there");
-    wait_accepted(aws, &busiest, TEST_TIMEOUT * 2)
-        .await
-        .expect("drained, and its hook completed once");
-
-    let stayed = began.elapsed();
-    wait_none_left_over(aws, 2)
-        .await
-        .expect("the instance was replaced");
-    probes.abort();
-    nothing_was_lost(audience).await.expect("no frame is lost");
-
-    let asked = asked.load(Ordering::Relaxed);
-    let unanswered = unanswered.load(Ordering::Relaxed);
-    notes::ran(&format!(
-        "an instance behind the modelled NLB stayed for {stayed:.0?}, while {asked} new \
-         connections were made"
-    ));
-    assert_eq!(unanswered, 0, "of {asked}");
-    assert!(stayed >= Duration::from_secs(120), "{stayed:?}");
-}
-
 /// The environment variable that sets how many instances the repeated-termination test terminates.
 /// The target for a full run is 200.
 const TERMINATIONS: &str = "MTXFLEET_AWS_TERMINATIONS";
 const MACHINES: usize = 4;
 const CONCURRENCY: usize = 2;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn instances_are_drained_and_terminated_once_under_random_faults() {
-    let _turn = cluster::turn().await;
-    let count = std::env::var(TERMINATIONS).map_or(6, |count| count.parse().expect("a number"));
-    let seed = std::env::var("PROPTEST_RNG_SEED")
-        .ok()
-        .and_then(|seed| seed.parse().ok())
-        .unwrap_or(1);
-    let mut random = Random::new(seed);
-    let group = Group {
-        max: MACHINES as u32,
-        ..short_hook_group()
-    };
-    let settings = AwsSettings {
-        seed,
-        group,
-        slots: MACHINES + 2 * CONCURRENCY,
-        ..AwsSettings::default()
-    };
-    let cluster = fleet(settings, MACHINES).await;
-    let aws = cluster.aws().expect("it is configured");
-    let audience = readers(&cluster, 0).await;
-    let calls_before = {
-        let mut cloud = aws.server.cloud();
-        cloud.faults.per_thousand = fault_rates();
-        cloud.faults.lists_lag = Duration::from_secs(1);
-        cloud.calls.len()
-    };
-    let mut kills = 0;
-    let mut with_workers = 0;
-    let mut took = Vec::new();
+mod soak {
+    use super::*;
 
-    while took.len() < count {
-        let mut chosen = cluster.aws_nodes_by_legs().await.expect("they read");
-        chosen.truncate(CONCURRENCY.min(count - took.len()));
-        let ends = chosen.iter().map(|(instance, legs)| {
-            with_workers += usize::from(*legs > 0);
-            let kill = random
-                .one_in(2)
-                .then(|| Duration::from_millis(random.below(4_000)));
-            kills += usize::from(kill.is_some());
-            async move {
-                let began = Instant::now();
-                aws.replace(instance).await?;
-                if let Some(after) = kill {
-                    tokio::time::sleep(after).await;
-                    // The instance may already be gone.
-                    _ = aws.kill_agent(instance);
-                }
-                wait_accepted(aws, instance, TEST_TIMEOUT).await?;
-                anyhow::Ok(began.elapsed())
-            }
-        });
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn launch_hook_is_completed_only_when_the_node_is_ready() {
+        let _turn = cluster::turn().await;
+        let cluster = fleet(AwsSettings::default(), 0).await;
+        let aws = cluster.aws().expect("it is configured");
+        aws.hold_servers(true).expect("nothing is started");
+        aws.set_desired(1).await.expect("in range");
 
-        let ended = futures::future::try_join_all(ends.collect::<Vec<_>>()).await;
-        let number = took.len() + 1;
-        took.extend(ended.unwrap_or_else(|error| {
-            panic!("seed {seed}, from termination {number} on: {error:#}")
-        }));
+        let held = wait_for(
+            "an agent that waits for its server",
+            TIMEOUT,
+            async || -> Result<String> {
+                let group = aws.group();
+                let instance = group.instances.first().context("none yet")?;
+                aws.api(&instance.id)?.member().await?;
+                ensure!(
+                    instance.lifecycle_state() == "Pending:Wait",
+                    "{}",
+                    instance.lifecycle_state()
+                );
+                Ok(instance.id.clone())
+            },
+        );
+
+        let id = held.await.expect("it waits");
+        assert_eq!(aws.executed_calls(COMPLETE, &id), 0);
+        aws.hold_servers(false).expect("it starts");
+        assert_eq!(
+            cluster
+                .wait_aws_nodes(1, TEST_TIMEOUT)
+                .await
+                .expect("it serves"),
+            std::slice::from_ref(&id)
+        );
+        assert_eq!(aws.executed_calls(COMPLETE, &id), 1);
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn spot_notice_moves_workers_within_ten_seconds_and_then_viewers() {
+        interrupt_spot_instance(Timings::default().notice, 6).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_notice_of_thirty_seconds_is_enough_for_workers() {
+        interrupt_spot_instance(Duration::from_secs(30), 0).await;
+    }
+
+    /// Loses the response to an instance's call to terminate itself, and checks that the group shrinks
+    /// only once. Simply retrying the call would lower the desired capacity again.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn scale_in_terminates_once_despite_a_lost_response() {
+        let _turn = cluster::turn().await;
+        let policy = CloudSettings::policy(4, Duration::from_secs(1), Duration::from_secs(6));
+        let tables =
+            format!("[orchestrator]\nenabled = true\n[distribution]\nmin = 2\nmax = 4\n{policy}");
+        let cluster = fleet(
+            AwsSettings {
+                tables,
+                ..AwsSettings::default()
+            },
+            2,
+        )
+        .await;
+
+        let aws = cluster.aws().expect("it is configured");
+        aws.server
+            .cloud()
+            .undocumented
+            .repeated_terminate_decrements = true;
+
+        let audience = readers(&cluster, 0).await;
+        let crowd: Vec<_> = (0..8).map(|_| cluster.plain_reader("cam1")).collect();
         cluster
-            .wait_aws_nodes(MACHINES, TEST_TIMEOUT)
+            .wait_aws_nodes(3, TEST_TIMEOUT)
             .await
-            .expect("others take their places");
+            .expect("one more is launched");
+        assert_eq!(
+            aws.group().desired,
+            3,
+            "ten readers at four per node need three nodes"
+        );
+
+        aws.server
+            .cloud()
+            .faults
+            .fail_next(TERMINATE, Fault::LostAnswer);
+
+        let there: Vec<String> = aws
+            .group()
+            .instances
+            .into_iter()
+            .map(|instance| instance.id)
+            .collect();
+        drop(crowd);
+        wait_none_left_over(aws, 2).await.expect("one goes");
+
+        let now = aws.group();
+        let gone: Vec<&String> = there
+            .iter()
+            .filter(|id| now.instance(id).is_none())
+            .collect();
+        let [gone] = gone[..] else {
+            panic!("{gone:?} of {there:?}")
+        };
+
+        wait_accepted(aws, gone, TEST_TIMEOUT)
+            .await
+            .expect("drained, and its hook completed once");
+        assert_eq!(aws.executed_calls(TERMINATE, gone), 1);
+
         audience
             .wait_for_more(SETTLE_FRAMES, TIMEOUT)
             .await
             .expect("frames");
+        nothing_was_lost(audience).await.expect("no frame is lost");
+        wait_none_left_over(aws, 2)
+            .await
+            .expect("the size stays at two");
+        notes::ran(
+            "a cluster that scaled out and in by one node on the AWS model, despite a lost response",
+        );
     }
 
-    wait_none_left_over(aws, MACHINES)
-        .await
-        .unwrap_or_else(|error| panic!("seed {seed}: {error:#}"));
-    nothing_was_lost(audience)
-        .await
-        .unwrap_or_else(|error| panic!("seed {seed}: {error:#}"));
-    took.sort();
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn drained_instance_stays_while_its_nlb_still_routes_to_it() {
+        let _turn = cluster::turn().await;
+        let targets = TargetGroup {
+            deregistration_delay: Duration::from_secs(10),
+            first_checks: Duration::from_secs(1),
+            ..TargetGroup::new("rtsp", BalancerKind::Network, 8554)
+        };
+        let settings = AwsSettings {
+            group: short_hook_group(),
+            target_groups: vec![targets],
+            ..AwsSettings::default()
+        };
+        let cluster = fleet(settings, 2).await;
+        let aws = cluster.aws().expect("it is configured");
+        let balancer = aws.balancer().await.expect("a port");
+        let at = balancer.address;
 
-    let (calls, failed) = {
-        let cloud = aws.server.cloud();
-        let calls = &cloud.calls[calls_before..];
-        (
-            calls.len(),
-            calls
-                .iter()
-                .filter(|call| call.outcome != Outcome::Done)
-                .count(),
+        wait_for(
+            "an answer through the balancer",
+            TIMEOUT,
+            async || match is_answered(at).await {
+                Ok(true) => Ok(()),
+                other => Err(format!("{other:?}")),
+            },
         )
-    };
-    notes::ran(&format!(
-        "{count} terminations on the AWS model, {CONCURRENCY} at a time (seed {seed}): \
+        .await
+        .expect("both are healthy");
+
+        let asked = Arc::<AtomicU32>::default();
+        let unanswered = Arc::<AtomicU32>::default();
+        let all = Arc::clone(&asked);
+        let failures = Arc::clone(&unanswered);
+        let probes = tokio::spawn(async move {
+            loop {
+                let answered = tokio::time::timeout(Duration::from_secs(5), is_answered(at)).await;
+                all.fetch_add(1, Ordering::Relaxed);
+                failures.fetch_add(
+                    u32::from(!matches!(answered, Ok(Ok(true)))),
+                    Ordering::Relaxed,
+                );
+                tokio::time::sleep(Duration::from_millis(200)).await;
+            }
+        });
+
+        let audience = readers(&cluster, 0).await;
+        let (busiest, _) = busiest(&cluster).await;
+        let began = Instant::now();
+        aws.replace(&busiest).await.expect("it is there");
+        wait_accepted(aws, &busiest, TEST_TIMEOUT * 2)
+            .await
+            .expect("drained, and its hook completed once");
+
+        let stayed = began.elapsed();
+        wait_none_left_over(aws, 2)
+            .await
+            .expect("the instance was replaced");
+        probes.abort();
+        nothing_was_lost(audience).await.expect("no frame is lost");
+
+        let asked = asked.load(Ordering::Relaxed);
+        let unanswered = unanswered.load(Ordering::Relaxed);
+        notes::ran(&format!(
+            "an instance behind the modelled NLB stayed for {stayed:.0?}, while {asked} new \
+         connections were made"
+        ));
+        assert_eq!(unanswered, 0, "of {asked}");
+        assert!(stayed >= Duration::from_secs(120), "{stayed:?}");
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn instances_are_drained_and_terminated_once_under_random_faults() {
+        let _turn = cluster::turn().await;
+        let count = std::env::var(TERMINATIONS).map_or(6, |count| count.parse().expect("a number"));
+        let seed = std::env::var("PROPTEST_RNG_SEED")
+            .ok()
+            .and_then(|seed| seed.parse().ok())
+            .unwrap_or(1);
+        let mut random = Random::new(seed);
+        let group = Group {
+            max: MACHINES as u32,
+            ..short_hook_group()
+        };
+        let settings = AwsSettings {
+            seed,
+            group,
+            slots: MACHINES + 2 * CONCURRENCY,
+            ..AwsSettings::default()
+        };
+        let cluster = fleet(settings, MACHINES).await;
+        let aws = cluster.aws().expect("it is configured");
+        let audience = readers(&cluster, 0).await;
+        let calls_before = {
+            let mut cloud = aws.server.cloud();
+            cloud.faults.per_thousand = fault_rates();
+            cloud.faults.lists_lag = Duration::from_secs(1);
+            cloud.calls.len()
+        };
+        let mut kills = 0;
+        let mut with_workers = 0;
+        let mut took = Vec::new();
+
+        while took.len() < count {
+            let mut chosen = cluster.aws_nodes_by_legs().await.expect("they read");
+            chosen.truncate(CONCURRENCY.min(count - took.len()));
+            let ends = chosen.iter().map(|(instance, legs)| {
+                with_workers += usize::from(*legs > 0);
+                let kill = random
+                    .one_in(2)
+                    .then(|| Duration::from_millis(random.below(4_000)));
+                kills += usize::from(kill.is_some());
+                async move {
+                    let began = Instant::now();
+                    aws.replace(instance).await?;
+                    if let Some(after) = kill {
+                        tokio::time::sleep(after).await;
+                        // The instance may already be gone.
+                        _ = aws.kill_agent(instance);
+                    }
+                    wait_accepted(aws, instance, TEST_TIMEOUT).await?;
+                    anyhow::Ok(began.elapsed())
+                }
+            });
+
+            let ended = futures::future::try_join_all(ends.collect::<Vec<_>>()).await;
+            let number = took.len() + 1;
+            took.extend(ended.unwrap_or_else(|error| {
+                panic!("seed {seed}, from termination {number} on: {error:#}")
+            }));
+            cluster
+                .wait_aws_nodes(MACHINES, TEST_TIMEOUT)
+                .await
+                .expect("others take their places");
+            audience
+                .wait_for_more(SETTLE_FRAMES, TIMEOUT)
+                .await
+                .expect("frames");
+        }
+
+        wait_none_left_over(aws, MACHINES)
+            .await
+            .unwrap_or_else(|error| panic!("seed {seed}: {error:#}"));
+        nothing_was_lost(audience)
+            .await
+            .unwrap_or_else(|error| panic!("seed {seed}: {error:#}"));
+        took.sort();
+
+        let (calls, failed) = {
+            let cloud = aws.server.cloud();
+            let calls = &cloud.calls[calls_before..];
+            (
+                calls.len(),
+                calls
+                    .iter()
+                    .filter(|call| call.outcome != Outcome::Done)
+                    .count(),
+            )
+        };
+        notes::ran(&format!(
+            "{count} terminations on the AWS model, {CONCURRENCY} at a time (seed {seed}): \
          {with_workers} with workers, {kills} agents killed, {failed} of {calls} calls rejected \
          or unanswered; each instance was drained and its hook completed once, none was left \
          over, and no frame was lost; median {:.0?}, maximum {:.0?}",
-        took[took.len() / 2],
-        took[took.len() - 1]
-    ));
+            took[took.len() / 2],
+            took[took.len() - 1]
+        ));
+    }
 }

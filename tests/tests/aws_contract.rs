@@ -372,63 +372,6 @@ async fn check_metadata(url: &str) -> Result<()> {
     Ok(())
 }
 
-#[tokio::test]
-async fn aws_metadata_mock_meets_the_metadata_contract() {
-    const MOCK: &str = "ec2-metadata-mock";
-    let what = "the contract of the metadata service on AWS's own mock";
-    let Ok(program) = programs::find(MOCK) else {
-        let releases = "https://github.com/aws/amazon-ec2-metadata-mock/releases";
-        return notes::skipped(what, &format!("no {MOCK} on PATH (from {releases})"));
-    };
-
-    let directory = tempfile::tempdir().expect("a temporary directory");
-    let address = Loopback::next().port().expect("a port");
-    let at = [
-        "--hostname".to_owned(),
-        address.ip().to_string(),
-        "--port".to_owned(),
-        address.port().to_string(),
-    ];
-    let spec = ProcessSpec::new(MOCK, program)
-        .args(at)
-        .args(["--imdsv2"])
-        .env("HOME", directory.path().display().to_string());
-    let mut mock = spec.start(directory.path()).expect("it runs");
-    let url = format!("http://{address}");
-
-    wait_for("the mock to answer", TIMEOUT, async || -> Result<()> {
-        mock.check_alive()?;
-        client()
-            .get(format!("{url}/latest/meta-data/"))
-            .send()
-            .await?;
-        Ok(())
-    })
-    .await
-    .expect("it starts");
-    check_metadata(&url).await.expect("the contract holds");
-    notes::ran(what);
-}
-
-#[tokio::test]
-async fn moto_meets_the_contract() {
-    let installed = tokio::task::spawn_blocking(install_moto)
-        .await
-        .expect("no panic");
-    let program = match installed {
-        Ok(program) => program,
-        Err(why) => {
-            return notes::skipped("the contract of AWS's calls on moto", &format!("{why:#}"));
-        }
-    };
-    let logs = tempfile::tempdir().expect("a temporary directory");
-    let (_moto, url) = start_moto(program, logs.path()).await.expect("it starts");
-    check_contract(&Backend::moto(&url).await.expect("a group"))
-        .await
-        .expect("the contract holds");
-    notes::ran("the contract of AWS's calls, on moto");
-}
-
 /// Installs moto into a virtual environment in the target directory, unless it is already there.
 pub fn install_moto() -> Result<PathBuf> {
     static INSTALLING: Mutex<()> = Mutex::new(());
@@ -496,4 +439,65 @@ pub async fn start_moto(program: PathBuf, logs: &std::path::Path) -> Result<(Pro
     })
     .await?;
     Ok((moto, url))
+}
+
+mod soak {
+    use super::*;
+
+    #[tokio::test]
+    async fn aws_metadata_mock_meets_the_metadata_contract() {
+        const MOCK: &str = "ec2-metadata-mock";
+        let what = "the contract of the metadata service on AWS's own mock";
+        let Ok(program) = programs::find(MOCK) else {
+            let releases = "https://github.com/aws/amazon-ec2-metadata-mock/releases";
+            return notes::skipped(what, &format!("no {MOCK} on PATH (from {releases})"));
+        };
+
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let address = Loopback::next().port().expect("a port");
+        let at = [
+            "--hostname".to_owned(),
+            address.ip().to_string(),
+            "--port".to_owned(),
+            address.port().to_string(),
+        ];
+        let spec = ProcessSpec::new(MOCK, program)
+            .args(at)
+            .args(["--imdsv2"])
+            .env("HOME", directory.path().display().to_string());
+        let mut mock = spec.start(directory.path()).expect("it runs");
+        let url = format!("http://{address}");
+
+        wait_for("the mock to answer", TIMEOUT, async || -> Result<()> {
+            mock.check_alive()?;
+            client()
+                .get(format!("{url}/latest/meta-data/"))
+                .send()
+                .await?;
+            Ok(())
+        })
+        .await
+        .expect("it starts");
+        check_metadata(&url).await.expect("the contract holds");
+        notes::ran(what);
+    }
+
+    #[tokio::test]
+    async fn moto_meets_the_contract() {
+        let installed = tokio::task::spawn_blocking(install_moto)
+            .await
+            .expect("no panic");
+        let program = match installed {
+            Ok(program) => program,
+            Err(why) => {
+                return notes::skipped("the contract of AWS's calls on moto", &format!("{why:#}"));
+            }
+        };
+        let logs = tempfile::tempdir().expect("a temporary directory");
+        let (_moto, url) = start_moto(program, logs.path()).await.expect("it starts");
+        check_contract(&Backend::moto(&url).await.expect("a group"))
+            .await
+            .expect("the contract holds");
+        notes::ran("the contract of AWS's calls, on moto");
+    }
 }

@@ -208,11 +208,6 @@ fn mock_binary() -> ServerBinary {
     server_binary::find_mock().expect("built")
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_frames_lost_when_a_node_joins_drains_and_returns_on_the_mock() {
-    node_joins_drains_and_returns(mock_binary()).await;
-}
-
 pub async fn node_joins_drains_and_returns(server: ServerBinary) {
     let _turn = cluster::turn().await;
     let kinds = [
@@ -370,189 +365,199 @@ pub async fn node_joins_drains_and_returns(server: ServerBinary) {
     ));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn cameras_move_without_redis_and_survive_the_next_owner_dying() {
-    let _turn = cluster::turn().await;
-    let mut fleet =
-        Fleet::start([CameraKind::H264; 3], None, mock_binary(), Settings::demo()).await;
-    fleet
-        .cluster
-        .redis
-        .as_mut()
-        .expect("the cluster has no Redis")
-        .process
-        .kill();
+mod soak {
+    use super::*;
 
-    let audience = Audience::start(
-        &fleet.cluster,
-        PerCamera {
-            workers: 1,
-            controls: 0,
-            viewers: 0,
-        },
-    )
-    .await
-    .expect("readers");
-    audience
-        .wait_for_more(SETTLE_FRAMES, TIMEOUT)
-        .await
-        .expect("frames");
-    fleet.start_second().await;
-    fleet
-        .wait_placed(&[&fleet.first, &fleet.second], "without Redis")
-        .await;
-    audience
-        .wait_for_more(SETTLE_FRAMES, TIMEOUT)
-        .await
-        .expect("frames");
-
-    for worker in &audience
-        .finish()
-        .await
-        .expect("the frames can be compared")
-        .workers
-    {
-        assert!(worker.frames.is_perfect(), "{worker:#?}");
-        assert_eq!(worker.discontinuities, Vec::<String>::new());
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn no_frames_lost_when_a_node_joins_drains_and_returns_on_the_mock() {
+        node_joins_drains_and_returns(mock_binary()).await;
     }
 
-    let audience = Audience::start(
-        &fleet.cluster,
-        PerCamera {
-            workers: 1,
-            controls: 0,
-            viewers: 0,
-        },
-    )
-    .await
-    .expect("readers");
-    fleet.kill_second();
-    fleet
-        .wait_placed(&[&fleet.first], "the second node died")
-        .await;
-    fleet.start_second().await;
-    wait_for(
-        "a hand-over to begin",
-        MOVE_TIMEOUT,
-        async || -> Result<()> {
-            let member = fleet.cluster.node(&fleet.first)?.agent.member().await?;
-            member.moves.map(|_| ()).context("nothing is handed over")
-        },
-    )
-    .await
-    .expect("it begins");
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn cameras_move_without_redis_and_survive_the_next_owner_dying() {
+        let _turn = cluster::turn().await;
+        let mut fleet =
+            Fleet::start([CameraKind::H264; 3], None, mock_binary(), Settings::demo()).await;
+        fleet
+            .cluster
+            .redis
+            .as_mut()
+            .expect("the cluster has no Redis")
+            .process
+            .kill();
 
-    fleet.kill_second();
-    fleet
-        .wait_placed(&[&fleet.first], "it died in a hand-over")
-        .await;
-    audience
-        .wait_for_more(SETTLE_FRAMES, TIMEOUT)
+        let audience = Audience::start(
+            &fleet.cluster,
+            PerCamera {
+                workers: 1,
+                controls: 0,
+                viewers: 0,
+            },
+        )
         .await
-        .expect("every worker gets frames again");
-}
+        .expect("readers");
+        audience
+            .wait_for_more(SETTLE_FRAMES, TIMEOUT)
+            .await
+            .expect("frames");
+        fleet.start_second().await;
+        fleet
+            .wait_placed(&[&fleet.first, &fleet.second], "without Redis")
+            .await;
+        audience
+            .wait_for_more(SETTLE_FRAMES, TIMEOUT)
+            .await
+            .expect("frames");
 
-/// A scale test that pulls one camera under many names. `MTXFLEET_CAMERAS` sets their number.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_drain_of_many_pulled_cameras_loses_nothing() {
-    let _turn = cluster::turn().await;
-    let many = std::env::var("MTXFLEET_CAMERAS")
-        .ok()
-        .and_then(|text| text.parse().ok())
-        .unwrap_or(12);
-    let mut fleet = Fleet::start(
-        [CameraKind::H264],
-        Some(many),
-        mock_binary(),
-        Settings::demo(),
-    )
-    .await;
-
-    fleet.start_second().await;
-    let both = fleet
-        .wait_placed(&[&fleet.first, &fleet.second], "a node joined")
-        .await;
-    let reference = ReconnectingReader::start(&fleet.cluster.pulled[0].url());
-    wait_for("the camera's frames", TIMEOUT, async || {
-        if reference.receives() {
-            Ok(())
-        } else {
-            Err("none")
+        for worker in &audience
+            .finish()
+            .await
+            .expect("the frames can be compared")
+            .workers
+        {
+            assert!(worker.frames.is_perfect(), "{worker:#?}");
+            assert_eq!(worker.discontinuities, Vec::<String>::new());
         }
-    })
-    .await
-    .expect("it sends");
 
-    let mut workers = Vec::new();
-    for name in &fleet.names {
-        workers.push(
-            fleet
-                .cluster
-                .worker(&format!("worker-{name}"), name.as_str())
-                .await
-                .expect("it opens"),
-        );
+        let audience = Audience::start(
+            &fleet.cluster,
+            PerCamera {
+                workers: 1,
+                controls: 0,
+                viewers: 0,
+            },
+        )
+        .await
+        .expect("readers");
+        fleet.kill_second();
+        fleet
+            .wait_placed(&[&fleet.first], "the second node died")
+            .await;
+        fleet.start_second().await;
+        wait_for(
+            "a hand-over to begin",
+            MOVE_TIMEOUT,
+            async || -> Result<()> {
+                let member = fleet.cluster.node(&fleet.first)?.agent.member().await?;
+                member.moves.map(|_| ()).context("nothing is handed over")
+            },
+        )
+        .await
+        .expect("it begins");
+
+        fleet.kill_second();
+        fleet
+            .wait_placed(&[&fleet.first], "it died in a hand-over")
+            .await;
+        audience
+            .wait_for_more(SETTLE_FRAMES, TIMEOUT)
+            .await
+            .expect("every worker gets frames again");
     }
 
-    let more = async |frames: usize| {
-        let wanted: Vec<usize> = workers
-            .iter()
-            .map(|worker| worker.frames() + frames)
-            .collect();
-        wait_for("frames at every worker", TIMEOUT, async || {
-            let lacks = workers
-                .iter()
-                .zip(&wanted)
-                .find(|(worker, wanted)| worker.frames() < **wanted);
-            lacks.map_or(Ok(()), |(worker, wanted)| {
-                Err(format!("{} of {wanted} at {}", worker.frames(), worker.id))
-            })
+    /// A scale test that pulls one camera under many names. `MTXFLEET_CAMERAS` sets their number.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_drain_of_many_pulled_cameras_loses_nothing() {
+        let _turn = cluster::turn().await;
+        let many = std::env::var("MTXFLEET_CAMERAS")
+            .ok()
+            .and_then(|text| text.parse().ok())
+            .unwrap_or(12);
+        let mut fleet = Fleet::start(
+            [CameraKind::H264],
+            Some(many),
+            mock_binary(),
+            Settings::demo(),
+        )
+        .await;
+
+        fleet.start_second().await;
+        let both = fleet
+            .wait_placed(&[&fleet.first, &fleet.second], "a node joined")
+            .await;
+        let reference = ReconnectingReader::start(&fleet.cluster.pulled[0].url());
+        wait_for("the camera's frames", TIMEOUT, async || {
+            if reference.receives() {
+                Ok(())
+            } else {
+                Err("none")
+            }
         })
         .await
-        .expect("frames");
-    };
+        .expect("it sends");
 
-    more(SETTLE_FRAMES).await;
-    let agent = &fleet.cluster.node(&fleet.second).expect("it exists").agent;
-    let record = drain::run(agent, "test", DRAIN_TIMEOUT, |_| {})
-        .await
-        .expect("it ends");
-    assert_eq!(record.outcome, DrainOutcome::Completed, "{record:#?}");
+        let mut workers = Vec::new();
+        for name in &fleet.names {
+            workers.push(
+                fleet
+                    .cluster
+                    .worker(&format!("worker-{name}"), name.as_str())
+                    .await
+                    .expect("it opens"),
+            );
+        }
 
-    let leaving = both.values().filter(|node| **node == fleet.second).count();
-    assert_eq!(record.cameras.len(), leaving);
-    assert!(
-        record.phases.iter().all(|phase| !phase.timed_out),
-        "{:#?}",
-        record.phases
-    );
+        let more = async |frames: usize| {
+            let wanted: Vec<usize> = workers
+                .iter()
+                .map(|worker| worker.frames() + frames)
+                .collect();
+            wait_for("frames at every worker", TIMEOUT, async || {
+                let lacks = workers
+                    .iter()
+                    .zip(&wanted)
+                    .find(|(worker, wanted)| worker.frames() < **wanted);
+                lacks.map_or(Ok(()), |(worker, wanted)| {
+                    Err(format!("{} of {wanted} at {}", worker.frames(), worker.id))
+                })
+            })
+            .await
+            .expect("frames");
+        };
 
-    fleet
-        .wait_placed(&[&fleet.first], "the second node was drained")
-        .await;
-    more(SETTLE_FRAMES).await;
+        more(SETTLE_FRAMES).await;
+        let agent = &fleet.cluster.node(&fleet.second).expect("it exists").agent;
+        let record = drain::run(agent, "test", DRAIN_TIMEOUT, |_| {})
+            .await
+            .expect("it ends");
+        assert_eq!(record.outcome, DrainOutcome::Completed, "{record:#?}");
 
-    let mut recordings = Vec::new();
-    for worker in workers {
-        let id = worker.id.clone();
-        recordings.push((id, worker.stop().await));
-    }
+        let leaving = both.values().filter(|node| **node == fleet.second).count();
+        assert_eq!(record.cameras.len(), leaving);
+        assert!(
+            record.phases.iter().all(|phase| !phase.timed_out),
+            "{:#?}",
+            record.phases
+        );
 
-    let reference = reference
-        .stop_when_caught_up(recordings.iter().map(|(_, worker)| &worker.arrivals))
-        .await;
-    let mut frames = 0;
-    for (id, recording) in recordings {
-        let compared = compare::compare(&reference.arrivals, &recording.arrivals, recording.ended)
-            .expect("the frames can be compared");
-        assert!(compared.is_perfect(), "{id}: {compared:#?}");
-        assert_eq!(recording.discontinuities, Vec::<String>::new(), "{id}");
-        frames += recording.arrivals.len();
-    }
+        fleet
+            .wait_placed(&[&fleet.first], "the second node was drained")
+            .await;
+        more(SETTLE_FRAMES).await;
 
-    notes::ran(&format!(
-        "drain of an ingestion node with {leaving} pulled cameras, one worker on each, on the \
+        let mut recordings = Vec::new();
+        for worker in workers {
+            let id = worker.id.clone();
+            recordings.push((id, worker.stop().await));
+        }
+
+        let reference = reference
+            .stop_when_caught_up(recordings.iter().map(|(_, worker)| &worker.arrivals))
+            .await;
+        let mut frames = 0;
+        for (id, recording) in recordings {
+            let compared =
+                compare::compare(&reference.arrivals, &recording.arrivals, recording.ended)
+                    .expect("the frames can be compared");
+            assert!(compared.is_perfect(), "{id}: {compared:#?}");
+            assert_eq!(recording.discontinuities, Vec::<String>::new(), "{id}");
+            frames += recording.arrivals.len();
+        }
+
+        notes::ran(&format!(
+            "drain of an ingestion node with {leaving} pulled cameras, one worker on each, on the \
          mock server: {:.1} s; {frames} frames at {many} workers, none lost",
-        record.phases.iter().map(|phase| phase.seconds).sum::<f64>(),
-    ));
+            record.phases.iter().map(|phase| phase.seconds).sum::<f64>(),
+        ));
+    }
 }

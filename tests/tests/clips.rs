@@ -17,7 +17,7 @@ use mtxfleet_tests::notes;
 use mtxfleet_tests::plain_reader::VideoCodec;
 use mtxfleet_wire::{DrainOutcome, NodeId, UnixMillis};
 
-use super::resume::real;
+use crate::fleet::shared::resume::real;
 
 /// Two keyframe intervals. The test lets this much time pass between its steps, so that each has
 /// video of its own.

@@ -5,14 +5,15 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use mtxfleet_tests::cluster;
 
-use crate::fleet::merge::{differential, up};
+use crate::fleet::merge::up;
+use crate::fleet::shared::python_module::run;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn fleet_delivers_what_mediamtx_delivers_for_new_seeds() {
     let _turn = cluster::turn_alone().await;
     let first = new_seed();
     let arguments = ["--first-seed", &first, "--pairs", "300"];
-    differential::run("__main__.py", &arguments, Duration::from_secs(3600))
+    run("differential", &arguments, Duration::from_secs(3600))
         .await
         .expect("no pair differs");
 }
@@ -21,7 +22,7 @@ async fn fleet_delivers_what_mediamtx_delivers_for_new_seeds() {
 async fn fleet_refuses_what_mediamtx_refuses_for_a_new_seed() {
     let _turn = cluster::turn_alone().await;
     let arguments = ["--seed", &new_seed(), "--cases", "2000"];
-    differential::run("access.py", &arguments, Duration::from_secs(3600))
+    run("differential.access", &arguments, Duration::from_secs(3600))
         .await
         .expect("no case differs");
 }
@@ -43,18 +44,26 @@ async fn awkward_cameras_survive_drains_crashes_and_network_cuts() {
         "crash",
         "cut",
     ];
-    differential::run("disruptions.py", &arguments, Duration::from_secs(1800))
-        .await
-        .expect("no viewer is harmed");
+    run(
+        "differential.disruptions",
+        &arguments,
+        Duration::from_secs(1800),
+    )
+    .await
+    .expect("no viewer is harmed");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn drains_lose_nothing_while_all_cores_are_busy() {
     let _turn = cluster::turn_alone().await;
     let arguments = ["--gstreamer", "--busy", "--count", "6", "--events", "drain"];
-    differential::run("disruptions.py", &arguments, Duration::from_secs(1800))
-        .await
-        .expect("no viewer is harmed");
+    run(
+        "differential.disruptions",
+        &arguments,
+        Duration::from_secs(1800),
+    )
+    .await
+    .expect("no viewer is harmed");
 }
 
 fn new_seed() -> String {

@@ -15,7 +15,7 @@ use mtxfleet_tests::manual::{self, Line};
 use mtxfleet_tests::{notes, server_binary};
 use mtxfleet_wire::{FleetView, NodeState, Role};
 
-use super::aws_contract::{install_moto, start_moto};
+use crate::fleet::shared::aws_contract::{install_moto, start_moto};
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
@@ -258,202 +258,206 @@ async fn wait_for_output(process: &mut Process, expected: &str, timeout: Duratio
     .await
 }
 
-#[tokio::test]
-async fn guides_work_as_written() {
-    let what = "the manual's guides, on simulated machines";
-    let _turn = cluster::turn().await;
-    let server = tokio::task::spawn_blocking(server_binary::find_real)
-        .await
-        .expect("no panic");
-    let server = match server.expect("the search for MediaMTX completes") {
-        Ok(server) => server,
-        Err(reasons) => return notes::skipped(what, &reasons.join("; ")),
-    };
-    let mtxfleet = programs::of_workspace("mtxfleet").expect("built");
-    let arguments = [
-        "-Bm".to_owned(),
-"tests.guides.run".to_owned(),
-        format!("--mtxfleet={}", mtxfleet.display()),
-        format!("--mediamtx={}", server.path.display()),
-    ];
-    let directory = tempfile::tempdir().expect("a temporary directory");
-    let spec = ProcessSpec::new("guides", programs::find("python3").expect("it exists"));
-    let mut run = spec
-        .args(arguments.each_ref().map(String::as_str))
-        .env("PYTHONPATH", ROOT)
-        .start(directory.path())
-        .expect("it starts");
-    let status = wait_for("the guides to finish", GUIDES_TIMEOUT, async || {
-        run.ended().context("still running")
-    })
-    .await;
+mod soak {
+    use super::*;
 
-    match status.expect("in time").code() {
-        Some(0) => notes::ran(what),
-        Some(NO_NAMESPACES) => notes::skipped(what, &run.log_tail()),
-        _ => panic!("{}", run.log_tail()),
-    }
-}
-
-#[tokio::test]
-async fn aws_commands_in_the_manual_work_on_moto() {
-    let what = "the manual's commands for AWS, on moto";
-    let directory = tempfile::tempdir().expect("a temporary directory");
-    let moto = tokio::task::spawn_blocking(install_moto)
-        .await
-        .expect("no panic");
-    let program = match (
-        moto,
-        Python::install(&["awscli>=1.29,<2"], directory.path()).await,
-    ) {
-        (Ok(program), Ok(_)) => program,
-        (Err(why), _) | (_, Err(why)) => return notes::skipped(what, &format!("{why:#}")),
-    };
-
-    let (moto, url) = start_moto(program, directory.path())
-        .await
-        .expect("it starts");
-    let template =
-        std::fs::read_to_string(format!("{ROOT}/packaging/aws/fleet.yaml")).expect("readable");
-    let (parameters, _) = template
-        .split_once("\nConditions:")
-        .expect("the parameters come first");
-
-    // moto cannot update a stack that has a list parameter.
-    let parameters = parameters.replace("CommaDelimitedList", "String");
-    std::fs::write(directory.path().join("fleet.yaml"), parameters + STACK).expect("written");
-
-    let home = directory.path().display().to_string();
-    let path = format!(
-        "{home}/venv/bin:{}",
-        std::env::var("PATH").unwrap_or_default()
-    );
-    let lines = manual::commands(Path::new(ROOT))
-        .into_iter()
-        .filter(is_of_aws);
-    for (number, Line { page, text, .. }) in lines.enumerate() {
-        let command = ON_MOTO
-            .iter()
-            .fold(text.clone(), |text, (manual, substitute)| {
-                text.replace(manual, substitute)
-            });
-        let spec = ProcessSpec::new(
-            format!("aws-{number}"),
-            programs::find("bash").expect("it exists"),
-        )
-        .args(["-c", &command])
-        .env("COMMAND_NUMBER", number.to_string());
-
-        // Override HOME, so that the user's real AWS credentials are never used.
-        let spec = spec
-            .env("HOME", &home)
-            .env("PATH", &path)
-            .env("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS", "false");
-        let services = ["", "_CLOUDFORMATION", "_EC2", "_AUTO_SCALING"];
-        let spec = services.iter().fold(spec, |spec, service| {
-            spec.env(&format!("AWS_ENDPOINT_URL{service}"), &url)
-        });
-        let spec = spec
-            .env("AWS_ACCESS_KEY_ID", "test")
-            .env("AWS_SECRET_ACCESS_KEY", "test");
-        let spec = spec
-            .env("AWS_DEFAULT_REGION", "us-east-1")
-            .env("AWS_EC2_METADATA_DISABLED", "true");
+    #[tokio::test]
+    async fn guides_work_as_written() {
+        let what = "the manual's guides, on simulated machines";
+        let _turn = cluster::turn().await;
+        let server = tokio::task::spawn_blocking(server_binary::find_real)
+            .await
+            .expect("no panic");
+        let server = match server.expect("the search for MediaMTX completes") {
+            Ok(server) => server,
+            Err(reasons) => return notes::skipped(what, &reasons.join("; ")),
+        };
+        let mtxfleet = programs::of_workspace("mtxfleet").expect("built");
+        let arguments = [
+            "-Bm".to_owned(),
+            "tests.guides.run".to_owned(),
+            format!("--mtxfleet={}", mtxfleet.display()),
+            format!("--mediamtx={}", server.path.display()),
+        ];
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let spec = ProcessSpec::new("guides", programs::find("python3").expect("it exists"));
         let mut run = spec
-            .current_dir(directory.path())
+            .args(arguments.each_ref().map(String::as_str))
+            .env("PYTHONPATH", ROOT)
             .start(directory.path())
             .expect("it starts");
-        let ended = wait_for("the command to exit", COMMAND_TIMEOUT, async || {
-            run.ended().context("it goes on")
+        let status = wait_for("the guides to finish", GUIDES_TIMEOUT, async || {
+            run.ended().context("still running")
         })
         .await;
 
-        // Unlike AWS, moto fails to delete a stack whose group was already deleted.
-        let is_good = ended.expect("in time").success()
-            || run.log_tail().contains("AutoScalingGroup name not found");
-        assert!(
-            is_good,
-            "{page}: {text}\n{}\n{}",
-            run.log_tail(),
-            moto.log_tail()
-        );
+        match status.expect("in time").code() {
+            Some(0) => notes::ran(what),
+            Some(NO_NAMESPACES) => notes::skipped(what, &run.log_tail()),
+            _ => panic!("{}", run.log_tail()),
+        }
     }
 
-    notes::ran(what);
-}
-
-/// Runs the program behind `make demo`, which is the first thing that a new user tries.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn commands_work_on_the_fleet_that_the_demo_keeps() {
-    let _turn = cluster::turn().await;
-    let directory = tempfile::tempdir().expect("a temporary directory");
-    let demo = ProcessSpec::new(
-        "demo",
-        programs::of_workspace("mtxfleet-demo").expect("built"),
-    );
-    let mut demo = demo
-        .args(["--quick", "--keep"])
-        .start(directory.path())
-        .expect("it starts");
-    wait_for_output(&mut demo, "export MTXFLEET_AGENT=", COMMAND_TIMEOUT)
-        .await
-        .expect("the demo finishes");
-
-    let log = std::fs::read_to_string(demo.log_path()).expect("its log");
-    let value = |name: &str| {
-        let (_, rest) = log.split_once(&format!("{name}=")).expect("it is exported");
-        rest.split_whitespace().next().expect("a value").to_owned()
-    };
-    let agent = value("MTXFLEET_AGENT");
-    let token = value("MTXFLEET_TOKEN");
-    let run = async |args: &[&str]| {
-        let (done, text) = mtxfleet(&token, &[args, &["--agent", &agent]].concat())
+    #[tokio::test]
+    async fn aws_commands_in_the_manual_work_on_moto() {
+        let what = "the manual's commands for AWS, on moto";
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let moto = tokio::task::spawn_blocking(install_moto)
             .await
-            .expect("it runs");
-        assert!(done, "{args:?}: {text}");
-        text
-    };
+            .expect("no panic");
+        let program = match (
+            moto,
+            Python::install(&["awscli>=1.29,<2"], directory.path()).await,
+        ) {
+            (Ok(program), Ok(_)) => program,
+            (Err(why), _) | (_, Err(why)) => return notes::skipped(what, &format!("{why:#}")),
+        };
 
-    let distribution = async |wanted: NodeState| -> Vec<String> {
-        let fleet: FleetView =
-            serde_json::from_str(&run(&["status", "--json"]).await).expect("the fleet starts");
-        let is_of_role = |facts: &mtxfleet_wire::NodeFacts| facts.role == Role::Distribution;
-        let members = fleet
-            .members
-            .iter()
-            .filter(|member| member.facts.as_ref().is_some_and(is_of_role));
-        let so = members.filter(|member| {
-            member
-                .load
-                .as_ref()
-                .is_some_and(|load| load.state == wanted)
-        });
+        let (moto, url) = start_moto(program, directory.path())
+            .await
+            .expect("it starts");
+        let template =
+            std::fs::read_to_string(format!("{ROOT}/packaging/aws/fleet.yaml")).expect("readable");
+        let (parameters, _) = template
+            .split_once("\nConditions:")
+            .expect("the parameters come first");
 
-        so.map(|member| member.node.to_string()).collect()
-    };
+        // moto cannot update a stack that has a list parameter.
+        let parameters = parameters.replace("CommaDelimitedList", "String");
+        std::fs::write(directory.path().join("fleet.yaml"), parameters + STACK).expect("written");
 
-    let drained = distribution(NodeState::Offline).await;
-    assert_eq!(drained.len(), 1, "one is still drained");
-    run(&["undrain", &drained[0]]).await;
-    wait_for("it to be active again", TIMEOUT, async || {
-        let active = distribution(NodeState::Active).await;
-        if active.len() == 3 {
-            Ok(())
-        } else {
-            Err(active.join(", "))
+        let home = directory.path().display().to_string();
+        let path = format!(
+            "{home}/venv/bin:{}",
+            std::env::var("PATH").unwrap_or_default()
+        );
+        let lines = manual::commands(Path::new(ROOT))
+            .into_iter()
+            .filter(is_of_aws);
+        for (number, Line { page, text, .. }) in lines.enumerate() {
+            let command = ON_MOTO
+                .iter()
+                .fold(text.clone(), |text, (manual, substitute)| {
+                    text.replace(manual, substitute)
+                });
+            let spec = ProcessSpec::new(
+                format!("aws-{number}"),
+                programs::find("bash").expect("it exists"),
+            )
+            .args(["-c", &command])
+            .env("COMMAND_NUMBER", number.to_string());
+
+            // Override HOME, so that the user's real AWS credentials are never used.
+            let spec = spec
+                .env("HOME", &home)
+                .env("PATH", &path)
+                .env("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS", "false");
+            let services = ["", "_CLOUDFORMATION", "_EC2", "_AUTO_SCALING"];
+            let spec = services.iter().fold(spec, |spec, service| {
+                spec.env(&format!("AWS_ENDPOINT_URL{service}"), &url)
+            });
+            let spec = spec
+                .env("AWS_ACCESS_KEY_ID", "test")
+                .env("AWS_SECRET_ACCESS_KEY", "test");
+            let spec = spec
+                .env("AWS_DEFAULT_REGION", "us-east-1")
+                .env("AWS_EC2_METADATA_DISABLED", "true");
+            let mut run = spec
+                .current_dir(directory.path())
+                .start(directory.path())
+                .expect("it starts");
+            let ended = wait_for("the command to exit", COMMAND_TIMEOUT, async || {
+                run.ended().context("it goes on")
+            })
+            .await;
+
+            // Unlike AWS, moto fails to delete a stack whose group was already deleted.
+            let is_good = ended.expect("in time").success()
+                || run.log_tail().contains("AutoScalingGroup name not found");
+            assert!(
+                is_good,
+                "{page}: {text}\n{}\n{}",
+                run.log_tail(),
+                moto.log_tail()
+            );
         }
-    })
-    .await
-    .expect("in time");
 
-    let other = distribution(NodeState::Active)
-        .await
-        .into_iter()
-        .find(|node| *node != drained[0])
-        .expect("two more");
-    assert!(
-        run(&["drain", &other, "--wait"])
+        notes::ran(what);
+    }
+
+    /// Runs the program behind `make demo`, which is the first thing that a new user tries.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn commands_work_on_the_fleet_that_the_demo_keeps() {
+        let _turn = cluster::turn().await;
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let demo = ProcessSpec::new(
+            "demo",
+            programs::of_workspace("mtxfleet-demo").expect("built"),
+        );
+        let mut demo = demo
+            .args(["--quick", "--keep"])
+            .start(directory.path())
+            .expect("it starts");
+        wait_for_output(&mut demo, "export MTXFLEET_AGENT=", COMMAND_TIMEOUT)
             .await
-            .contains("is out of service")
-    );
+            .expect("the demo finishes");
+
+        let log = std::fs::read_to_string(demo.log_path()).expect("its log");
+        let value = |name: &str| {
+            let (_, rest) = log.split_once(&format!("{name}=")).expect("it is exported");
+            rest.split_whitespace().next().expect("a value").to_owned()
+        };
+        let agent = value("MTXFLEET_AGENT");
+        let token = value("MTXFLEET_TOKEN");
+        let run = async |args: &[&str]| {
+            let (done, text) = mtxfleet(&token, &[args, &["--agent", &agent]].concat())
+                .await
+                .expect("it runs");
+            assert!(done, "{args:?}: {text}");
+            text
+        };
+
+        let distribution = async |wanted: NodeState| -> Vec<String> {
+            let fleet: FleetView =
+                serde_json::from_str(&run(&["status", "--json"]).await).expect("the fleet starts");
+            let is_of_role = |facts: &mtxfleet_wire::NodeFacts| facts.role == Role::Distribution;
+            let members = fleet
+                .members
+                .iter()
+                .filter(|member| member.facts.as_ref().is_some_and(is_of_role));
+            let so = members.filter(|member| {
+                member
+                    .load
+                    .as_ref()
+                    .is_some_and(|load| load.state == wanted)
+            });
+
+            so.map(|member| member.node.to_string()).collect()
+        };
+
+        let drained = distribution(NodeState::Offline).await;
+        assert_eq!(drained.len(), 1, "one is still drained");
+        run(&["undrain", &drained[0]]).await;
+        wait_for("it to be active again", TIMEOUT, async || {
+            let active = distribution(NodeState::Active).await;
+            if active.len() == 3 {
+                Ok(())
+            } else {
+                Err(active.join(", "))
+            }
+        })
+        .await
+        .expect("in time");
+
+        let other = distribution(NodeState::Active)
+            .await
+            .into_iter()
+            .find(|node| *node != drained[0])
+            .expect("two more");
+        assert!(
+            run(&["drain", &other, "--wait"])
+                .await
+                .contains("is out of service")
+        );
+    }
 }

@@ -24,22 +24,6 @@ const STARVED_MS: u64 = 9_000;
 /// Frames that every worker must receive between two drains.
 const SETTLE_FRAMES: usize = 50;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_drains_lose_no_frame_where_a_plain_reader_does_on_mediamtx() {
-    let found = tokio::task::spawn_blocking(server_binary::find_real)
-        .await
-        .expect("no panic");
-    match found.expect("MEDIAMTX_BIN works, when it is set") {
-        Ok(server) => drains_lose_no_frame(server, 3).await,
-        Err(reasons) => notes::skipped("three drains on MediaMTX itself", &reasons.join("; ")),
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_drains_lose_no_frame_where_a_plain_reader_does_on_the_mock() {
-    drains_lose_no_frame(server_binary::find_mock().expect("built"), 3).await;
-}
-
 /// Drains the busiest node and returns it to service, `drains` times.
 pub async fn drains_lose_no_frame(server: ServerBinary, drains: usize) {
     let _turn = cluster::turn_alone().await;
@@ -144,47 +128,67 @@ pub async fn drains_lose_no_frame(server: ServerBinary, drains: usize) {
     );
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn drain_without_viewers_is_fast_and_stops_new_connections() {
-    let _turn = cluster::turn_alone().await;
-    let cluster = TestCluster::builder()
-        .cameras([CameraKind::H264])
-        .start()
-        .await
-        .expect("the fleet starts");
-    let node = NodeId::new("dist-2").expect("an id");
-    let mut prober = Prober::start(&cluster.balancer, &node);
-    prober.wait_given(TIMEOUT).await.expect("it is in service");
+mod soak {
+    use super::*;
 
-    let ordered = Instant::now();
-    let agent = &cluster.node(&node).expect("it exists").agent;
-    let record = drain::run(agent, "test", DRAIN_TIMEOUT, |_| {})
-        .await
-        .expect("it ends");
-    let took = ordered.elapsed();
-    let last_given = prober
-        .stop()
-        .await
-        .expect("it probed on")
-        .expect("it was in service");
-
-    let out = last_given.saturating_duration_since(ordered);
-    assert!(
-        took < Duration::from_secs(8),
-        "{took:?}, of which {:#?}",
-        record.phases
-    );
-    assert!(
-        out < Duration::from_millis(2500),
-        "new connections kept arriving for {out:?}"
-    );
-
-    for phase in &record.phases {
-        assert!(!phase.timed_out, "{phase:?}");
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn three_drains_lose_no_frame_where_a_plain_reader_does_on_mediamtx() {
+        let found = tokio::task::spawn_blocking(server_binary::find_real)
+            .await
+            .expect("no panic");
+        match found.expect("MEDIAMTX_BIN works, when it is set") {
+            Ok(server) => drains_lose_no_frame(server, 3).await,
+            Err(reasons) => notes::skipped("three drains on MediaMTX itself", &reasons.join("; ")),
+        }
     }
-    notes::ran(&format!(
-        "drain without viewers: {:.1} s, out of HAProxy after {:.2} s",
-        took.as_secs_f64(),
-        out.as_secs_f64()
-    ));
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn three_drains_lose_no_frame_where_a_plain_reader_does_on_the_mock() {
+        drains_lose_no_frame(server_binary::find_mock().expect("built"), 3).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn drain_without_viewers_is_fast_and_stops_new_connections() {
+        let _turn = cluster::turn_alone().await;
+        let cluster = TestCluster::builder()
+            .cameras([CameraKind::H264])
+            .start()
+            .await
+            .expect("the fleet starts");
+        let node = NodeId::new("dist-2").expect("an id");
+        let mut prober = Prober::start(&cluster.balancer, &node);
+        prober.wait_given(TIMEOUT).await.expect("it is in service");
+
+        let ordered = Instant::now();
+        let agent = &cluster.node(&node).expect("it exists").agent;
+        let record = drain::run(agent, "test", DRAIN_TIMEOUT, |_| {})
+            .await
+            .expect("it ends");
+        let took = ordered.elapsed();
+        let last_given = prober
+            .stop()
+            .await
+            .expect("it probed on")
+            .expect("it was in service");
+
+        let out = last_given.saturating_duration_since(ordered);
+        assert!(
+            took < Duration::from_secs(8),
+            "{took:?}, of which {:#?}",
+            record.phases
+        );
+        assert!(
+            out < Duration::from_millis(2500),
+            "new connections kept arriving for {out:?}"
+        );
+
+        for phase in &record.phases {
+            assert!(!phase.timed_out, "{phase:?}");
+        }
+        notes::ran(&format!(
+            "drain without viewers: {:.1} s, out of HAProxy after {:.2} s",
+            took.as_secs_f64(),
+            out.as_secs_f64()
+        ));
+    }
 }

@@ -5,8 +5,8 @@ use mtxfleet_tests::cluster::last_hop::Event;
 use mtxfleet_tests::server_binary::{self, ServerBinary};
 use mtxfleet_wire::{Phase, Role};
 
-use crate::fleet::soak::resume::crashes;
-use crate::fleet::soak::{
+use crate::fleet::shared::resume::crashes;
+use crate::fleet::shared::{
     access_control, aws, aws_contract, camera_moves, documented, drain, faults, ingestion_drain,
     last_hop, viewers,
 };

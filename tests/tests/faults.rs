@@ -53,213 +53,6 @@ fn assert_nothing_lost(results: &Results) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn invalid_drains_are_refused_with_a_reason() {
-    let _turn = cluster::turn().await;
-    let cluster = TestCluster::builder()
-        .start()
-        .await
-        .expect("the fleet starts");
-    let agent = |name: &str| &cluster.node(&node(name)).expect("it exists").agent;
-    let order = DrainCommand::default();
-
-    // Request two drains at once. With three nodes and a minimum of two, only one is admitted.
-    let (one, two) = tokio::join!(agent("dist-1").drain(&order), agent("dist-2").drain(&order));
-    let answers = [
-        ("dist-1", one.expect("answered")),
-        ("dist-2", two.expect("answered")),
-    ];
-    let (admitted, refused): (Vec<_>, Vec<_>) =
-        answers.iter().partition(|(_, answer)| answer.is_ok());
-    assert_eq!((admitted.len(), refused.len()), (1, 1), "{answers:?}");
-    assert!(
-        matches!(
-            refused[0].1,
-            Err(DrainRefusal::BelowMinimum {
-                role: Role::Distribution,
-                minimum: 2,
-                ..
-            })
-        ),
-        "{refused:?}"
-    );
-
-    let (first, Ok(view)) = admitted[0] else {
-        panic!("{admitted:?}")
-    };
-
-    // Repeat the request during the drain, and again after it.
-    let again = agent(first)
-        .drain(&order)
-        .await
-        .expect("the request succeeds");
-    assert!(
-        matches!(&again, Err(DrainRefusal::AlreadyDraining { drain } ) if *drain == view.drain)
-            || again == Err(DrainRefusal::AlreadyOffline),
-        "{again:?}"
-    );
-
-    let record = drain::follow(agent(first), &view.drain, DRAIN_TIMEOUT, |_| {})
-        .await
-        .expect("it ends");
-    assert_eq!(record.outcome, DrainOutcome::Completed);
-
-    let again = agent(first)
-        .drain(&order)
-        .await
-        .expect("the request succeeds");
-    assert_eq!(again, Err(DrainRefusal::AlreadyOffline));
-
-    // Draining one of the last two nodes from the command line is refused unless --force is given.
-    let second = refused[0].0;
-    let url = agent(second).url();
-    let (done, output) = mtxfleet(&cluster.token, &["drain", "--agent", &url, "--wait"])
-        .await
-        .expect("it ends");
-    assert!(!done && output.contains("--force"), "{output}");
-
-    let (done, output) = mtxfleet(
-        &cluster.token,
-        &["drain", "--agent", &url, "--wait", "--force"],
-    )
-    .await
-    .expect("it ends");
-    assert!(done, "{output}");
-
-    let load = agent(second)
-        .member()
-        .await
-        .expect("the request succeeds")
-        .load
-        .expect("a report");
-    assert_eq!(load.state, NodeState::Offline);
-
-    // Draining an unknown node fails.
-    let (done, output) = mtxfleet(&cluster.token, &["drain", "dist-77", "--agent", &url])
-        .await
-        .expect("it ends");
-    assert!(!done && output.contains("dist-77"), "{output}");
-
-    // Changing the drain state requires the token.
-    let (done, output) = mtxfleet(&cluster.token, &["undrain", "--agent", &url])
-        .await
-        .expect("it ends");
-    assert!(done, "{output}");
-
-    let unauthorised = reqwest::Client::new()
-        .delete(url + "/v1/drain")
-        .send()
-        .await
-        .expect("the request succeeds");
-    assert_eq!(unauthorised.status(), reqwest::StatusCode::UNAUTHORIZED);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_drain_is_cancelled_and_the_node_serves_again() {
-    let _turn = cluster::turn().await;
-    let settings = Settings {
-        plain_readers_are_viewers: true,
-        ..Settings::default()
-    };
-    let cluster = TestCluster::builder()
-        .cameras([CameraKind::H264])
-        .settings(settings)
-        .start()
-        .await
-        .expect("the fleet starts");
-    let audience = Audience::start(&cluster, WORKERS).await.expect("readers");
-    let id = busiest(&cluster).await;
-    let node = cluster.node(&id).expect("it exists");
-
-    // A viewer gets a minute to leave, which leaves time to cancel the drain.
-    let viewer = ReconnectingReader::start(&format!("rtsp://{}/cam1", node.server.at.rtsp));
-    wait_for("a viewer", TIMEOUT, async || {
-        if viewer.receives() {
-            Ok(())
-        } else {
-            Err("nothing")
-        }
-    })
-    .await
-    .expect("it reads");
-
-    let agent = &node.agent;
-    let view = drain::request(agent, "test").await.expect("admitted");
-    drain::wait_phase(agent, &view.drain, Phase::WorkerMigration, TIMEOUT)
-        .await
-        .expect("in time");
-    agent
-        .undrain()
-        .await
-        .expect("the request succeeds")
-        .expect("it can be cancelled");
-
-    let record = drain::follow(agent, &view.drain, TIMEOUT, |_| {})
-        .await
-        .expect("it ends");
-    assert_eq!(record.outcome, DrainOutcome::Cancelled);
-
-    cluster
-        .wait_in_service(&id, TIMEOUT)
-        .await
-        .expect("in service");
-    audience.wait_for_more(50, TIMEOUT).await.expect("frames");
-    assert_nothing_lost(&audience.finish().await.expect("the frames can be compared"));
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn agent_killed_in_any_phase_resumes_the_drain() {
-    let _turn = cluster::turn().await;
-    let cameras = [CameraKind::H264, CameraKind::H264WithAudio];
-    let mut cluster = TestCluster::builder()
-        .cameras(cameras)
-        .settings(Settings::demo())
-        .start()
-        .await
-        .expect("the fleet starts");
-    notes::ran(&format!(
-        "faults of a whole fleet, on {}",
-        cluster.server.kind
-    ));
-
-    let audience = Audience::start(&cluster, WORKERS).await.expect("readers");
-    for phase in Phase::ALL {
-        let id = busiest(&cluster).await;
-        let agent = &mut cluster.node_mut(&id).expect("it exists").agent;
-        let view = drain::request(agent, "test").await.expect("admitted");
-        wait_for_phase(agent, &view, phase, "the agent").await;
-        agent.process.kill();
-        cluster
-            .node_mut(&id)
-            .expect("it exists")
-            .restart_agent()
-            .await
-            .expect("up again");
-
-        let agent = &cluster.node(&id).expect("it exists").agent;
-        let record = drain::follow(agent, &view.drain, DRAIN_TIMEOUT, |_| {})
-            .await
-            .expect("it ends");
-        assert_eq!(record.outcome, DrainOutcome::Completed, "killed in {phase}");
-
-        let member = agent.member().await.expect("the request succeeds");
-        assert_eq!(
-            member.load.expect("a report").state,
-            NodeState::Offline,
-            "killed in {phase}"
-        );
-        audience.wait_for_more(50, TIMEOUT).await.expect("frames");
-        undrain(&cluster, &id).await;
-    }
-
-    assert_nothing_lost(&audience.finish().await.expect("the frames can be compared"));
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn drain_completes_without_loss_when_redis_dies_in_any_phase() {
-    redis_is_killed_in(&Phase::ALL).await;
-}
-
 /// Runs one drain per phase and kills Redis in that phase. Then runs a drain with Redis down from
 /// the start.
 pub async fn redis_is_killed_in(phases: &[Phase]) {
@@ -376,4 +169,215 @@ async fn wait_redis(cluster: &TestCluster, reached: bool) {
     )
     .await
     .expect("in time");
+}
+
+mod soak {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn invalid_drains_are_refused_with_a_reason() {
+        let _turn = cluster::turn().await;
+        let cluster = TestCluster::builder()
+            .start()
+            .await
+            .expect("the fleet starts");
+        let agent = |name: &str| &cluster.node(&node(name)).expect("it exists").agent;
+        let order = DrainCommand::default();
+
+        // Request two drains at once. With three nodes and a minimum of two, only one is admitted.
+        let (one, two) = tokio::join!(agent("dist-1").drain(&order), agent("dist-2").drain(&order));
+        let answers = [
+            ("dist-1", one.expect("answered")),
+            ("dist-2", two.expect("answered")),
+        ];
+        let (admitted, refused): (Vec<_>, Vec<_>) =
+            answers.iter().partition(|(_, answer)| answer.is_ok());
+        assert_eq!((admitted.len(), refused.len()), (1, 1), "{answers:?}");
+        assert!(
+            matches!(
+                refused[0].1,
+                Err(DrainRefusal::BelowMinimum {
+                    role: Role::Distribution,
+                    minimum: 2,
+                    ..
+                })
+            ),
+            "{refused:?}"
+        );
+
+        let (first, Ok(view)) = admitted[0] else {
+            panic!("{admitted:?}")
+        };
+
+        // Repeat the request during the drain, and again after it.
+        let again = agent(first)
+            .drain(&order)
+            .await
+            .expect("the request succeeds");
+        assert!(
+            matches!(&again, Err(DrainRefusal::AlreadyDraining { drain } ) if *drain == view.drain)
+                || again == Err(DrainRefusal::AlreadyOffline),
+            "{again:?}"
+        );
+
+        let record = drain::follow(agent(first), &view.drain, DRAIN_TIMEOUT, |_| {})
+            .await
+            .expect("it ends");
+        assert_eq!(record.outcome, DrainOutcome::Completed);
+
+        let again = agent(first)
+            .drain(&order)
+            .await
+            .expect("the request succeeds");
+        assert_eq!(again, Err(DrainRefusal::AlreadyOffline));
+
+        // Draining one of the last two nodes from the command line is refused unless --force is given.
+        let second = refused[0].0;
+        let url = agent(second).url();
+        let (done, output) = mtxfleet(&cluster.token, &["drain", "--agent", &url, "--wait"])
+            .await
+            .expect("it ends");
+        assert!(!done && output.contains("--force"), "{output}");
+
+        let (done, output) = mtxfleet(
+            &cluster.token,
+            &["drain", "--agent", &url, "--wait", "--force"],
+        )
+        .await
+        .expect("it ends");
+        assert!(done, "{output}");
+
+        let load = agent(second)
+            .member()
+            .await
+            .expect("the request succeeds")
+            .load
+            .expect("a report");
+        assert_eq!(load.state, NodeState::Offline);
+
+        // Draining an unknown node fails.
+        let (done, output) = mtxfleet(&cluster.token, &["drain", "dist-77", "--agent", &url])
+            .await
+            .expect("it ends");
+        assert!(!done && output.contains("dist-77"), "{output}");
+
+        // Changing the drain state requires the token.
+        let (done, output) = mtxfleet(&cluster.token, &["undrain", "--agent", &url])
+            .await
+            .expect("it ends");
+        assert!(done, "{output}");
+
+        let unauthorised = reqwest::Client::new()
+            .delete(url + "/v1/drain")
+            .send()
+            .await
+            .expect("the request succeeds");
+        assert_eq!(unauthorised.status(), reqwest::StatusCode::UNAUTHORIZED);
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_drain_is_cancelled_and_the_node_serves_again() {
+        let _turn = cluster::turn().await;
+        let settings = Settings {
+            plain_readers_are_viewers: true,
+            ..Settings::default()
+        };
+        let cluster = TestCluster::builder()
+            .cameras([CameraKind::H264])
+            .settings(settings)
+            .start()
+            .await
+            .expect("the fleet starts");
+        let audience = Audience::start(&cluster, WORKERS).await.expect("readers");
+        let id = busiest(&cluster).await;
+        let node = cluster.node(&id).expect("it exists");
+
+        // A viewer gets a minute to leave, which leaves time to cancel the drain.
+        let viewer = ReconnectingReader::start(&format!("rtsp://{}/cam1", node.server.at.rtsp));
+        wait_for("a viewer", TIMEOUT, async || {
+            if viewer.receives() {
+                Ok(())
+            } else {
+                Err("nothing")
+            }
+        })
+        .await
+        .expect("it reads");
+
+        let agent = &node.agent;
+        let view = drain::request(agent, "test").await.expect("admitted");
+        drain::wait_phase(agent, &view.drain, Phase::WorkerMigration, TIMEOUT)
+            .await
+            .expect("in time");
+        agent
+            .undrain()
+            .await
+            .expect("the request succeeds")
+            .expect("it can be cancelled");
+
+        let record = drain::follow(agent, &view.drain, TIMEOUT, |_| {})
+            .await
+            .expect("it ends");
+        assert_eq!(record.outcome, DrainOutcome::Cancelled);
+
+        cluster
+            .wait_in_service(&id, TIMEOUT)
+            .await
+            .expect("in service");
+        audience.wait_for_more(50, TIMEOUT).await.expect("frames");
+        assert_nothing_lost(&audience.finish().await.expect("the frames can be compared"));
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn agent_killed_in_any_phase_resumes_the_drain() {
+        let _turn = cluster::turn().await;
+        let cameras = [CameraKind::H264, CameraKind::H264WithAudio];
+        let mut cluster = TestCluster::builder()
+            .cameras(cameras)
+            .settings(Settings::demo())
+            .start()
+            .await
+            .expect("the fleet starts");
+        notes::ran(&format!(
+            "faults of a whole fleet, on {}",
+            cluster.server.kind
+        ));
+
+        let audience = Audience::start(&cluster, WORKERS).await.expect("readers");
+        for phase in Phase::ALL {
+            let id = busiest(&cluster).await;
+            let agent = &mut cluster.node_mut(&id).expect("it exists").agent;
+            let view = drain::request(agent, "test").await.expect("admitted");
+            wait_for_phase(agent, &view, phase, "the agent").await;
+            agent.process.kill();
+            cluster
+                .node_mut(&id)
+                .expect("it exists")
+                .restart_agent()
+                .await
+                .expect("up again");
+
+            let agent = &cluster.node(&id).expect("it exists").agent;
+            let record = drain::follow(agent, &view.drain, DRAIN_TIMEOUT, |_| {})
+                .await
+                .expect("it ends");
+            assert_eq!(record.outcome, DrainOutcome::Completed, "killed in {phase}");
+
+            let member = agent.member().await.expect("the request succeeds");
+            assert_eq!(
+                member.load.expect("a report").state,
+                NodeState::Offline,
+                "killed in {phase}"
+            );
+            audience.wait_for_more(50, TIMEOUT).await.expect("frames");
+            undrain(&cluster, &id).await;
+        }
+
+        assert_nothing_lost(&audience.finish().await.expect("the frames can be compared"));
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn drain_completes_without_loss_when_redis_dies_in_any_phase() {
+        redis_is_killed_in(&Phase::ALL).await;
+    }
 }

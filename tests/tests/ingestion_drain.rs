@@ -40,14 +40,6 @@ async fn real(what: &str) -> Option<ServerBinary> {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn workers_bridge_an_ingestion_drain_in_redirect_mode_on_mediamtx() {
-    let Some(server) = real("an ingestion drain in redirect mode").await else {
-        return;
-    };
-    hand_over_pulled_cameras(server, true).await;
-}
-
 pub async fn pulled_cameras_are_handed_over(server: ServerBinary) {
     hand_over_pulled_cameras(server, false).await;
 }
@@ -225,135 +217,6 @@ async fn wait_for_legs_on_distribution_nodes(cluster: &TestCluster, workers: usi
     .expect("the workers return to distribution nodes");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn cancelled_drain_restores_cameras_and_killed_agent_resumes_on_mediamtx() {
-    let Some(server) = real("a cancelled drain of an ingestion node").await else {
-        return;
-    };
-    let _turn = cluster::turn().await;
-    let kinds = [CameraKind::H264, CameraKind::H265];
-    let builder = TestCluster::builder()
-        .ingestion(2)
-        .distribution(2)
-        .pulled(kinds)
-        .settings(Settings::demo())
-        .server(server);
-    let mut cluster = builder.start().await.expect("the fleet starts");
-    let old = id("ingest-1");
-    let new = id("ingest-2");
-
-    for camera in ["cam1", "cam2"] {
-        cluster
-            .pull(&old, camera)
-            .await
-            .expect("the request is accepted");
-    }
-
-    for camera in ["cam1", "cam2"] {
-        cluster
-            .wait_owned(camera, &old, TIMEOUT)
-            .await
-            .expect("it flows");
-    }
-
-    let audience = Audience::start(
-        &cluster,
-        PerCamera {
-            workers: 1,
-            controls: 0,
-            viewers: 0,
-        },
-    )
-    .await
-    .expect("readers");
-    audience
-        .wait_for_more(SETTLE_FRAMES, DRAIN_TIMEOUT)
-        .await
-        .expect("frames");
-
-    // Only one of the two cameras gets a new owner, so the drain keeps waiting for the other camera
-    // to move.
-    cluster
-        .pull(&new, "cam1")
-        .await
-        .expect("the request is accepted");
-
-    let agent = &cluster.node(&old).expect("it exists").agent;
-    let view = drain::request(agent, "test")
-        .await
-        .expect("the request is accepted");
-    assert!(
-        drain::wait_phase(agent, &view.drain, Phase::WorkerMigration, TIMEOUT)
-            .await
-            .expect("the state is reached")
-    );
-
-    wait_for_path(&cluster, &old, "cam1", false).await;
-    wait_for_legs_on_distribution_nodes(&cluster, 2).await;
-    agent
-        .undrain()
-        .await
-        .expect("the request succeeds")
-        .expect("in time");
-    cluster
-        .wait_in_service(&old, TIMEOUT)
-        .await
-        .expect("in service");
-    wait_for_path(&cluster, &old, "cam1", true).await;
-    audience
-        .wait_for_more(SETTLE_FRAMES, DRAIN_TIMEOUT)
-        .await
-        .expect("frames");
-
-    let agent = &cluster.node(&old).expect("it exists").agent;
-    let view = drain::request(agent, "test")
-        .await
-        .expect("the request is accepted");
-    assert!(
-        drain::wait_phase(agent, &view.drain, Phase::WorkerMigration, TIMEOUT)
-            .await
-            .expect("the state is reached")
-    );
-
-    let node = cluster.node_mut(&old).expect("it exists");
-    node.agent.process.kill();
-    node.restart_agent().await.expect("it starts");
-    cluster
-        .pull(&new, "cam2")
-        .await
-        .expect("the request is accepted");
-
-    let agent = &cluster.node(&old).expect("it exists").agent;
-    let record = drain::follow(agent, &view.drain, DRAIN_TIMEOUT, |_| {})
-        .await
-        .expect("it ends");
-    assert_eq!(record.outcome, DrainOutcome::Completed);
-    assert!(
-        record
-            .cameras
-            .iter()
-            .all(|camera| camera.how == CameraEnd::At(new.clone())),
-        "{:#?}",
-        record.cameras
-    );
-
-    wait_for_legs_on_distribution_nodes(&cluster, 2).await;
-    audience
-        .wait_for_more(SETTLE_FRAMES, DRAIN_TIMEOUT)
-        .await
-        .expect("frames");
-
-    for worker in &audience
-        .finish()
-        .await
-        .expect("the frames can be compared")
-        .workers
-    {
-        assert!(worker.frames.is_perfect(), "{worker:#?}");
-        assert_eq!(worker.discontinuities, Vec::<String>::new());
-    }
-}
-
 /// Waits until a node's MediaMTX has the stream or, if `there` is false, no longer has it.
 async fn wait_for_path(cluster: &TestCluster, node: &NodeId, stream: &str, there: bool) {
     let agent = &cluster.node(node).expect("it exists").agent;
@@ -371,26 +234,6 @@ async fn wait_for_path(cluster: &TestCluster, node: &NodeId, stream: &str, there
     )
     .await
     .expect("in time");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn publishers_move_one_at_a_time_and_losses_are_reported_on_mediamtx() {
-    if let Some(server) = real("publishing cameras that move to another node").await {
-        publishing_cameras_go_one_at_a_time(TestCluster::builder().server(server)).await;
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rtmp_publishers_move_one_at_a_time_and_losses_are_reported_on_mediamtx() {
-    if let Some(server) = real("RTMP cameras that move to another node").await {
-        publishing_cameras_go_one_at_a_time(TestCluster::builder().server(server).rtmp()).await;
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn publishers_move_one_at_a_time_and_losses_are_reported_on_the_mock() {
-    let server = server_binary::find_mock().expect("built");
-    publishing_cameras_go_one_at_a_time(TestCluster::builder().server(server)).await;
 }
 
 /// Checks that a drain disconnects publishing cameras one at a time. The cameras publish over RTMP
@@ -543,4 +386,165 @@ async fn publishing_cameras_go_one_at_a_time(builder: Builder) {
     }
 
     drop(publishers);
+}
+
+mod soak {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn workers_bridge_an_ingestion_drain_in_redirect_mode_on_mediamtx() {
+        let Some(server) = real("an ingestion drain in redirect mode").await else {
+            return;
+        };
+        hand_over_pulled_cameras(server, true).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn cancelled_drain_restores_cameras_and_killed_agent_resumes_on_mediamtx() {
+        let Some(server) = real("a cancelled drain of an ingestion node").await else {
+            return;
+        };
+        let _turn = cluster::turn().await;
+        let kinds = [CameraKind::H264, CameraKind::H265];
+        let builder = TestCluster::builder()
+            .ingestion(2)
+            .distribution(2)
+            .pulled(kinds)
+            .settings(Settings::demo())
+            .server(server);
+        let mut cluster = builder.start().await.expect("the fleet starts");
+        let old = id("ingest-1");
+        let new = id("ingest-2");
+
+        for camera in ["cam1", "cam2"] {
+            cluster
+                .pull(&old, camera)
+                .await
+                .expect("the request is accepted");
+        }
+
+        for camera in ["cam1", "cam2"] {
+            cluster
+                .wait_owned(camera, &old, TIMEOUT)
+                .await
+                .expect("it flows");
+        }
+
+        let audience = Audience::start(
+            &cluster,
+            PerCamera {
+                workers: 1,
+                controls: 0,
+                viewers: 0,
+            },
+        )
+        .await
+        .expect("readers");
+        audience
+            .wait_for_more(SETTLE_FRAMES, DRAIN_TIMEOUT)
+            .await
+            .expect("frames");
+
+        // Only one of the two cameras gets a new owner, so the drain keeps waiting for the other camera
+        // to move.
+        cluster
+            .pull(&new, "cam1")
+            .await
+            .expect("the request is accepted");
+
+        let agent = &cluster.node(&old).expect("it exists").agent;
+        let view = drain::request(agent, "test")
+            .await
+            .expect("the request is accepted");
+        assert!(
+            drain::wait_phase(agent, &view.drain, Phase::WorkerMigration, TIMEOUT)
+                .await
+                .expect("the state is reached")
+        );
+
+        wait_for_path(&cluster, &old, "cam1", false).await;
+        wait_for_legs_on_distribution_nodes(&cluster, 2).await;
+        agent
+            .undrain()
+            .await
+            .expect("the request succeeds")
+            .expect("in time");
+        cluster
+            .wait_in_service(&old, TIMEOUT)
+            .await
+            .expect("in service");
+        wait_for_path(&cluster, &old, "cam1", true).await;
+        audience
+            .wait_for_more(SETTLE_FRAMES, DRAIN_TIMEOUT)
+            .await
+            .expect("frames");
+
+        let agent = &cluster.node(&old).expect("it exists").agent;
+        let view = drain::request(agent, "test")
+            .await
+            .expect("the request is accepted");
+        assert!(
+            drain::wait_phase(agent, &view.drain, Phase::WorkerMigration, TIMEOUT)
+                .await
+                .expect("the state is reached")
+        );
+
+        let node = cluster.node_mut(&old).expect("it exists");
+        node.agent.process.kill();
+        node.restart_agent().await.expect("it starts");
+        cluster
+            .pull(&new, "cam2")
+            .await
+            .expect("the request is accepted");
+
+        let agent = &cluster.node(&old).expect("it exists").agent;
+        let record = drain::follow(agent, &view.drain, DRAIN_TIMEOUT, |_| {})
+            .await
+            .expect("it ends");
+        assert_eq!(record.outcome, DrainOutcome::Completed);
+        assert!(
+            record
+                .cameras
+                .iter()
+                .all(|camera| camera.how == CameraEnd::At(new.clone())),
+            "{:#?}",
+            record.cameras
+        );
+
+        wait_for_legs_on_distribution_nodes(&cluster, 2).await;
+        audience
+            .wait_for_more(SETTLE_FRAMES, DRAIN_TIMEOUT)
+            .await
+            .expect("frames");
+
+        for worker in &audience
+            .finish()
+            .await
+            .expect("the frames can be compared")
+            .workers
+        {
+            assert!(worker.frames.is_perfect(), "{worker:#?}");
+            assert_eq!(worker.discontinuities, Vec::<String>::new());
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn publishers_move_one_at_a_time_and_losses_are_reported_on_mediamtx() {
+        if let Some(server) = real("publishing cameras that move to another node").await {
+            publishing_cameras_go_one_at_a_time(TestCluster::builder().server(server)).await;
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn rtmp_publishers_move_one_at_a_time_and_losses_are_reported_on_mediamtx() {
+        if let Some(server) = real("RTMP cameras that move to another node").await {
+            publishing_cameras_go_one_at_a_time(TestCluster::builder().server(server).rtmp()).await;
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn publishers_move_one_at_a_time_and_losses_are_reported_on_the_mock() {
+        let server = server_binary::find_mock().expect("built");
+        publishing_cameras_go_one_at_a_time(TestCluster::builder().server(server)).await;
+    }
 }

@@ -73,52 +73,6 @@ pub async fn clients_survive_upgrade_and_events(
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_survive_drains_kills_and_freezes_of_either_role() {
-    let events = [Event::Drain, Event::Kill, Event::Freeze];
-    let events = events.map(|event| [(event, Role::Ingestion), (event, Role::Distribution)]);
-    let server = tokio::task::spawn_blocking(server_binary::find)
-        .await
-        .expect("no panic")
-        .expect("it is available");
-    clients_survive_upgrade_and_events(server, events.as_flattened())
-        .await
-        .expect("no client is disconnected");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn viewer_pauses_at_most_three_seconds_when_its_distribution_node_freezes_on_mediamtx() {
-    let Some(server) = crate::fleet::soak::access_control::real().await else {
-        return;
-    };
-    let _turn = cluster::turn_alone().await;
-    let mut scenario = Scenario::start_with(server, &[25], Settings::demo(), Role::Distribution)
-        .await
-        .expect("the fleet starts");
-    scenario
-        .disrupt(Event::Freeze, Role::Distribution, "cam1")
-        .await
-        .expect("the node returns to service");
-
-    for result in scenario.finish().await.expect("the frames can be compared") {
-        assert!(
-            result.noticed_nothing() && result.viewer.longest_pause_ms <= 3_000,
-            "{result:#?}"
-        );
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_survive_enabling_strict_mode_and_later_failures_on_mediamtx() {
-    let Some(server) = crate::fleet::soak::access_control::real().await else {
-        return;
-    };
-    let _turn = cluster::turn().await;
-    becomes_strict(server)
-        .await
-        .expect("no client is disconnected");
-}
-
 async fn becomes_strict(server: ServerBinary) -> Result<()> {
     let mut scenario = Scenario::start_with(
         server,
@@ -178,64 +132,6 @@ async fn becomes_strict(server: ServerBinary) -> Result<()> {
         ensure!(result.noticed_nothing(), "{result:#?}");
     }
     Ok(())
-}
-
-/// After the camera's node dies, the next ingestion node starts with a copy of the last keyframe.
-/// MediaMTX records that copy only if it is consistent with the frames that follow.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_camera_with_b_frames_loses_none_when_its_node_dies_long_after_a_keyframe_on_mediamtx() {
-    const GROUP: usize = 250;
-    let Some(server) = crate::fleet::soak::access_control::real().await else {
-        return;
-    };
-
-    let _turn = cluster::turn().await;
-    let mut scenario = Scenario::start(server, &[])
-        .await
-        .expect("the fleet starts");
-    let kind = CameraKind::H264WithBFrames;
-    let to = scenario.balancer.ingest.to_string();
-    let _camera =
-        Camera::with_keyframe_interval(GROUP as u32, "cam1", kind, &to, &scenario.cluster.logs())
-            .expect("it starts");
-    let open = async || Worker::open(scenario.cluster.worker_config("worker-1", "cam1")).await;
-    let worker = wait_for("the worker", TIMEOUT, open)
-        .await
-        .expect("it reads");
-
-    for group in 0..3 {
-        let wanted = 3 * group * GROUP + 150;
-        let has_them = async || {
-            if worker.frames() >= wanted {
-                Ok(())
-            } else {
-                Err(worker.frames())
-            }
-        };
-        wait_for(format!("{wanted} frames"), 2 * TIMEOUT, has_them)
-            .await
-            .expect("the step completes");
-        if group < 2 {
-            scenario
-                .disrupt(Event::Kill, Role::Ingestion, "cam1")
-                .await
-                .expect("the node returns to service");
-        }
-    }
-
-    let seen = worker.stop().await;
-    assert!(
-        seen.discontinuities.is_empty() && seen.failed.is_none(),
-        "{:?} {:?}",
-        seen.discontinuities,
-        seen.failed
-    );
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn viewers_keep_rtp_numbering_through_upgrades_and_wait_for_their_camera() {
-    let _turn = cluster::turn().await;
-    stay_connected().await.expect("no client is disconnected");
 }
 
 async fn stay_connected() -> Result<()> {
@@ -324,4 +220,119 @@ async fn stay_connected() -> Result<()> {
     );
     cluster.cameras[0].process.restart()?;
     keeps_receiving().await
+}
+
+mod soak {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn clients_survive_drains_kills_and_freezes_of_either_role() {
+        let events = [Event::Drain, Event::Kill, Event::Freeze];
+        let events = events.map(|event| [(event, Role::Ingestion), (event, Role::Distribution)]);
+        let server = tokio::task::spawn_blocking(server_binary::find)
+            .await
+            .expect("no panic")
+            .expect("it is available");
+        clients_survive_upgrade_and_events(server, events.as_flattened())
+            .await
+            .expect("no client is disconnected");
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn viewer_pauses_at_most_three_seconds_when_its_distribution_node_freezes_on_mediamtx() {
+        let Some(server) = crate::fleet::shared::access_control::real().await else {
+            return;
+        };
+        let _turn = cluster::turn_alone().await;
+        let mut scenario =
+            Scenario::start_with(server, &[25], Settings::demo(), Role::Distribution)
+                .await
+                .expect("the fleet starts");
+        scenario
+            .disrupt(Event::Freeze, Role::Distribution, "cam1")
+            .await
+            .expect("the node returns to service");
+
+        for result in scenario.finish().await.expect("the frames can be compared") {
+            assert!(
+                result.noticed_nothing() && result.viewer.longest_pause_ms <= 3_000,
+                "{result:#?}"
+            );
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn clients_survive_enabling_strict_mode_and_later_failures_on_mediamtx() {
+        let Some(server) = crate::fleet::shared::access_control::real().await else {
+            return;
+        };
+        let _turn = cluster::turn().await;
+        becomes_strict(server)
+            .await
+            .expect("no client is disconnected");
+    }
+
+    /// After the camera's node dies, the next ingestion node starts with a copy of the last keyframe.
+    /// MediaMTX records that copy only if it is consistent with the frames that follow.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_camera_with_b_frames_loses_none_when_its_node_dies_long_after_a_keyframe_on_mediamtx()
+     {
+        const GROUP: usize = 250;
+        let Some(server) = crate::fleet::shared::access_control::real().await else {
+            return;
+        };
+
+        let _turn = cluster::turn().await;
+        let mut scenario = Scenario::start(server, &[])
+            .await
+            .expect("the fleet starts");
+        let kind = CameraKind::H264WithBFrames;
+        let to = scenario.balancer.ingest.to_string();
+        let _camera = Camera::with_keyframe_interval(
+            GROUP as u32,
+            "cam1",
+            kind,
+            &to,
+            &scenario.cluster.logs(),
+        )
+        .expect("it starts");
+        let open = async || Worker::open(scenario.cluster.worker_config("worker-1", "cam1")).await;
+        let worker = wait_for("the worker", TIMEOUT, open)
+            .await
+            .expect("it reads");
+
+        for group in 0..3 {
+            let wanted = 3 * group * GROUP + 150;
+            let has_them = async || {
+                if worker.frames() >= wanted {
+                    Ok(())
+                } else {
+                    Err(worker.frames())
+                }
+            };
+            wait_for(format!("{wanted} frames"), 2 * TIMEOUT, has_them)
+                .await
+                .expect("the step completes");
+            if group < 2 {
+                scenario
+                    .disrupt(Event::Kill, Role::Ingestion, "cam1")
+                    .await
+                    .expect("the node returns to service");
+            }
+        }
+
+        let seen = worker.stop().await;
+        assert!(
+            seen.discontinuities.is_empty() && seen.failed.is_none(),
+            "{:?} {:?}",
+            seen.discontinuities,
+            seen.failed
+        );
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn viewers_keep_rtp_numbering_through_upgrades_and_wait_for_their_camera() {
+        let _turn = cluster::turn().await;
+        stay_connected().await.expect("no client is disconnected");
+    }
 }

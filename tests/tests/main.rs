@@ -1,6 +1,24 @@
 //! End-to-end tests that run whole fleets on this machine. The module in which a file is listed
 //! determines which `make` target runs it. To run one file, use for example
-//! `cargo test -p mtxfleet-tests --lib soak::drain::`.
+//! `cargo test -p mtxfleet-tests --lib soak::clips::`.
+
+/// Scenarios and helpers that several tiers use. The tests in these files are in modules named
+/// `soak`.
+#[path = "."]
+mod shared {
+    pub mod access_control;
+    pub mod aws;
+    pub mod aws_contract;
+    pub mod camera_moves;
+    pub mod documented;
+    pub mod drain;
+    pub mod faults;
+    pub mod ingestion_drain;
+    pub mod last_hop;
+    pub mod python_module;
+    pub mod resume;
+    pub mod viewers;
+}
 
 /// Run by `make test`. These tests mostly wait, so they run in their own process alongside the
 /// other tests.
@@ -10,6 +28,7 @@ mod merge {
     pub mod clock_change;
     pub mod differential;
     pub mod every_merge;
+    pub mod life;
     pub mod oversized_input;
     pub mod player_script;
     pub mod purity;
@@ -27,27 +46,18 @@ mod merge {
 /// Run by `make soak`.
 #[path = "."]
 mod soak {
-    pub mod access_control;
     pub mod archive;
-    pub mod aws;
-    pub mod aws_contract;
     pub mod balancer_maintenance;
     pub mod balancers;
-    pub mod camera_moves;
     pub mod cameras;
     pub mod clips;
     pub mod cloud;
     pub mod cloud_faults;
     pub mod differential_random;
-    pub mod documented;
-    pub mod drain;
     pub mod election;
-    pub mod faults;
     pub mod handovers;
     pub mod health_summary;
     pub mod http_api;
-    pub mod ingestion_drain;
-    pub mod last_hop;
     pub mod migration;
     pub mod missing_dependencies;
     pub mod orchestrators;
@@ -58,12 +68,10 @@ mod soak {
     pub mod relocation;
     pub mod renewal;
     pub mod replacement;
-    pub mod resume;
     pub mod retention;
     pub mod source;
     pub mod status_page;
     pub mod two_clusters;
-    pub mod viewers;
 }
 
 /// Run by `make release-test`. `make package-test` runs only `package`.

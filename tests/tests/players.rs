@@ -28,7 +28,7 @@ use mtxfleet_tests::server_binary::ServerBinary;
 use mtxfleet_wire::{DrainOutcome, NodeId, Role};
 use tokio::net::TcpListener;
 
-use super::viewers::{
+use crate::fleet::shared::viewers::{
     Kind, all_settled, balanced, fleet, real, sessions, wait_all_reconnected, wait_for_owner,
 };
 

@@ -12,8 +12,8 @@ use mtxfleet_tests::cluster::{self, TestCluster, cycles};
 use mtxfleet_tests::notes;
 use mtxfleet_wire::{NodeState, Role};
 
-use super::resume::real;
 use super::two_clusters::{inventory, wait_placed};
+use crate::fleet::shared::resume::real;
 
 /// Waits until `mtxfleet status` has a line that contains all of `parts`.
 async fn wait_reported(at: &Api, parts: &[&str]) -> Result<()> {

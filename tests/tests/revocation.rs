@@ -66,7 +66,7 @@ async fn has_stream(lab: &TestCluster, name: &str, expected: bool) -> Result<()>
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn revoked_users_are_disconnected_and_others_stay_on_mediamtx() -> Result<()> {
-    let Some(server) = crate::fleet::soak::access_control::real().await else {
+    let Some(server) = crate::fleet::shared::access_control::real().await else {
         return Ok(());
     };
     let _turn = cluster::turn().await;

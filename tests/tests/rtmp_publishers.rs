@@ -25,7 +25,7 @@ const SETTLE_FRAMES: usize = 150;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn readers_of_an_rtmp_publisher_lose_nothing_in_an_upgrade_a_drain_and_a_crash_on_mediamtx() {
-    let Some(server) = crate::fleet::soak::access_control::real().await else {
+    let Some(server) = crate::fleet::shared::access_control::real().await else {
         return;
     };
     let _turn = cluster::turn().await;

@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use mtxfleet_tests::cluster;
-use mtxfleet_tests::notes;
+
+use crate::fleet::shared::python_module::{self, run_in_network};
 
 pub async fn run(script: &str) -> anyhow::Result<()> {
     let _turn = cluster::turn().await;
-    super::differential::run(&format!("../up/{script}.py"), &[], Duration::from_secs(600)).await
+    python_module::run(&format!("up.{script}"), &[], Duration::from_secs(600)).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -45,41 +46,24 @@ async fn containers_srt_clients_and_removed_users_gain_no_access() -> anyhow::Re
     run_with_subnets("access_scenarios", &[]).await
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn shorter_retention_waits_and_lost_recordings_are_reported() -> anyhow::Result<()> {
+    run("expiring").await
+}
+
 /// Runs a script that is built on `access_site.py`.
 pub async fn run_with_subnets(script: &str, arguments: &[&str]) -> anyhow::Result<()> {
-    if !works_in_namespace("mount -t sysfs sysfs /sys && ip link add eth0 type bridge")? {
-        notes::skipped("access from other subnets", "cannot create a network");
-        return Ok(());
-    }
-
     let _turn = cluster::turn().await;
-    super::differential::run(
-        &format!("../up/{script}.py"),
+    run_in_network(
+        &format!("up.{script}"),
         arguments,
         Duration::from_secs(1800),
     )
     .await
 }
 
-fn works_in_namespace(command: &str) -> std::io::Result<bool> {
-    let probe = std::process::Command::new("unshare")
-        .args(["--net", "--mount", "sh", "-c", command])
-        .output()?;
-    Ok(probe.status.success())
-}
-
 /// Runs one class of tests in `relocation.py`.
 pub async fn relocate(class: &str) -> anyhow::Result<()> {
-    let probe = "ip link add br0 type bridge && ip link add type veth && nft 'table inet t { chain c { \
-         ct state invalid; }; }'";
-    if !works_in_namespace(probe)? {
-        notes::skipped(
-            "the floating address",
-            "cannot create a network with a firewall",
-        );
-        return Ok(());
-    }
-
     let _turn = cluster::turn_alone().await;
-    super::differential::run("../up/relocation.py", &[class], Duration::from_secs(1200)).await
+    run_in_network("up.relocation", &[class], Duration::from_secs(1200)).await
 }

@@ -35,40 +35,6 @@ const STEADY_FRAMES: u64 = 75;
 /// How long after the drain command viewers must remain connected.
 const GRACE_PERIOD: Duration = Duration::from_secs(5);
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn drain_disconnects_browsers_once_and_they_reconnect_on_mediamtx() {
-    if let Some(server) = real("HLS and WebRTC viewers in a browser").await {
-        browsers_watch(server).await.expect("the scenario passes");
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn losing_an_ingestion_node_disconnects_readers_once_on_mediamtx() {
-    if let Some(server) = real("browsers watching a camera whose ingestion node leaves").await {
-        ingestion_node_leaves(server)
-            .await
-            .expect("the scenario passes");
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn joining_ingestion_node_disconnects_viewers_once_on_mediamtx() {
-    if let Some(server) =
-        real("browsers watching a camera that moves to a new ingestion node").await
-    {
-        ingestion_node_joins(server)
-            .await
-            .expect("the scenario passes");
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn moq_browser_gets_the_viewer_window_and_returns_with_its_node_on_mediamtx() {
-    if let Some(server) = real("a browser that uses MoQ").await {
-        moq_browser(server).await.expect("it watches");
-    }
-}
-
 /// Returns the real MediaMTX if it and a browser are available. Otherwise records that the test was
 /// skipped.
 pub async fn real(what: &str) -> Option<ServerBinary> {
@@ -714,4 +680,42 @@ async fn settled(
     .await?;
 
     found.context("nothing was observed")
+}
+
+mod soak {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn drain_disconnects_browsers_once_and_they_reconnect_on_mediamtx() {
+        if let Some(server) = real("HLS and WebRTC viewers in a browser").await {
+            browsers_watch(server).await.expect("the scenario passes");
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn losing_an_ingestion_node_disconnects_readers_once_on_mediamtx() {
+        if let Some(server) = real("browsers watching a camera whose ingestion node leaves").await {
+            ingestion_node_leaves(server)
+                .await
+                .expect("the scenario passes");
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn joining_ingestion_node_disconnects_viewers_once_on_mediamtx() {
+        if let Some(server) =
+            real("browsers watching a camera that moves to a new ingestion node").await
+        {
+            ingestion_node_joins(server)
+                .await
+                .expect("the scenario passes");
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn moq_browser_gets_the_viewer_window_and_returns_with_its_node_on_mediamtx() {
+        if let Some(server) = real("a browser that uses MoQ").await {
+            moq_browser(server).await.expect("it watches");
+        }
+    }
 }

@@ -113,9 +113,13 @@ async fn rotate_key(server: &ServerBinary) -> Result<()> {
     ensure_no_loss(worker).await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn cluster_key_rotation_loses_no_frames_on_mediamtx() {
-    let Some(server) = real().await else { return };
-    let _turn = cluster::turn().await;
-    rotate_key(&server).await.expect("it is replaced");
+mod soak {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn cluster_key_rotation_loses_no_frames_on_mediamtx() {
+        let Some(server) = real().await else { return };
+        let _turn = cluster::turn().await;
+        rotate_key(&server).await.expect("it is replaced");
+    }
 }

@@ -285,63 +285,6 @@ async fn check_credentials_survive_failover(cluster: &mut TestCluster) -> Result
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn viewer_credentials_work_through_a_drain_and_a_crash_on_mediamtx() {
-    let Some(server) = real().await else { return };
-    let _turn = cluster::turn_alone().await;
-    let mut cluster = fleet(server, "", &[]).await.expect("the fleet starts");
-    check_credentials_survive_failover(&mut cluster)
-        .await
-        .expect("the step completes");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn viewer_credentials_work_with_relaying_nodes_on_mediamtx() {
-    let Some(server) = real().await else { return };
-    let _turn = cluster::turn_alone().await;
-    let mut cluster = fleet(server, "", &["dist-1", "dist-2"])
-        .await
-        .expect("the fleet starts");
-    check_credentials_survive_failover(&mut cluster)
-        .await
-        .expect("the step completes");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn direct_camera_with_a_wrong_password_is_reported_on_mediamtx() {
-    let Some(server) = real().await else { return };
-    let _turn = cluster::turn().await;
-    let mut cluster = fleet(server, "", &[]).await.expect("the fleet starts");
-    cluster.cameras[0].process.kill();
-
-    let to = with_credentials(cluster.nodes[0].server.at.rtsp, (CAMERA.0, "the-old-one"));
-    let mut camera =
-        Camera::start("cam1", CameraKind::H264, &to, &cluster.logs()).expect("it starts");
-    let named = wait_for(
-        "the health summary to report the camera",
-        2 * TIMEOUT,
-        async || {
-            if camera.process.check_alive().is_err() {
-                camera.process.restart()?;
-            }
-            let summary = serde_json::to_string(&cluster.nodes[1].agent.health().await?)?;
-            ensure!(
-                summary.contains("login_refused")
-                    && summary.contains("is trying to publish to ingest-1"),
-                "{summary}"
-            );
-            Ok(summary)
-        },
-    );
-
-    assert!(
-        named
-            .await
-            .expect("the problem is reported")
-            .contains("cam1")
-    );
-}
-
 /// Serves a JWKS, and returns its URL and a JWT signed with its key that allows reading `cam1`.
 async fn signed_token() -> Result<(String, String)> {
     let pair = Ed25519KeyPair::from_seed_unchecked(&[7; 32])
@@ -362,39 +305,6 @@ async fn signed_token() -> Result<(String, String)> {
     Ok((jwks, format!("{signed}.{signature}")))
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn jwt_works_through_drains_on_mediamtx() {
-    let Some(server) = real().await else { return };
-    let _turn = cluster::turn_alone().await;
-    let (jwks, token) = signed_token().await.expect("signed");
-    let fallback = Loopback::next().port().expect("a port");
-    let lines = format!("jwks = \"{jwks}\"\ndoorman = \"{fallback}\"");
-    let cluster = fleet(server, &lines, &[]).await.expect("the fleet starts");
-    let by = |token: &str| {
-        ReconnectingReader::start(&format!(
-            "rtsp://{}/cam1?token={token}",
-            cluster.balancer.live
-        ))
-    };
-
-    // The second token has altered claims, so its signature is invalid.
-    let viewer = by(&token);
-    let unauthenticated = by(&token.replacen('.', ".e30", 1));
-    receives(&viewer).await.expect("let in");
-
-    for node in cluster.of_role(Role::Distribution) {
-        drained(&cluster, &node.id)
-            .await
-            .expect("the node returns to service");
-        receives(&viewer).await.expect("let in again");
-    }
-
-    assert!(
-        unauthenticated.stop().await.arrivals.is_empty(),
-        "a viewer with an invalid signature was admitted"
-    );
-}
-
 /// A password for which the authentication server returns an error instead of a decision.
 const UNDECIDED: &str = "unheard";
 
@@ -410,71 +320,6 @@ async fn auth_server() -> Result<String> {
     let url = format!("http://{}/", listener.local_addr()?);
     tokio::spawn(async move { axum::serve(listener, Router::new().fallback(post(answer))).await });
     Ok(url)
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn external_authentication_keeps_working_while_agents_are_down_on_mediamtx() {
-    let Some(server) = real().await else { return };
-    let _turn = cluster::turn_alone().await;
-    let fallback = Loopback::next().port().expect("a port");
-    let lines = format!(
-        "http = \"{}\"\ndoorman = \"{fallback}\"",
-        auth_server().await.expect("it listens")
-    );
-    let mut cluster = fleet(server, &lines, &[]).await.expect("the fleet starts");
-    check_credentials_survive_failover(&mut cluster)
-        .await
-        .expect("configured users and fleet members are still accepted");
-
-    let config = cluster
-        .directory()
-        .join("ingest-1/mtxfleet.toml")
-        .display()
-        .to_string();
-    let spec = ProcessSpec::new(
-        "doorman",
-        programs::of_workspace("mtxfleet").expect("built"),
-    );
-    let mut second = spec
-        .args(["doorman", "--config", &config])
-        .start(&cluster.logs())
-        .expect("it starts");
-
-    wait_for(
-        "the authentication fallback to start",
-        TIMEOUT,
-        async || {
-            second.check_alive()?;
-            ensure!(
-                second
-                    .log_tail()
-                    .contains("authentication fallback started"),
-                "not yet"
-            );
-            Ok(())
-        },
-    )
-    .await
-    .expect("it answers");
-
-    for node in &mut cluster.nodes {
-        node.agent.process.kill();
-    }
-    let known = watch(&cluster, ("somebody", "theirs"));
-    receives(&known)
-        .await
-        .expect("a viewer is admitted while no agent is running");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn endpoints_match_the_documented_access_with_agent_authentication_on_mediamtx() {
-    let Some(server) = real().await else { return };
-    let fallback = Loopback::next().port().expect("a port");
-    let lines = format!(
-        "http = \"{}\"\ndoorman = \"{fallback}\"",
-        auth_server().await.expect("it listens")
-    );
-    check_access_table(server, &lines, Some(fallback)).await;
 }
 
 /// Returns whether RTSP, HLS and WebRTC each admit a client from this address that sends no
@@ -505,61 +350,221 @@ async fn admitted(
     ])
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn address_rule_does_not_apply_behind_a_balancer_that_hides_the_address_on_mediamtx() {
-    let Some(server) = real().await else { return };
-    let _turn = cluster::turn().await;
-    // HAProxy connects from 127.0.0.1.
-    let lines = "balancers = []\n[[access.user]]\nnetworks = [\"127.0.0.2\"]\nwatch = [\"cam1\"]\n";
-    let cluster = fleet(server, lines, &[]).await.expect("the fleet starts");
-    let at = cluster
-        .of_role(Role::Distribution)
-        .next()
-        .expect("it exists")
-        .server
-        .at;
-    let own = at.web.expect("it serves browsers");
-    let balanced = cluster.balancer.web.as_ref().expect("it serves browsers");
-    let [known, other] = [Ipv4Addr::new(127, 0, 0, 2), Ipv4Addr::new(127, 0, 0, 3)];
-    let straight = [at.rtsp, own.hls, own.whep];
-    let through_haproxy = [cluster.balancer.live, balanced.hls.bind, balanced.whep.bind];
+mod soak {
+    use super::*;
 
-    for (from, to, expected) in [
-        (known, straight, true),
-        (other, straight, false),
-        (known, through_haproxy, false),
-    ] {
-        assert_eq!(
-            admitted(from, to).await.expect("the request succeeds"),
-            [expected; 3],
-            "from {from} to {to:?}"
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn viewer_credentials_work_through_a_drain_and_a_crash_on_mediamtx() {
+        let Some(server) = real().await else { return };
+        let _turn = cluster::turn_alone().await;
+        let mut cluster = fleet(server, "", &[]).await.expect("the fleet starts");
+        check_credentials_survive_failover(&mut cluster)
+            .await
+            .expect("the step completes");
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn viewer_credentials_work_with_relaying_nodes_on_mediamtx() {
+        let Some(server) = real().await else { return };
+        let _turn = cluster::turn_alone().await;
+        let mut cluster = fleet(server, "", &["dist-1", "dist-2"])
+            .await
+            .expect("the fleet starts");
+        check_credentials_survive_failover(&mut cluster)
+            .await
+            .expect("the step completes");
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn direct_camera_with_a_wrong_password_is_reported_on_mediamtx() {
+        let Some(server) = real().await else { return };
+        let _turn = cluster::turn().await;
+        let mut cluster = fleet(server, "", &[]).await.expect("the fleet starts");
+        cluster.cameras[0].process.kill();
+
+        let to = with_credentials(cluster.nodes[0].server.at.rtsp, (CAMERA.0, "the-old-one"));
+        let mut camera =
+            Camera::start("cam1", CameraKind::H264, &to, &cluster.logs()).expect("it starts");
+        let named = wait_for(
+            "the health summary to report the camera",
+            2 * TIMEOUT,
+            async || {
+                if camera.process.check_alive().is_err() {
+                    camera.process.restart()?;
+                }
+                let summary = serde_json::to_string(&cluster.nodes[1].agent.health().await?)?;
+                ensure!(
+                    summary.contains("login_refused")
+                        && summary.contains("is trying to publish to ingest-1"),
+                    "{summary}"
+                );
+                Ok(summary)
+            },
+        );
+
+        assert!(
+            named
+                .await
+                .expect("the problem is reported")
+                .contains("cam1")
         );
     }
-}
 
-#[test]
-fn configuration_without_access_warns_that_anyone_may_publish() {
-    let directory = tempfile::tempdir().expect("a temporary directory");
-    let file = directory.path().join("agent.toml");
-    let text = format!(
-        "[node]\nid = \"a\"\nrole = \"{}\"\nadvertise = \"10.0.0.7\"\n[cluster]\nname = \"a\"\n\
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn jwt_works_through_drains_on_mediamtx() {
+        let Some(server) = real().await else { return };
+        let _turn = cluster::turn_alone().await;
+        let (jwks, token) = signed_token().await.expect("signed");
+        let fallback = Loopback::next().port().expect("a port");
+        let lines = format!("jwks = \"{jwks}\"\ndoorman = \"{fallback}\"");
+        let cluster = fleet(server, &lines, &[]).await.expect("the fleet starts");
+        let by = |token: &str| {
+            ReconnectingReader::start(&format!(
+                "rtsp://{}/cam1?token={token}",
+                cluster.balancer.live
+            ))
+        };
+
+        // The second token has altered claims, so its signature is invalid.
+        let viewer = by(&token);
+        let unauthenticated = by(&token.replacen('.', ".e30", 1));
+        receives(&viewer).await.expect("let in");
+
+        for node in cluster.of_role(Role::Distribution) {
+            drained(&cluster, &node.id)
+                .await
+                .expect("the node returns to service");
+            receives(&viewer).await.expect("let in again");
+        }
+
+        assert!(
+            unauthenticated.stop().await.arrivals.is_empty(),
+            "a viewer with an invalid signature was admitted"
+        );
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn external_authentication_keeps_working_while_agents_are_down_on_mediamtx() {
+        let Some(server) = real().await else { return };
+        let _turn = cluster::turn_alone().await;
+        let fallback = Loopback::next().port().expect("a port");
+        let lines = format!(
+            "http = \"{}\"\ndoorman = \"{fallback}\"",
+            auth_server().await.expect("it listens")
+        );
+        let mut cluster = fleet(server, &lines, &[]).await.expect("the fleet starts");
+        check_credentials_survive_failover(&mut cluster)
+            .await
+            .expect("configured users and fleet members are still accepted");
+
+        let config = cluster
+            .directory()
+            .join("ingest-1/mtxfleet.toml")
+            .display()
+            .to_string();
+        let spec = ProcessSpec::new(
+            "doorman",
+            programs::of_workspace("mtxfleet").expect("built"),
+        );
+        let mut second = spec
+            .args(["doorman", "--config", &config])
+            .start(&cluster.logs())
+            .expect("it starts");
+
+        wait_for(
+            "the authentication fallback to start",
+            TIMEOUT,
+            async || {
+                second.check_alive()?;
+                ensure!(
+                    second
+                        .log_tail()
+                        .contains("authentication fallback started"),
+                    "not yet"
+                );
+                Ok(())
+            },
+        )
+        .await
+        .expect("it answers");
+
+        for node in &mut cluster.nodes {
+            node.agent.process.kill();
+        }
+        let known = watch(&cluster, ("somebody", "theirs"));
+        receives(&known)
+            .await
+            .expect("a viewer is admitted while no agent is running");
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn endpoints_match_the_documented_access_with_agent_authentication_on_mediamtx() {
+        let Some(server) = real().await else { return };
+        let fallback = Loopback::next().port().expect("a port");
+        let lines = format!(
+            "http = \"{}\"\ndoorman = \"{fallback}\"",
+            auth_server().await.expect("it listens")
+        );
+        check_access_table(server, &lines, Some(fallback)).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn address_rule_does_not_apply_behind_a_balancer_that_hides_the_address_on_mediamtx() {
+        let Some(server) = real().await else { return };
+        let _turn = cluster::turn().await;
+        // HAProxy connects from 127.0.0.1.
+        let lines =
+            "balancers = []\n[[access.user]]\nnetworks = [\"127.0.0.2\"]\nwatch = [\"cam1\"]\n";
+        let cluster = fleet(server, lines, &[]).await.expect("the fleet starts");
+        let at = cluster
+            .of_role(Role::Distribution)
+            .next()
+            .expect("it exists")
+            .server
+            .at;
+        let own = at.web.expect("it serves browsers");
+        let balanced = cluster.balancer.web.as_ref().expect("it serves browsers");
+        let [known, other] = [Ipv4Addr::new(127, 0, 0, 2), Ipv4Addr::new(127, 0, 0, 3)];
+        let straight = [at.rtsp, own.hls, own.whep];
+        let through_haproxy = [cluster.balancer.live, balanced.hls.bind, balanced.whep.bind];
+
+        for (from, to, expected) in [
+            (known, straight, true),
+            (other, straight, false),
+            (known, through_haproxy, false),
+        ] {
+            assert_eq!(
+                admitted(from, to).await.expect("the request succeeds"),
+                [expected; 3],
+                "from {from} to {to:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn configuration_without_access_warns_that_anyone_may_publish() {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let file = directory.path().join("agent.toml");
+        let text = format!(
+            "[node]\nid = \"a\"\nrole = \"{}\"\nadvertise = \"10.0.0.7\"\n[cluster]\nname = \"a\"\n\
          key = \"{}\"\n",
-        Role::Ingestion,
-        "0f".repeat(32)
-    );
-    std::fs::write(&file, text).expect("written");
+            Role::Ingestion,
+            "0f".repeat(32)
+        );
+        std::fs::write(&file, text).expect("written");
 
-    let run = |args: &[&str]| {
-        let program = programs::of_workspace("mtxfleet").expect("built");
-        let output = Command::new(program)
-            .args(args)
-            .arg(&file)
-            .output()
-            .expect("it runs");
-        assert!(output.status.success(), "{output:?}");
-        String::from_utf8([output.stdout, output.stderr].concat()).expect("text")
-    };
-    for args in [&["check-config"][..], &["render", "mediamtx", "--config"]] {
-        assert!(run(args).contains("can watch, publish"), "{args:?}");
+        let run = |args: &[&str]| {
+            let program = programs::of_workspace("mtxfleet").expect("built");
+            let output = Command::new(program)
+                .args(args)
+                .arg(&file)
+                .output()
+                .expect("it runs");
+            assert!(output.status.success(), "{output:?}");
+            String::from_utf8([output.stdout, output.stderr].concat()).expect("text")
+        };
+        for args in [&["check-config"][..], &["render", "mediamtx", "--config"]] {
+            assert!(run(args).contains("can watch, publish"), "{args:?}");
+        }
     }
 }

@@ -653,51 +653,56 @@ const NAMED: [&str; 5] = [
     "archive.secret_key_file",
 ];
 
-/// Checks that other users cannot read the secret files that `mtxfleet init` or the systemd units
-/// create.
-#[test]
-fn secret_files_are_not_readable_by_other_users() {
-    let directory = tempfile::tempdir().expect("a temporary directory");
-    let fleet = directory.path().join("mtxfleet");
-    let mut init = std::process::Command::new(programs::of_workspace("mtxfleet").expect("built"));
-    let init = init
-        .args([
-            "init",
-            "--role",
-            "ingestion",
-            "--advertise",
-            "127.77.0.1",
-            "--directory",
-        ])
-        .arg(&fleet);
+mod soak {
+    use super::*;
 
-    let output = init.output().expect("it runs");
-    assert!(output.status.success(), "{output:?}");
-    let table = table("| File |");
-    assert!(table.len() > 6, "the table was not found: {table:?}");
+    /// Checks that other users cannot read the secret files that `mtxfleet init` or the systemd units
+    /// create.
+    #[test]
+    fn secret_files_are_not_readable_by_other_users() {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let fleet = directory.path().join("mtxfleet");
+        let mut init =
+            std::process::Command::new(programs::of_workspace("mtxfleet").expect("built"));
+        let init = init
+            .args([
+                "init",
+                "--role",
+                "ingestion",
+                "--advertise",
+                "127.77.0.1",
+                "--directory",
+            ])
+            .arg(&fleet);
 
-    for row in &table[1..] {
-        let unit = match row[0] {
-            "The recordings" => include_str!("../../../packaging/systemd/mediamtx.service"),
-            "`node.state_dir`" => include_str!("../../../packaging/systemd/mtxfleet.service"),
-            "A balancer's `stats.sock` or `master.sock`" => {
-                include_str!("../../../packaging/systemd/mtxfleet-lb.service")
-            }
-            files => {
-                for file in files
-                    .split('`')
-                    .skip(1)
-                    .step_by(2)
-                    .filter(|file| !NAMED.contains(file))
-                {
-                    let mode = std::fs::metadata(fleet.join(file))
-                        .unwrap_or_else(|error| panic!("{file}: {error}"));
-                    assert_eq!(mode.permissions().mode() & 0o007, 0, "{file}");
+        let output = init.output().expect("it runs");
+        assert!(output.status.success(), "{output:?}");
+        let table = table("| File |");
+        assert!(table.len() > 6, "the table was not found: {table:?}");
+
+        for row in &table[1..] {
+            let unit = match row[0] {
+                "The recordings" => include_str!("../../../packaging/systemd/mediamtx.service"),
+                "`node.state_dir`" => include_str!("../../../packaging/systemd/mtxfleet.service"),
+                "A balancer's `stats.sock` or `master.sock`" => {
+                    include_str!("../../../packaging/systemd/mtxfleet-lb.service")
                 }
-                continue;
-            }
-        };
+                files => {
+                    for file in files
+                        .split('`')
+                        .skip(1)
+                        .step_by(2)
+                        .filter(|file| !NAMED.contains(file))
+                    {
+                        let mode = std::fs::metadata(fleet.join(file))
+                            .unwrap_or_else(|error| panic!("{file}: {error}"));
+                        assert_eq!(mode.permissions().mode() & 0o007, 0, "{file}");
+                    }
+                    continue;
+                }
+            };
 
-        assert!(unit.contains("\nStateDirectoryMode=0750\n"), "{}", row[0]);
+            assert!(unit.contains("\nStateDirectoryMode=0750\n"), "{}", row[0]);
+        }
     }
 }

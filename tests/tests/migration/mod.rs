@@ -17,7 +17,7 @@ use mtxfleet_tests::{cluster, notes};
 
 use self::machine::{Machine, mtxfleet};
 use super::clips::{frames_in, now};
-use super::resume::real;
+use crate::fleet::shared::resume::real;
 
 const GUARD: &str = "guard:nightshift1@";
 const DESK: &str = "desk:testpass@";

@@ -21,11 +21,6 @@ const SETTLE_FRAMES: usize = 75;
 /// How long HAProxy stays suspended after the crash: about a dozen frames.
 const DETECTION_DELAY: Duration = Duration::from_millis(500);
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn distribution_node_crash_loses_no_worker_frames_on_the_mock() {
-    a_killed_distribution_node_costs_no_frame(mock_binary()).await;
-}
-
 pub async fn a_killed_distribution_node_costs_no_frame(server: ServerBinary) {
     let _turn = cluster::turn().await;
     let kind = server.kind.to_string();
@@ -101,20 +96,6 @@ pub async fn a_killed_distribution_node_costs_no_frame(server: ServerBinary) {
 /// How far one node may lag behind another, in milliseconds, when all processes compete for two
 /// cores. The benchmarks check the real value on an idle machine.
 const SKEW_MS: u64 = 1_700;
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn with_two_legs_a_killed_node_costs_neither_frame_nor_pause_on_mediamtx() {
-    if let Some(server) = real("a crash with two legs").await {
-        two_legs_cost_no_pause(server).await.expect("it runs");
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn with_two_legs_a_killed_node_costs_neither_frame_nor_pause_on_the_mock() {
-    two_legs_cost_no_pause(mock_binary())
-        .await
-        .expect("it runs");
-}
 
 async fn two_legs_cost_no_pause(server: ServerBinary) -> Result<()> {
     let _turn = cluster::turn().await;
@@ -215,4 +196,27 @@ async fn two_legs_cost_no_pause(server: ServerBinary) -> Result<()> {
         found.longest_pause_ms, found.longest_delay_ms
     ));
     Ok(())
+}
+
+mod soak {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn distribution_node_crash_loses_no_worker_frames_on_the_mock() {
+        a_killed_distribution_node_costs_no_frame(mock_binary()).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn with_two_legs_a_killed_node_costs_neither_frame_nor_pause_on_mediamtx() {
+        if let Some(server) = real("a crash with two legs").await {
+            two_legs_cost_no_pause(server).await.expect("it runs");
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn with_two_legs_a_killed_node_costs_neither_frame_nor_pause_on_the_mock() {
+        two_legs_cost_no_pause(mock_binary())
+            .await
+            .expect("it runs");
+    }
 }

@@ -16,7 +16,7 @@ use mtxfleet_tests::notes;
 use mtxfleet_tests::server_binary::ServerBinary;
 use mtxfleet_wire::{Bitrate, Role};
 
-use super::{TEST_TIMEOUT, mock_binary, real};
+use crate::fleet::shared::resume::{TEST_TIMEOUT, mock_binary, real};
 
 /// Frames that every worker must receive before and after the crash.
 const SETTLE_FRAMES: usize = 75;

@@ -2,9 +2,13 @@
 //! lost, and frames that no node recorded must be reported as a gap.
 
 pub mod crashes;
-mod faulty_recordings;
-mod owners;
-mod restarts;
+
+#[path = "."]
+mod soak {
+    mod faulty_recordings;
+    mod owners;
+    mod restarts;
+}
 
 use std::time::Duration;
 

@@ -19,7 +19,7 @@ use mtxfleet_wire::{
     DrainOutcome, NodeId, Phase, RecordedSpan, RecordingsView, Role, StreamName, StreamView,
 };
 
-use super::{TEST_TIMEOUT, either, mock_binary, more, real};
+use crate::fleet::shared::resume::{TEST_TIMEOUT, either, mock_binary, more, real};
 
 /// The RTP ticks between two frames.
 const INTERVAL: i64 = 3600;

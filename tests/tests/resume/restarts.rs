@@ -12,7 +12,7 @@ use mtxfleet_tests::compare;
 use mtxfleet_tests::notes;
 use mtxfleet_tests::server_binary::ServerBinary;
 
-use super::{TEST_TIMEOUT, mock_binary, more, real};
+use crate::fleet::shared::resume::{TEST_TIMEOUT, mock_binary, more, real};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restarted_worker_gets_every_frame_on_mediamtx() {

@@ -13,8 +13,8 @@ use mtxfleet_tests::cluster::{self, TestCluster, address, programs};
 use mtxfleet_tests::notes;
 use serde_json::json;
 
-use super::super::viewers::real;
 use super::{SETTLE_FRAMES, default_fleet, drain_owner, id};
+use crate::fleet::shared::viewers::real;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hls_viewer_gets_every_frame_in_an_ingestion_drain_on_mediamtx() -> Result<()> {

@@ -14,8 +14,8 @@ use mtxfleet_tests::compare::{Arrival, compare};
 use mtxfleet_tests::notes;
 use mtxfleet_tests::plain_reader::{PacketReader, PlainReader};
 
-use super::super::viewers::real;
 use super::{SETTLE_FRAMES, assert_continuous, default_fleet, drain_owner, id, log, url};
+use crate::fleet::shared::viewers::real;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn viewers_lose_no_frame_when_the_agent_restarts_or_is_upgraded_on_mediamtx() -> Result<()> {

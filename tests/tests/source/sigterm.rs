@@ -6,8 +6,8 @@ use mtxfleet_tests::cluster::wait::{TIMEOUT, wait_for};
 use mtxfleet_tests::cluster::{self, programs};
 use mtxfleet_tests::plain_reader::{PacketReader, PlainReader};
 
-use super::super::viewers::real;
 use super::{DRAIN_TIMEOUT, SETTLE_FRAMES, assert_continuous, default_fleet, id, log, url};
+use crate::fleet::shared::viewers::real;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sigterm_drains_the_node_and_the_drain_does_not_persist_on_mediamtx() -> Result<()> {
