@@ -227,6 +227,13 @@ class Up(unittest.TestCase):
         machine.boot()
         self.wait_in_service([machine])
         self.assertEqual(machine.run(f"ls {directory}"), month)
+        machine.run(f"test -s {directory}/../@retention/ledger.json && ! runuser -u nobody ls {directory}")
+
+        # The agent cannot read a copy that root has saved.
+        expired = "2024-01-01_00-00-00-000000.mp4"
+        machine.run(f"cd {directory} && touch -d 2024-01-01 {expired} && install -D -m 640 {expired} saved/{expired}")
+        wait_for("the expiry", lambda: expired not in machine.run(f"ls {directory}"))
+        self.assertIn("the only copy", machine.run("dpkg --remove mtxfleet 2>&1", within=180))
 
     def test_failures_on_one_machine(self):
         machine = self.boot(1, OLD_SERVER)

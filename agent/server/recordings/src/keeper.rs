@@ -159,7 +159,7 @@ impl Running {
         for round in 0.. {
             // The first search waits for MediaMTX to start.
             let is_due = round % EXPIRY_ROUNDS == 2 || is_ordered;
-            if self.read_rules(is_due) || round % SUMMARY_ROUNDS == 0 {
+            if self.read_rules(is_due) || round == 0 || round % SUMMARY_ROUNDS == 2 {
                 self.survey();
             }
             self.follow_live_streams();

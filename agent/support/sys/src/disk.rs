@@ -13,19 +13,28 @@ pub fn free_space(dir: &Path) -> Option<u64> {
     Some(space.f_frsize.saturating_mul(space.f_bavail))
 }
 
-/// Whether `directory` cannot be listed, and has another owner than `root`. Below a recording
-/// directory, that means that MediaMTX did not create it.
+/// Whether `directory` has another owner than `root`, and it or one of its files cannot be read.
+/// Below a recording directory, that means that MediaMTX did not create it.
 pub fn is_private_to_another(root: &Path, directory: &Path) -> bool {
+    const SAMPLED_FILES: usize = 16;
     let owner = |path: &Path| {
         path.metadata()
             .ok()
             .map(|it| std::os::unix::fs::MetadataExt::uid(&it))
     };
-    let is_denied = directory
-        .read_dir()
-        .is_err_and(|error| error.kind() == std::io::ErrorKind::PermissionDenied);
+    let is_denied = |path: &Path| {
+        rustix::fs::access(path, rustix::fs::Access::READ_OK) == Err(rustix::io::Errno::ACCESS)
+    };
+    let files = || {
+        directory
+            .read_dir()
+            .into_iter()
+            .flatten()
+            .flatten()
+            .take(SAMPLED_FILES)
+    };
+
     // Root may own the top of a volume, which says nothing about MediaMTX's user.
-    is_denied
-        && owner(root).is_some_and(|root| root != 0)
-        && owner(directory).is_some_and(|it| Some(it) != owner(root))
+    owner(root).is_some_and(|root| root != 0 && owner(directory) != Some(root))
+        && (is_denied(directory) || files().any(|file| is_denied(&file.path())))
 }

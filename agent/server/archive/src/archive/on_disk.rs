@@ -129,6 +129,9 @@ impl OnDisk {
         let mut before = std::mem::take(&mut self.dirs);
         let mut paths = vec![self.dir.clone()];
         while let Some(path) = paths.pop() {
+            if mtxfleet_sys::disk::is_private_to_another(&self.dir, &path) {
+                continue;
+            }
             let mut dir = before.remove(&path).unwrap_or_else(|| {
                 let name = path.strip_prefix(&self.dir).ok().and_then(Path::to_str);
                 Directory {
@@ -137,8 +140,6 @@ impl OnDisk {
                 }
             });
             let lost = dir.scan(&path, now, full, self.is_own);
-            dir.unlisted
-                .take_if(|_| mtxfleet_sys::disk::is_private_to_another(&self.dir, &path));
             self.lost
                 .extend(lost.into_iter().map(|name| path.join(name)));
             paths.extend(dir.dirs.iter().cloned());
