@@ -11,7 +11,7 @@ from tests.life.site import Violation
 from tests.life.steps import DISRUPTIVE, KINDS, LOCAL, PLANNED
 
 # The seconds that the fleet has to settle. An archive outage is reported after a segment and another 30 seconds.
-PATIENCE, HEALTH_PATIENCE = 45, 100
+SETTLE_TIMEOUT, HEALTH_TIMEOUT = 45, 100
 
 
 class Run:
@@ -51,7 +51,7 @@ class Run:
     def check_state(self, words):
         self.require(3, settings.check)
         self.require(2, self.access_check(words))
-        self.require(4, health.check, HEALTH_PATIENCE)
+        self.require(4, health.check, HEALTH_TIMEOUT)
         self.require(1, recordings.note_live)
         self.require(1, recordings.check)
 
@@ -86,14 +86,14 @@ class Run:
             shown = self.site.ask(model.serving()[0], "settings", "show").stdout
             model.versions.append((re.search(r"version: (\S+)", shown)[1], model.settings))
 
-    def poll(self, check, within=PATIENCE):
+    def poll(self, check, within=SETTLE_TIMEOUT):
         """Returns the complaints that remain after the fleet has had its time."""
         deadline = time.monotonic() + within
         while (complaints := list(check(self.site))) and time.monotonic() < deadline:
             time.sleep(0.5)
         return complaints
 
-    def require(self, rule, check, within=PATIENCE):
+    def require(self, rule, check, within=SETTLE_TIMEOUT):
         if rule not in self.ignored:
             began = time.monotonic()
             self.report(rule, self.poll(check, within))

@@ -20,7 +20,7 @@ from tests.life.model import DAY, HOUR, SERVING, Model, Recording
 FLOATING, ROUTER = f"{SUBNET}100", f"{SUBNET}254"
 CLIENT_NETWORKS = {"inside": f"{SUBNET}128/26", "outside": "10.88.0.0/24"}
 PULLED, PUBLISHED = "cam", "door"
-# A source's frame numbers start at its index times this number, so a viewer can tell which source it receives.
+# A source's frame numbers start at its index times this number, so each frame identifies its source.
 SOURCES, FRAMES_PER_SOURCE = (PULLED, PUBLISHED, "a", "b"), 10**6
 AGES = (3 * HOUR, 2 * DAY, 20 * DAY)
 

@@ -21,7 +21,7 @@ PORTS_PER_ACTION = 2
 
 def check(site, rng):
     """Each call draws some ports for every login, zone and action, so that a run covers all of them."""
-    model, doors = site.model, {}
+    model, endpoints = site.model, {}
     for name in model.serving():
         sockets = listening(site.machines[name].run)
         ports = {port for host, port in sockets if not host.startswith(("127.", "[::1]"))}
@@ -30,18 +30,18 @@ def check(site, rng):
                 yield f"{name} listens on port {port}, which the model does not know"
         for port, action, *probe in PROBES:
             if port in ports | CLIENT_PORTS:
-                doors.setdefault(action, []).append((name, port, probe))
+                endpoints.setdefault(action, []).append((name, port, probe))
 
     attempts = []
-    for login, zone, action in product(model.logins, ZONES, sorted(doors)):
+    for login, zone, action in product(model.logins, ZONES, sorted(endpoints)):
         is_allowed = model.allows(login, action, zone)
         if model.is_in_doubt(("user", login.partition(":")[0])) or (is_allowed and PULLED in model.outages):
             continue
         # The manual says that a permission with `networks` does not work for SRT at a balancer.
         required = CLIENT_PORTS if model.allows(login, action, "outside") else CLIENT_PORTS - {SRT_PORT}
-        fitting = [door for door in doors[action] if door[1] in required or not is_allowed]
-        for door in rng.sample(fitting, min(len(fitting), PORTS_PER_ACTION)):
-            attempts.append((login, zone, action, is_allowed, *door))
+        fitting = [endpoint for endpoint in endpoints[action] if endpoint[1] in required or not is_allowed]
+        for endpoint in rng.sample(fitting, min(len(fitting), PORTS_PER_ACTION)):
+            attempts.append((login, zone, action, is_allowed, *endpoint))
     with ThreadPoolExecutor(100) as pool:
         yield from filter(None, pool.map(lambda each: attempt(site, *each), attempts))
 

@@ -1,4 +1,4 @@
-"""Rules 6 and 7: looks at the floating address, and at the camera and the viewers that stay connected to it."""
+"""Rules 6 and 7: checks the floating address, and the camera and the viewers that stay connected to it."""
 
 from tests.lab.numbered import RATE
 
