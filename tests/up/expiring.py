@@ -72,5 +72,15 @@ class Expiring(Case):
         second.mtxfleet("forget", "m2")
         wait_for("the acknowledgement", lambda: "Healthy" in health(first))
 
+    def test_reload_announces_a_retention_from_the_overrides(self):
+        machine = Foreground(self, 1)
+        old = self.mediamtx(machine.address, logLevel="debug", pathDefaults={"record": True, "recordDeleteAfter": "30d"})
+        machine.up(old.file)
+        segments.write(machine.files / "recordings/gate", segments.encode(), int(time.time()) - 9 * DAY, range(1))
+        self.assertNotIn("will be deleted", machine.mtxfleet("reload"))
+
+        (machine.files / "overrides.yml").write_text("pathDefaults: {recordDeleteAfter: 2d}\n")
+        self.assertIn("in 1 file will be deleted", machine.mtxfleet("reload"))
+
 
 main()

@@ -64,19 +64,33 @@ pub(super) async fn warn_after_change(api: &Api, old: &str, new: &str) {
             .map(|it| mtxfleet_import::retentions::Retentions::of(&it))
     });
     if old != new {
-        warn(api).await;
+        warn(ask(api, true).await.unwrap_or_default());
     }
 }
 
-/// Prints what will be deleted. Errors are ignored, because the change itself has succeeded.
-pub(super) async fn warn(api: &Api) {
-    let Answers {
+/// Prints what one node will delete. Errors are ignored, because the change itself has succeeded.
+pub(super) async fn warn_about_node(agent: &Api, node: &NodeId) {
+    if let Ok(Some(pending)) = agent.post(ROUTE, &ExpireCommand { dry_run: true }).await {
+        warn(Answers {
+            deletions: describe(node, &pending),
+            ..Answers::default()
+        });
+    }
+}
+
+fn describe(node: &NodeId, pending: &PendingDeletion) -> String {
+    format!("  On {node}, {pending}.\n")
+}
+
+fn warn(
+    Answers {
         deletions,
         failures,
-    } = ask(api, true).await.unwrap_or_default();
+    }: Answers,
+) {
     if !deletions.is_empty() {
         eprintln!(
-            "warning: the retention is shorter than before.\n{deletions}{failures}To keep these recordings, set the longer \
+            "warning: the retention has been shortened.\n{deletions}{failures}To keep these recordings, set the longer \
              retention again before that time. To delete them now, run `mtxfleet expire`."
         );
     }
@@ -105,7 +119,7 @@ async fn ask(api: &Api, dry_run: bool) -> anyhow::Result<Answers> {
     let mut answers = Answers::default();
     for (node, answer) in futures::future::join_all(asked).await {
         match answer {
-            Ok(Some(pending)) => answers.deletions += &format!("  On {node}, {pending}.\n"),
+            Ok(Some(pending)) => answers.deletions += &describe(node, &pending),
             Ok(None) => {}
             Err(error) => answers.failures += &format!("  {node}: {error:#}\n"),
         }

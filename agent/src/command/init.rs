@@ -361,8 +361,8 @@ fn render(mut config: Config, own_settings: Option<&str>) -> anyhow::Result<Stri
     {
         // This machine was a recorder, so the default of five minutes is unlikely to be wanted.
         eprintln!(
-            "note: {directory} already contains recordings, so the node keeps all recordings \
-             until you set recording.retention",
+            "note: {directory} already contains recordings. They expire by recording.retention, \
+             or never if the fleet does not set it.",
             directory = directory.display()
         );
         config.recording.defaults.retention = Some(mediamtx_config::Retention::Forever);

@@ -9,13 +9,14 @@ pub mod shutdown;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use mtxfleet_sys::clock::Clock;
 use mtxfleet_wire::{
     BalancerDrainCommand, BalancerState, BalancerView, DrainCommand, DrainRefusal, DrainView,
     FleetView, KeptRecordings, Liveness, NodeId, NodeState, Role,
 };
 use tokio::time::Instant;
 
-use super::api::Api;
+use super::api::{Api, POLL_INTERVAL};
 use super::balancer_drain::Balancer;
 use super::drain::{describe_preview, join, refused, watch};
 use super::undrain::undrain_node;
@@ -24,6 +25,8 @@ use crate::terminal::output::{print_result, print_text};
 /// The part of a time limit that the nodes leave for the balancer, unless that is more than a
 /// quarter.
 const BALANCER_TIME: Duration = Duration::from_secs(20);
+/// Other nodes and balancers contact a new agent within this time.
+const DISCOVERY_TIME: Duration = Duration::from_secs(10);
 
 /// The parts of a machine that are responding.
 pub(super) struct Machine {
@@ -60,8 +63,24 @@ pub(super) fn of_balancer<'a>(fleet: &FleetView, balancer: &'a str) -> &'a str {
 }
 
 impl Machine {
-    /// Finds the machine that has the node or balancer `name`, or else the machine of the agent.
+    /// Like [`Self::known`], but gives an agent that has just started time to find all parts.
     pub(super) async fn find(api: &Api, name: Option<&NodeId>) -> anyhow::Result<Self> {
+        let uptime = Clock::wall().since(api.started().await?.unwrap_or_default());
+        let deadline = Instant::now() + DISCOVERY_TIME.saturating_sub(uptime);
+        loop {
+            let found = Self::known(api, name).await;
+            let is_complete = found
+                .as_ref()
+                .is_ok_and(|machine| machine.nodes.len() > 1 && machine.balancer.is_some());
+            if is_complete || Instant::now() >= deadline {
+                return found;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Finds the machine that has the node or balancer `name`, or else the machine of the agent.
+    async fn known(api: &Api, name: Option<&NodeId>) -> anyhow::Result<Self> {
         let fleet = api.fleet().await?;
         let name = name.unwrap_or(&fleet.seen_by);
         let name = fleet

@@ -30,8 +30,12 @@ pub(super) fn prepare(file: &Path) -> anyhow::Result<()> {
         return Ok(());
     };
     let (directory, _) = mtxfleet_import::recordings::split(record_path);
-    mtxfleet_recordings::prepare_directory(&directory)
-        .with_context(|| format!("cannot prepare {}", directory.display()))
+    mtxfleet_recordings::prepare_directory(&directory).with_context(|| {
+        format!(
+            "cannot prepare {}, which must belong to MediaMTX's user",
+            directory.display()
+        )
+    })
 }
 
 /// Keeps other accounts out of the files that this process and its children create, as `UMask=`

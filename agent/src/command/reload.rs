@@ -6,8 +6,6 @@ use mtxfleet_wire::ReloadView;
 use super::api::{AGENT_RESTART_TIMEOUT, NodeArgs, wait_for};
 use super::output::print_result;
 
-const FILE_UPDATE_TIME: std::time::Duration = std::time::Duration::from_secs(3);
-
 /// Requests the reload, and waits for the agent if a change makes it restart. An invalid file
 /// changes nothing.
 pub async fn run(flags: NodeArgs) -> anyhow::Result<()> {
@@ -39,11 +37,7 @@ pub async fn run(flags: NodeArgs) -> anyhow::Result<()> {
     }
 
     print_result(flags.json, &view, describe(&view))?;
-    if view.applied.iter().any(|key| key.starts_with("recording")) {
-        // The node follows the new retention once it has updated MediaMTX's file.
-        tokio::time::sleep(FILE_UPDATE_TIME).await;
-        super::expire::warn(&agent).await;
-    }
+    super::expire::warn_about_node(&agent, &view.node).await;
     Ok(())
 }
 
@@ -55,7 +49,7 @@ fn describe(view: &ReloadView) -> String {
         triggers_restart: starts_anew,
     } = view;
     if taken.is_empty() && starts_anew.is_empty() && needs_restart.is_empty() {
-        return format!("{node}: no changes\n");
+        return format!("{node}: no changes in agent.toml\n");
     }
 
     let taken = taken
@@ -88,7 +82,7 @@ mod tests {
             triggers_restart: Vec::new(),
             needs_restart: needs_restart.iter().map(ToString::to_string).collect(),
         };
-        assert_eq!(describe(&view(&[], &[])), "i1: no changes\n");
+        assert_eq!(describe(&view(&[], &[])), "i1: no changes in agent.toml\n");
 
         let output = describe(&view(&["drain.notice"], &["http.listen"]));
         assert_eq!(

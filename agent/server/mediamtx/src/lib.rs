@@ -121,6 +121,9 @@ pub struct MediaMtx {
     pub expiry: watch::Sender<Option<mediamtx_config::Expiry>>,
     /// Whether the last attempt to update the configuration file has failed.
     pub is_file_outdated: std::sync::atomic::AtomicBool,
+    /// Asks the writer of the configuration file for an update. It drops each request when done.
+    pub file_updates:
+        std::sync::OnceLock<tokio::sync::mpsc::Sender<tokio::sync::oneshot::Sender<()>>>,
     /// The paths that the operator has removed from the configuration file. The end of a drain must
     /// not restore them.
     pub dropped_paths: watch::Sender<BTreeSet<String>>,
@@ -183,6 +186,7 @@ impl MediaMtx {
             file_status: watch::Sender::default(),
             expiry: watch::Sender::default(),
             is_file_outdated: false.into(),
+            file_updates: std::sync::OnceLock::new(),
             dropped_paths: watch::Sender::default(),
             starts: watch::Sender::default(),
             marks,

@@ -14,7 +14,18 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// short because an unresponsive MediaMTX must not delay the file that may repair it.
 const FIRST_POLL_TIMEOUT: Duration = Duration::from_millis(250);
 
+const UPDATE_TIMEOUT: Duration = Duration::from_secs(4);
+
 impl MediaMtx {
+    /// Waits until the file reflects the configuration and the overrides as they are now.
+    pub async fn update_file(&self) {
+        let (request, done) = tokio::sync::oneshot::channel();
+        if let Some(writer) = self.file_updates.get() {
+            _ = writer.try_send(request);
+            _ = tokio::time::timeout(UPDATE_TIMEOUT, done).await;
+        }
+    }
+
     /// Runs `write`, which calls [`crate::file::replace_and_reload`], and waits until MediaMTX's
     /// global settings show that it has reloaded. If they stay the same, this waits for
     /// [`RELOAD_COOLDOWN`].

@@ -82,14 +82,16 @@ type Request = (
 
 /// Passes an operator's requests to the keeper. The default is for a node that has none.
 #[derive(Debug, Clone, Default)]
-pub struct KeeperHandle(Option<SyncSender<Request>>);
+pub struct KeeperHandle(Option<(SyncSender<Request>, Arc<MediaMtx>)>);
 
 impl KeeperHandle {
     /// Answers `POST /v1/expire`.
     pub async fn expire(&self, command: ExpireCommand) -> Result<Option<PendingDeletion>, Error> {
-        let Some(requests) = &self.0 else {
+        let Some((requests, mediamtx)) = &self.0 else {
             return Ok(None);
         };
+        // The answer must include a retention that the operator has just saved.
+        mediamtx.update_file().await;
         let (answer, answered) = oneshot::channel();
         _ = requests.try_send((command, answer));
         match tokio::time::timeout(crate::RESPONSE_TIMEOUT, answered).await {
@@ -130,6 +132,7 @@ impl Keeper {
     /// Tokio task would keep the agent from exiting.
     pub fn start(self) -> io::Result<KeeperHandle> {
         let (sender, requests) = sync_channel(MAX_WAITING_REQUESTS);
+        let handle = KeeperHandle(Some((sender, Arc::clone(&self.mediamtx))));
         let running = Running {
             store: Store::new(self.disk.root().to_owned(), self.state_dir.clone()),
             ledger: Ok(Ledger::default()),
@@ -149,7 +152,7 @@ impl Keeper {
         std::thread::Builder::new()
             .name("recordings".to_owned())
             .spawn(move || running.run(&requests))
-            .map(|_| KeeperHandle(Some(sender)))
+            .map(|_| handle)
     }
 }
 

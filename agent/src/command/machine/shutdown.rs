@@ -59,7 +59,7 @@ impl AfterBoot {
 /// others.
 pub async fn drain(config: &Path, state_dir: &Path, within: Duration) -> anyhow::Result<()> {
     let started = Instant::now();
-    let mut machine = Machine::find(&Api::of_config(config)?, None).await?;
+    let mut machine = Machine::known(&Api::of_config(config)?, None).await?;
     let mut parts = read_parts(state_dir, &machine.name)?.unwrap_or_default();
     parts.extend(
         machine
@@ -137,7 +137,7 @@ pub async fn resume(config: &Path, state_dir: &Path) -> anyhow::Result<()> {
 }
 
 async fn try_to_resume(config: &Path, state_dir: &Path) -> anyhow::Result<()> {
-    let mut machine = Machine::find(&Api::of_config(config)?, None).await?;
+    let mut machine = Machine::known(&Api::of_config(config)?, None).await?;
     let mut parts = read_parts(state_dir, &machine.name)?.unwrap_or_default();
     machine
         .nodes

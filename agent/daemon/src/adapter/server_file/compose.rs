@@ -129,11 +129,13 @@ impl Composed {
         let is_set = policy.defaults.retention.or(self.own.retention()).is_some();
         if !is_set && let Some(retention) = self.document.keep_retention_of(old) {
             self.document.add_recording_overrides(policy);
-            self.warnings.extend(retention.is_long_term().then(|| format!(
-                "no retention is configured any more, so this node keeps the previous retention \
-                 of {retention} to avoid deleting recordings; set recording.retention with \
+            self.warnings.extend(retention.is_long_term().then(|| {
+                format!(
+                    "no retention is configured, so this node uses the retention \
+                 {retention} to avoid deleting recordings; set recording.retention with \
                  `mtxfleet settings edit`"
-            )));
+                )
+            }));
         }
 
         let overrides = old.long_term_overrides();

@@ -45,6 +45,8 @@ const POLLS_UNTIL_DOWN: u32 = 2;
 /// fleet.
 const MAX_LISTED: usize = 5;
 
+const MAX_WAITING_REQUESTS: usize = 8;
+
 /// Stands for a pending restart in the list of pending settings.
 const NEW_BINARY: &str = "new binary";
 
@@ -131,12 +133,15 @@ impl ServerFileWriter {
         let mut ticks = tokio::time::interval(POLL_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut configs = self.config.clone();
+        let (sender, mut requests) = tokio::sync::mpsc::channel(MAX_WAITING_REQUESTS);
+        _ = self.mediamtx.file_updates.set(sender);
         loop {
-            tokio::select! {
-                _ = ticks.tick() => {}
+            let _request = tokio::select! {
+                _ = ticks.tick() => None,
                 // Sync immediately, so that a new user works without delay.
-                Ok(()) = configs.changed() => {}
-            }
+                Ok(()) = configs.changed() => None,
+                Some(request) = requests.recv() => Some(request),
+            };
 
             let outcome = self.sync().await;
             if self.has_users && matches!(configs.has_changed(), Ok(false)) {

@@ -121,13 +121,14 @@ impl Entry {
         self.holds.iter().map(|hold| hold.setting.retention).max()
     }
 
-    /// Returns the next end of a grace period that makes a difference.
+    /// Returns when deletion begins, which is when the longest retention loses its grace period.
     pub(crate) fn next_deadline(&self) -> Option<UnixMillis> {
         let longer = self
             .holds
             .iter()
             .filter(|hold| hold.setting.retention > self.current.retention);
-        longer.filter_map(|hold| hold.deadline).min()
+        let ending = longer.filter_map(|hold| Some((hold.setting.retention, hold.deadline?)));
+        ending.max().map(|(_, deadline)| deadline)
     }
 
     pub(crate) fn end_grace_periods(&mut self) {

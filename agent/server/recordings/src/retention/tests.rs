@@ -348,3 +348,24 @@ fn old_recordings_without_a_ledger_are_not_deleted_immediately() {
         [Decision::Expired; 2]
     );
 }
+
+#[test]
+fn announced_deadline_is_not_that_of_a_corrected_mistake() {
+    let mut ledger = Ledger::default();
+    for (now, retention) in [
+        (0, 30 * DAY),
+        (HOUR, 30),
+        (2 * HOUR, 60 * DAY),
+        (9 * HOUR, DAY),
+    ] {
+        let seen = Observation {
+            setting: Some(setting([Some(retention), None])),
+            ..Observation::default()
+        };
+        ledger.update(&BTreeSet::new(), |_| seen, wall(now));
+    }
+    assert_eq!(
+        ledger.streams[OTHER_STREAMS].next_deadline(),
+        Some(wall(9 * HOUR + DAY))
+    );
+}
