@@ -18,6 +18,7 @@ impl Control {
         let route = path
             .strip_prefix("/v3/")
             .ok_or_else(|| Error::not_found("not found"))?;
+        let route = &with_former_name(route);
         let query = Query::parse(request.uri.query());
         let method = request.method.as_str();
         if let Some(route) = route.strip_prefix("config/") {
@@ -180,8 +181,39 @@ impl Control {
     }
 }
 
+/// Translates the names that MediaMTX 1.21 gave to existing routes.
+fn with_former_name(route: &str) -> String {
+    match split(route) {
+        ["config", "path-defaults", verb] => format!("config/pathdefaults/{verb}"),
+        ["paths", "forward-dests", verb] => format!("paths/forward/{verb}"),
+        ["recordings", "segments", "delete"] => "recordings/deletesegment".to_owned(),
+        [protocol, list @ ("conns" | "sessions" | "muxers"), rest] => {
+            format!("{protocol}{list}/{rest}")
+        }
+        _ => route.to_owned(),
+    }
+}
+
 /// Splits a route into the list, the verb and the name, which may contain slashes.
 fn split(route: &str) -> [&str; 3] {
     let mut parts = route.splitn(3, '/');
     [(); 3].map(|()| parts.next().unwrap_or_default())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn routes_have_both_names_and_streams_keep_theirs() {
+        for (new, former) in [
+            ("rtsps/sessions/kick/7", "rtspssessions/kick/7"),
+            ("hls/muxers/get/site/conns/a", "hlsmuxers/get/site/conns/a"),
+            ("config/path-defaults/patch", "config/pathdefaults/patch"),
+            ("paths/forward-dests/list", "paths/forward/list"),
+            ("recordings/segments/delete", "recordings/deletesegment"),
+        ] {
+            assert_eq!([new, former].map(with_former_name), [former; 2]);
+        }
+    }
 }
