@@ -73,7 +73,7 @@ pub fn settings(bytes: &[u8]) {
         let _ = mediamtx_config::Document::parse(text);
         let _ = mtxfleet_import::backup::Backup::parse(text);
     }
-    let _ = mtxfleet_import::read(bytes, mtxfleet_import::mediamtx::Options::default());
+    let _ = mtxfleet_import::read(bytes, &Default::default());
 }
 
 #[cfg(test)]

@@ -49,13 +49,13 @@ class Case(unittest.TestCase):
         self.addCleanup(server.shutdown)
         return f"http://127.0.0.1:{server.server_port}"
 
-    def mediamtx(self, host, env=None, **settings):
+    def mediamtx(self, host, env=None, groups=None, **settings):
         """Starts a standalone server. Only RTSP over TCP is on, unless `settings` says otherwise."""
         file = self.directory / f"{host}.yml"
         defaults = {"rtspAddress": f"{host}:8554", "rtspTransports": ["tcp"], "paths": {"all_others": {}}}
         settings = {**defaults, **dict.fromkeys(("rtmp", "hls", "webrtc", "srt", "moq"), False), **settings}
         file.write_text(json.dumps(settings, indent=1))
-        server = self.spawn(MEDIAMTX, file, env={**os.environ, **(env or {})})
+        server = self.spawn(MEDIAMTX, file, env={**os.environ, **(env or {})}, extra_groups=groups)
         server.file = file
         wait_for("MediaMTX", lambda: "[RTSP]" in server.output() or server.poll())
         self.assertIsNone(server.poll(), server.output())

@@ -74,7 +74,9 @@ class Expiring(Case):
 
     def test_reload_announces_a_retention_from_the_overrides(self):
         machine = Foreground(self, 1)
-        old = self.mediamtx(machine.address, logLevel="debug", pathDefaults={"record": True, "recordDeleteAfter": "30d"})
+        old = self.mediamtx(
+            machine.address, logLevel="debug", pathDefaults={"record": True, "recordDeleteAfter": "30d"}
+        )
         machine.up(old.file)
         segments.write(machine.files / "recordings/gate", segments.encode(), int(time.time()) - 9 * DAY, range(1))
         self.assertNotIn("will be deleted", machine.mtxfleet("reload"))

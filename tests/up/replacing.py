@@ -4,8 +4,10 @@ import contextlib
 import functools
 import hashlib
 import http.server
+import json
 import os
 import platform
+import re
 import signal
 import socket
 import tarfile
@@ -18,6 +20,20 @@ from tests.lab.waiting import wait_for
 from tests.lab.web import request
 
 ANNA = {"user": "anna", "pass": "annas-password", "permissions": [{"action": "read"}, {"action": "playback"}]}
+ANONYMOUS_API = {"user": "any", "permissions": [{"action": "api"}]}
+
+
+def servers_with(file):
+    for process in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):
+            if (process / "cmdline").read_bytes().split(b"\0")[1:2] == [bytes(file)]:
+                yield int(process.name)
+
+
+def identity(pid):
+    process = Path(f"/proc/{pid}")
+    account = re.findall(r"^(?:Uid|Gid|Groups):.*", (process / "status").read_text(), re.MULTILINE)
+    return account, (process / "fd/1").readlink(), b"A-B=it's" in (process / "environ").read_bytes()
 
 
 class Replacing(Case):
@@ -38,6 +54,8 @@ class Replacing(Case):
         first.up(old.file)
         self.assertIsNotNone(old.poll())
         self.assertIn("Linked 1 old recording", first.process.output())
+        self.assertIn("The fleet will run MediaMTX 1.", first.process.output())
+        self.assertRegex(first.mtxfleet("import", old.file, "--dry-run"), r"^There is nothing to change.\s+Notes")
         for machine in first, Foreground(self, 2).join(first):
             self.assertTrue(plays(machine.url("anna", "yard", port=8555)))
             self.assertEqual(
@@ -52,7 +70,18 @@ class Replacing(Case):
 
     def test_failure_leaves_the_old_server_running(self):
         machine = Foreground(self, 1)
-        old = self.mediamtx(machine.address, paths={"yard": {"source": self.camera(), "rtspTransport": "tcp"}})
+        # The hook keeps the process alive after it has closed its ports.
+        (busy := self.directory / "busy").mkdir()
+        self.addCleanup(busy.rmdir)
+        hook = f"timeout 300 sh -c 'trap : INT; while test -d {busy}; do sleep 1; done'"
+        old = self.mediamtx(
+            machine.address,
+            env={"MTX_PATHS_YARD_SOURCE": self.camera(), "A-B": "it's"},
+            groups=[44, 60001] if os.geteuid() == 0 else None,
+            paths={"yard": {"rtspTransport": "tcp", "runOnNotReady": hook}},
+        )
+        before = identity(old.pid)
+        wait_for("the old server", lambda: plays(f"rtsp://{machine.address}:8554/yard"))
         self.addCleanup(self.stop_servers_with, old.file)
         self.assertIn("TCP port 8554 is in use", machine.try_up("--yes"))
         self.assertIn("pass --yes", machine.try_up(old.file))
@@ -68,6 +97,7 @@ class Replacing(Case):
         self.assertIn("The old server is running again", machine.try_up("--yes", old.file))
         wait_for("the old server", lambda: plays(f"rtsp://{machine.address}:8554/yard"))
         self.assertFalse((machine.files / "agent.toml").exists())
+        self.assertEqual([identity(pid) for pid in servers_with(old.file)], [before] * 2)
 
         program.unlink()
         program.symlink_to(MEDIAMTX)
@@ -75,10 +105,37 @@ class Replacing(Case):
         self.assertTrue(plays(f"rtsp://{machine.address}:8554/yard"))
 
     def stop_servers_with(self, file):
-        for process in Path("/proc").glob("[0-9]*"):
+        for pid in servers_with(file):
             with contextlib.suppress(OSError):
-                if (process / "cmdline").read_bytes().split(b"\0")[1:2] == [bytes(file)]:
-                    os.kill(int(process.name), signal.SIGKILL)
+                os.kill(pid, signal.SIGKILL)
+
+    def test_container_follows_its_file_its_variables_and_its_address(self):
+        machine = Foreground(self, 1)
+        file = self.directory / "mounted.yml"
+        office = {"user": "any", "ips": [f"{self.network}.77"], "permissions": [{"action": "read"}]}
+        paths = {"yard": {"source": self.camera(), "rtspTransport": "tcp"}}
+        settings = {"rtspAddress": ":8555", "api": True, "playback": True, "paths": paths}
+        file.write_text(json.dumps({**settings, "authInternalUsers": [ANNA, office, ANONYMOUS_API]}))
+        machine.logins["anna"] = "anna:annas-password"
+        machine.up("--container", file)
+        wait_for("the camera", lambda: plays(machine.url("anna", "yard", port=8555)))
+        pages = f"http://{machine.address}:8888/mtxfleet/cameras/list"
+        self.assertNotIn("yard", str(request(pages, login=machine.logins["anna"])))
+        self.assertEqual(request(f"http://{machine.address}:9997/v3/rtsp/sessions/list")[0], 200)
+        machine.mtxfleet("user", "add", "by-command", "--watch", "*")
+        machine.interrupt()
+
+        file.write_text(json.dumps({**settings, "authInternalUsers": [office], "hls": False}))
+        machine.environment["MTX_AUTHINTERNALUSERS_0_IPS"] = f"{self.network}.78"
+        machine.address = f"{self.network}.2"
+        machine.up("--container", file)
+        wait_for("the camera", lambda: self.describe(machine, 78) == 200)
+        self.assertEqual(self.describe(machine, 77), 401)
+        self.assertFalse(plays(machine.url("anna", "yard", port=8555)))
+        self.assertEqual(request(f"http://{machine.address}:9997/v3/paths/list")[0], 401)
+        for port in 8888, 18888:
+            self.assertRaises(ConnectionRefusedError, socket.create_connection, (machine.address, port), 5)
+        self.assertIn("by-command", machine.mtxfleet("user", "list"))
 
     def test_download_is_verified(self):
         machine = Foreground(self, 1)

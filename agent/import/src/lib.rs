@@ -8,6 +8,7 @@
 pub mod backup;
 pub mod camera;
 pub mod mediamtx;
+pub mod merge;
 pub mod plan;
 pub mod recordings;
 pub mod retentions;
@@ -21,7 +22,6 @@ use mediamtx_config::Network;
 use toml_edit::Value;
 
 use self::camera::CameraEntry;
-use self::mediamtx::Options;
 use self::mediamtx::surroundings::Surroundings;
 
 /// The maximum number of rows or paths in a file. It is more than the cameras that fit in the fleet
@@ -36,7 +36,7 @@ const MAX_LINES: usize = 2_000_000;
 pub struct Source {
     pub cameras: Vec<CameraEntry>,
     pub users: Vec<UserEntry>,
-    /// What applications need. It is filled in only if the fleet takes over the server.
+    /// The paths, hooks and API permissions that applications need.
     pub applications: mediamtx::applications::Applications,
     /// Other fleet settings, by dotted key.
     pub settings: Vec<(&'static str, Value)>,
@@ -71,6 +71,8 @@ pub struct UserEntry {
     /// credentials.
     pub credentials: Option<(String, String)>,
     pub networks: Vec<Network>,
+    /// Whether the file's rule names neither a user nor addresses.
+    pub is_for_everyone: bool,
     /// The stream patterns for `publish`, `watch` and `recordings`.
     pub permissions: [Vec<String>; 3],
 }
@@ -80,19 +82,7 @@ pub struct UserEntry {
 /// # Errors
 /// Fails if the file as a whole cannot be read. Problems with single entries are in
 /// [`Source::errors`].
-pub fn read(bytes: &[u8], options: Options) -> Result<Source, String> {
-    read_with(bytes, options, &Surroundings::default())
-}
-
-/// Like [`read`], for a server about which more than its file is known.
-///
-/// # Errors
-/// Fails if the file as a whole cannot be read.
-pub fn read_with(
-    bytes: &[u8],
-    options: Options,
-    surroundings: &Surroundings,
-) -> Result<Source, String> {
+pub fn read(bytes: &[u8], surroundings: &Surroundings) -> Result<Source, String> {
     let text::Decoded { text, is_guessed } = text::decode(bytes)?;
     if text.trim().is_empty() {
         return Err("the file is empty".to_owned());
@@ -105,7 +95,7 @@ pub fn read_with(
     }
 
     let mut source = if mediamtx::is_config(&text) {
-        mediamtx::read(&text, options, surroundings)?
+        mediamtx::read(&text, surroundings)?
     } else {
         spreadsheet::read(&text)?
     };

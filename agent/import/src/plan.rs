@@ -79,7 +79,6 @@ pub fn apply(source: &Source, document: &mut DocumentMut) -> anyhow::Result<Vec<
     Ok(changes)
 }
 
-/// Adds paths and API users to the settings of a new fleet.
 fn apply_applications(
     applications: &Applications,
     document: &mut DocumentMut,
@@ -113,9 +112,12 @@ fn apply_applications(
             .iter()
             .map(|(name, fields)| (Some(name.as_str()), fields)),
     ) {
+        let exists = name
+            .and_then(|name| document.get("paths")?.get(name))
+            .is_some();
         set_path(document, name, fields)?;
         changes.push(Change {
-            verb: "add",
+            verb: if exists { "change" } else { "add" },
             kind: "path",
             name: name.unwrap_or("(defaults)").to_owned(),
             details: crate::abbreviate(&Vec::from_iter(fields.keys())),

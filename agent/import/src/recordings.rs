@@ -83,6 +83,8 @@ pub fn find(
     zone: &TimeZone,
 ) -> anyhow::Result<Vec<Segment>> {
     let mut expression = regex_lite::escape(pattern);
+    // After 1.20, MediaMTX's default names end in a time zone. An upgraded server has both kinds.
+    expression += "(?:_%z)?";
     for (name, matches) in PLACEHOLDERS {
         // A placeholder can appear twice, as in `%Y/%Y-%m-%d`, but a group name cannot.
         let placeholder = format!("%{name}");
@@ -272,6 +274,14 @@ mod tests {
             (
                 "%Y/%path_%Y%m%d-%H%M%S.%f%z",
                 "2026/site/gate_20260701-063000.000250-0330",
+            ),
+            (
+                "%path/%Y-%m-%d_%H-%M-%S-%f",
+                "site/gate/2026-07-01_19-00-00-000250_+0900",
+            ),
+            (
+                "%path/%Y-%m-%d_%H-%M-%S-%f",
+                "site/gate/2026-07-01_10-00-00-000250_Z",
             ),
             ("%path/%s-%f", "site/gate/1782900000-000250"),
         ] {

@@ -5,6 +5,7 @@ use mtxfleet_config::{Config, password};
 use toml_edit::DocumentMut;
 
 use super::*;
+use crate::mediamtx::existing_fleet::{ExistingFleet, remove_anonymous};
 
 const SERVER: &str = r#"
 playback: yes
@@ -34,10 +35,21 @@ paths:
   web: {source: 'https://video.example/a.m3u8'}
 "#;
 
+fn add_to(settings: &str, file: &[u8]) -> Result<Source, String> {
+    let mut source = read(file, &Surroundings::default())?;
+    remove_anonymous(&mut source);
+    let fleet = ExistingFleet {
+        settings: settings.parse().expect("TOML"),
+        ..ExistingFleet::default()
+    };
+    fleet.limit(&mut source);
+    Ok(source)
+}
+
 /// Imports a file into `settings`. Returns the new settings and the changes, or the errors.
 fn import(settings: &str, file: impl AsRef<[u8]>) -> Result<(String, Vec<String>), String> {
     let mut document: DocumentMut = settings.parse().expect("TOML");
-    let changes = plan::apply(&read(file.as_ref(), Options::default())?, &mut document)
+    let changes = plan::apply(&add_to(settings, file.as_ref())?, &mut document)
         .map_err(|error| error.to_string())?;
     let changes = changes.iter().map(|change| {
         format!(
@@ -69,6 +81,7 @@ fn server_configuration_becomes_valid_fleet_settings() {
             { name = "vault", url = "rtsp://10.0.0.9/3" },
         ]
         recording = { retention = "7d", segment_duration = "1h", camera = [{ name = "vault", retention = "forever" }] }
+        paths.web.source = "https://video.example/a.m3u8"
         access.balancers = []
         [[access.user]]
         name = "guard"
@@ -108,27 +121,21 @@ fn second_import_changes_nothing() {
 
 #[test]
 fn what_is_left_behind_is_named() {
-    let skipped = read(SERVER.as_bytes(), Options::default())
+    let skipped = add_to("", SERVER.as_bytes())
         .expect("valid")
         .skipped
         .join("\n");
     for part in [
-        "not a fixed RTSP URL: web",
-        "runOnReady of vault",
+        "access.origins",
+        "runOnAvailable of vault",
         "--allow-anonymous",
     ] {
         assert!(skipped.contains(part), "{part}: {skipped}");
     }
 
-    let users = read(
-        SERVER.as_bytes(),
-        Options {
-            allow_anonymous: true,
-            ..Options::default()
-        },
-    )
-    .expect("valid")
-    .users;
+    let users = read(SERVER.as_bytes(), &Surroundings::default())
+        .expect("valid")
+        .users;
     assert_eq!(
         (&users[0].credentials, &users[0].permissions[1][..]),
         (&None, &["public".to_owned()][..])
@@ -145,14 +152,7 @@ fn missing_keys_have_the_defaults_of_the_server_that_read_the_file() {
 
     let (_, changes) = import("", format!("pathDefaults: {{record: yes}}\n{file}")).expect("valid");
     assert_eq!(changes[0], "set setting recording.retention: 1d");
-    let own = read(
-        file.as_bytes(),
-        Options {
-            is_own_settings: true,
-            ..Options::default()
-        },
-    )
-    .expect("valid");
+    let own = mediamtx::overrides::read(file.as_bytes(), &Surroundings::default()).expect("valid");
     assert!(
         own.settings.is_empty()
             && own.cameras[0]
@@ -170,7 +170,9 @@ fn credentials_in_paths_become_users() {
         changes,
         [
             "add user (no credentials): may publish a, only from 10.0.0.7/32",
-            "add user anna: may watch a, b"
+            "add user anna: may watch a, b",
+            "add path a: record",
+            "add path b: record"
         ]
     );
 }
@@ -352,14 +354,8 @@ fn take_over(file: &str, variables: &[(&str, &str)]) -> Source {
             .iter()
             .map(|(name, value)| ((*name).to_owned(), (*value).to_owned())),
     );
-    let options = Options {
-        allow_anonymous: true,
-        takes_ports: true,
-        ..Options::default()
-    };
-    read_with(
+    read(
         file.as_bytes(),
-        options,
         &Surroundings {
             variables,
             ..Surroundings::default()
@@ -407,4 +403,33 @@ fn access_does_not_get_wider() {
         );
         assert_eq!(source.applications.paths.defaults["record"], false);
     }
+}
+
+#[test]
+fn both_commands_convert_users_and_named_paths_alike() {
+    let file = "playback: yes\nplaybackAddress: 127.0.0.1:9996\nhlsTrustedProxies: [10.0.0.2]
+authInternalUsers: [{user: desk, pass: x, ips: [10.0.0.0/30, 127.0.0.1], permissions: [{action: read}, {action: playback}]}]
+paths:
+  gate: {source: 'rtsp://10.0.0.9/1', sourceOnDemand: yes}
+  web: {source: 'https://video.example/a.m3u8'}
+  desk:";
+    let [new, added] = [take_over(file, &[]), add_to("", file.as_bytes()).unwrap()];
+    assert_eq!(new.users, added.users);
+    for name in ["gate", "web", "desk"] {
+        assert_eq!(
+            new.applications.paths.effective(name),
+            added.applications.paths.effective(name)
+        );
+    }
+}
+
+#[test]
+fn import_leaves_the_other_streams_and_the_hooks_of_a_fleet_alone() {
+    let fleet = "[recording]\nretention = '30d'\n[paths.desk]\nrunOnAvailable = 'notify'\n";
+    let file = "api: yes\npaths:\n  all_others:\n  desk: {record: yes, runOnReady: other}";
+    assert_eq!(
+        import(fleet, file).unwrap().1,
+        ["add recording of desk: retention 1d, segment_duration 1h"]
+    );
+    assert_eq!(import("", "api: yes").unwrap().1, [""; 0]);
 }

@@ -93,6 +93,10 @@ pub struct Balancer {
     /// this machine to `access.balancers` on every node.
     #[arg(long)]
     send_proxy: bool,
+    /// Do not serve the camera pages at the HLS and WHEP ports. They list streams and play
+    /// recordings.
+    #[arg(long)]
+    no_camera_pages: bool,
     /// Route RTSP and RTMP publishers through HAProxy instead of the built-in proxy. Cameras and
     /// viewers are then disconnected when their node drains or fails.
     #[arg(long)]
@@ -329,6 +333,7 @@ impl Balancer {
             max_connections: self.max_connections,
             agents: self.agents_bind,
             send_proxy: self.send_proxy,
+            hides_camera_pages: self.no_camera_pages,
             tls,
             rtsp_by_haproxy: self.rtsp_by_haproxy,
             read_from_distribution: self.read_from_distribution,

@@ -6,6 +6,8 @@ use std::net::SocketAddr;
 use anyhow::Context as _;
 use mediamtx_config::Network;
 use mtxfleet_config::edit::item_at;
+use mtxfleet_import::Source;
+use mtxfleet_import::plan::Change;
 use toml_edit::{Array, DocumentMut, value};
 
 use super::api::Api;
@@ -30,6 +32,43 @@ pub(super) async fn balancers_beside_nodes(api: &Api) -> anyhow::Result<Vec<Netw
         .map(Network::from)
         .filter(|address| !address.is_loopback())
         .collect())
+}
+
+/// Lists the balancers if the imported rules depend on client addresses.
+pub(super) fn import(
+    source: &Source,
+    settings: &mut DocumentMut,
+    balancers: &[Network],
+    notes: &mut Vec<String>,
+) -> anyhow::Result<Option<Change>> {
+    if !source.depends_on_addresses() {
+        return Ok(None);
+    }
+    if source
+        .users
+        .iter()
+        .any(|user| !Network::intersect(&user.networks, balancers).is_empty())
+    {
+        notes.push(
+            "A balancer's address matches no user's networks. A program on its machine that connects \
+             to that address therefore needs a user without networks."
+                .to_owned(),
+        );
+    }
+    Ok(add_balancers(settings, balancers)?.map(|details| Change {
+        verb: "set",
+        kind: "setting",
+        name: "access.balancers".to_owned(),
+        details,
+    }))
+}
+
+/// Stops trusting an address that may now belong to another host.
+pub(super) fn remove_balancer(settings: &mut DocumentMut, former: Network) -> anyhow::Result<()> {
+    if let Some(list) = item_at(settings, "access.balancers")?.as_array_mut() {
+        list.retain(|entry| entry.as_str().and_then(|text| text.parse().ok()) != Some(former));
+    }
+    Ok(())
 }
 
 /// Adds addresses to `access.balancers`, and creates that key even if there are none. Returns the

@@ -5,16 +5,18 @@ pub(super) mod old_recordings;
 
 use std::fmt::Write as _;
 use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow, ensure};
 use mediamtx_config::Network;
+use mtxfleet_config::Config;
 use mtxfleet_config::edit::item_at;
-use mtxfleet_import::mediamtx::Options;
+use mtxfleet_import::mediamtx::existing_fleet::{ExistingFleet, remove_anonymous};
+use mtxfleet_import::mediamtx::surroundings::Surroundings;
 use mtxfleet_import::plan::{Change, InvalidEntries};
 use mtxfleet_import::retentions::Retentions;
 use mtxfleet_import::{Source, plan};
-use mtxfleet_wire::{FleetView, SettingsView, counted};
+use mtxfleet_wire::{FleetView, Role, SettingsView, counted};
 use toml_edit::{DocumentMut, value};
 
 use self::old_recordings::OldRecordings;
@@ -24,12 +26,13 @@ use super::init::local;
 use super::output::print_text;
 use super::settings_change::{change, document};
 use super::table::Table;
+use super::up::machine::Machine;
 use super::up::surroundings::{self, OpenPorts};
 use super::{camera, client_addresses, input, user};
 
 /// The size limit for an imported file. It is far more than needed for the number of cameras that
 /// fit in the fleet settings.
-pub(super) const MAX_FILE_BYTES: u64 = 16 << 20;
+const MAX_FILE_BYTES: u64 = 16 << 20;
 
 /// The number of additions of one kind that are listed without `--dry-run`.
 const MAX_LISTED: usize = 20;
@@ -73,7 +76,6 @@ struct Outcome {
 impl Import {
     pub async fn run(mut self) -> anyhow::Result<()> {
         let file = self.file.display().to_string();
-        let bytes = input::bytes(&self.file, MAX_FILE_BYTES)?;
         let api = Api::new(&self.access)?;
         let (fleet, current) = match api.fleet().await {
             Ok(fleet) => (Some(fleet), api.settings(None).await?),
@@ -98,45 +100,15 @@ impl Import {
             .map(|fleet| local::node_of(self.config.as_deref(), fleet))
             .transpose()?
             .flatten();
-        let links_only = match &node {
-            Some((config, _)) if self.recordings.is_some() => {
-                super::up::has_replaced(&config.with_file_name(""), &self.file)?
-            }
-            _ => false,
-        };
+        let machine = node
+            .as_ref()
+            .map(|(file, _)| Machine::load(&file.with_file_name("")))
+            .transpose()?
+            .flatten();
         let node = node.map(|(_, config)| config);
-        let own_settings = node.as_ref().and_then(|node| {
-            node.mediamtx
-                .rendered
-                .own_settings
-                .as_ref()?
-                .canonicalize()
-                .ok()
-        });
-
-        let is_own_settings =
-            own_settings.is_some() && own_settings == self.file.canonicalize().ok();
-        let options = Options {
-            allow_anonymous: self.allow_anonymous,
-            is_own_settings,
-            ..Options::default()
-        };
-        let node_address = fleet.as_ref().and_then(loopback_address);
-        let surroundings = surroundings::of(&self.file, node_address, &self.open_ports).await?;
-        let mut source = mtxfleet_import::read_with(&bytes, options, &surroundings)
-            .map_err(|problem| anyhow!("cannot import {file}: {problem}"))?;
-
-        if links_only {
-            // The old server has stopped, so its private ports can no longer be seen. Importing its
-            // users again would remove their limits.
-            source = Source {
-                record_paths: source.record_paths,
-                notes: vec![
-                    "This file is already migrated, so only recordings are imported.".to_owned(),
-                ],
-                ..Source::default()
-            };
-        }
+        let mut source = self
+            .source(fleet.as_ref(), &current, node.as_ref(), machine)
+            .await?;
         if fleet.is_some() {
             self.balancer
                 .extend(client_addresses::balancers_beside_nodes(&api).await?);
@@ -201,6 +173,63 @@ impl Import {
         )?)
     }
 
+    /// Reads the file, and limits the result to what this fleet can take over.
+    async fn source(
+        &self,
+        fleet: Option<&FleetView>,
+        current: &SettingsView,
+        node: Option<&Config>,
+        machine: Option<Machine>,
+    ) -> anyhow::Result<Source> {
+        let is_this_file = |other: Option<&PathBuf>| {
+            let other = other.and_then(|other| other.canonicalize().ok());
+            other.is_some() && other == self.file.canonicalize().ok()
+        };
+        let mut surroundings = surroundings::of(
+            &self.file,
+            fleet.and_then(loopback_address),
+            &self.open_ports,
+        )
+        .await?;
+        if is_this_file(node.and_then(|node| node.mediamtx.rendered.own_settings.as_ref())) {
+            return read(
+                &self.file,
+                &surroundings,
+                mtxfleet_import::mediamtx::overrides::read,
+            );
+        }
+
+        let migrated = machine
+            .as_ref()
+            .filter(|machine| is_this_file(machine.imported.as_ref()));
+        surroundings.taken_over = migrated.map(|machine| machine.listeners.clone());
+        let mut source = read(&self.file, &surroundings, mtxfleet_import::read)?;
+        if migrated.is_some() && self.recordings.is_some() {
+            return Ok(Source {
+                record_paths: source.record_paths,
+                notes: vec![
+                    "This file is already migrated, so only recordings are imported.".to_owned(),
+                ],
+                ..Source::default()
+            });
+        }
+
+        if !self.allow_anonymous {
+            remove_anonymous(&mut source);
+        }
+        let node = node.filter(|node| node.node.role == Role::Ingestion);
+        let existing = ExistingFleet {
+            settings: document(current)?,
+            node: node.map(|node| node.node.id.to_string()),
+            allowed_values: node
+                .map(|node| node.applications.allowed_values.clone())
+                .unwrap_or_default(),
+            listeners: machine.map(|machine| machine.listeners),
+        };
+        existing.limit(&mut source);
+        Ok(source)
+    }
+
     fn apply(
         &self,
         source: &Source,
@@ -239,18 +268,25 @@ impl Import {
         }
 
         if source.depends_on_addresses() {
-            let balancers = client_addresses::add_balancers(document, &self.balancer)?;
-            changes.extend(balancers.map(|details| Change {
-                verb: "set",
-                kind: "setting",
-                name: "access.balancers".to_owned(),
-                details,
-            }));
             notes.push(client_addresses::ADVICE.to_owned());
         }
-
+        changes.extend(client_addresses::import(
+            source,
+            document,
+            &self.balancer,
+            &mut notes,
+        )?);
         Ok(Outcome { changes, notes })
     }
+}
+
+pub(super) fn read(
+    file: &Path,
+    surroundings: &Surroundings,
+    convert: fn(&[u8], &Surroundings) -> Result<Source, String>,
+) -> anyhow::Result<Source> {
+    convert(&input::bytes(file, MAX_FILE_BYTES)?, surroundings)
+        .map_err(|problem| anyhow!("cannot import {}: {problem}", file.display()))
 }
 
 /// Returns a node's address if the whole fleet is on loopback.

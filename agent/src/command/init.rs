@@ -96,9 +96,11 @@ pub struct Init {
     /// only.
     #[arg(long, conflicts_with_all = ["join", "beside"])]
     open: bool,
-    // The keys and the initial settings that `mtxfleet up` has prepared.
+    // What `mtxfleet up` has prepared: an invitation, the node's own keys and the initial settings.
     #[arg(skip)]
     keys: Option<InitKeys>,
+    #[arg(skip)]
+    own: toml::Table,
     #[arg(skip)]
     initial: Option<InitialSettings>,
 }
@@ -122,7 +124,7 @@ impl Init {
         directory: &Path,
         role: Role,
         keys: Option<InitKeys>,
-        set: Vec<String>,
+        own: toml::Table,
         initial: Option<InitialSettings>,
         has_units: bool,
     ) -> anyhow::Result<()> {
@@ -130,7 +132,8 @@ impl Init {
             role: Some(role.to_string()),
             advertise: None,
             join: Vec::new(),
-            set,
+            set: Vec::new(),
+            own,
             from: None,
             directory: directory.to_owned(),
             beside: role == Role::Distribution,
@@ -340,6 +343,7 @@ impl Init {
         if !self.join.is_empty() {
             settings.set("gossip.seeds", self.join)?;
         }
+        settings.extend(self.own)?;
         for text in &self.set {
             settings.set_text(text)?;
         }

@@ -8,13 +8,17 @@
 //! The agents need none of the old server's ports, so they find the fleet before any video is
 //! interrupted. Each step skips what is already done, and a failure undoes the setup.
 
+mod balancer_file;
+mod container;
 mod download;
 mod floating;
 mod foreground;
 pub(super) mod joining;
 pub(super) mod layout;
-mod machine;
+pub(super) mod machine;
 mod migration;
+mod new_address;
+mod node_config;
 mod nodes;
 mod open_ports;
 mod plan;
@@ -72,6 +76,10 @@ pub struct Up {
     /// systemd or root.
     #[arg(long)]
     foreground: bool,
+    /// Run as a container's main process, in place of MediaMTX. Each start applies what has changed
+    /// in FILE and the MTX_* variables. It implies --yes and --directory /mtxfleet/machine.
+    #[arg(long)]
+    container: bool,
     /// Directory for all files. It implies --foreground [default: ~/.local/state/mtxfleet].
     #[arg(long)]
     directory: Option<PathBuf>,
@@ -112,13 +120,16 @@ trait Supervisor {
 }
 
 impl Up {
-    pub async fn run(self) -> anyhow::Result<()> {
-        let has_services =
-            !self.foreground && self.directory.is_none() && services::are_available();
+    pub async fn run(mut self) -> anyhow::Result<()> {
+        self.yes |= self.container;
+        let has_services = !self.foreground
+            && !self.container
+            && self.directory.is_none()
+            && services::are_available();
         let layout = if has_services {
             Layout::packaged()
         } else {
-            Layout::in_directory(self.directory.as_deref())?
+            Layout::in_directory(self.directory.as_deref(), self.container)?
         };
         let Some(_lock) = layout.lock()? else {
             ensure!(
@@ -176,15 +187,6 @@ pub(super) fn floating_address(directory: &std::path::Path) -> anyhow::Result<Op
     Ok(machine::Machine::load(directory)?.and_then(|machine| machine.address))
 }
 
-/// Whether the machine in `directory` has replaced the server that used `file`.
-pub(super) fn has_replaced(
-    directory: &std::path::Path,
-    file: &std::path::Path,
-) -> anyhow::Result<bool> {
-    let imported = machine::Machine::load(directory)?.and_then(|machine| machine.imported);
-    Ok(imported.is_some() && imported == file.canonicalize().ok())
-}
-
 /// Starts the machine. After a failure, it leaves the machine as it was.
 async fn bring_up(plan: &mut Plan, supervisor: &mut impl Supervisor) -> anyhow::Result<()> {
     let new_files = NewFiles::watch(&plan.layout);
@@ -205,10 +207,7 @@ async fn bring_up(plan: &mut Plan, supervisor: &mut impl Supervisor) -> anyhow::
         supervisor.stop().await;
     }
     let resumed = match previous {
-        Some(previous) => previous.resume().await.map_or_else(
-            |error| format!("\nThe old server did not start again: {error:#}"),
-            |()| "\nThe old server is running again.".to_owned(),
-        ),
+        Some(previous) => format!("\n{}", previous.resume().await),
         None => String::new(),
     };
     if plan.is_new {
@@ -219,16 +218,16 @@ async fn bring_up(plan: &mut Plan, supervisor: &mut impl Supervisor) -> anyhow::
 
 async fn start(plan: &mut Plan, supervisor: &mut impl Supervisor) -> anyhow::Result<()> {
     nodes::write(plan)?;
+    container::update_files(plan)?;
     supervisor.start(Part::Agents, plan).await?;
     let started = Instant::now();
-    wait_until(supervisor, async || {
-        have_joined(&plan.layout, plan.is_new).await
-    })
-    .await?;
+    wait_until(supervisor, async || have_joined(&plan.layout).await).await?;
 
     let api = Api::of_config(&plan.layout.agent_toml(Role::Ingestion))?;
+    container::update_settings(plan, &api).await?;
     let needs_apply = joining::trust_balancer(plan, &api).await?;
-    nodes::write_balancer(plan)?;
+    wait_until(supervisor, async || are_configured(plan)).await?;
+    balancer_file::write(plan)?;
     floating::write_config(plan)?;
 
     if let Some(previous) = &mut plan.previous {
@@ -268,7 +267,7 @@ async fn wait_until(
     }
 }
 
-async fn have_joined(layout: &Layout, is_new: bool) -> anyhow::Result<()> {
+async fn have_joined(layout: &Layout) -> anyhow::Result<()> {
     for role in ROLES {
         let api = Api::of_config(&layout.agent_toml(role))?;
         ensure!(
@@ -276,9 +275,15 @@ async fn have_joined(layout: &Layout, is_new: bool) -> anyhow::Result<()> {
             "the {role} node has not received the fleet settings; allow UDP ports 7946 and 8946 \
              and TCP ports 8780 and 9780 between the machines"
         );
+    }
+    Ok(())
+}
+
+fn are_configured(plan: &Plan) -> anyhow::Result<()> {
+    for role in ROLES {
         ensure!(
-            !is_new || nodes::has_users(layout, role)?,
-            "the {role} node has not written the users to its mediamtx.yml"
+            nodes::is_file_current(plan, role)?,
+            "the {role} node has not updated its mediamtx.yml; its agent's log says why"
         );
     }
     Ok(())

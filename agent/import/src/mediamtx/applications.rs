@@ -6,7 +6,6 @@ use mtxfleet_paths::{Fields, NODE_KEY, Paths, needs_node};
 
 use super::listeners::{Listeners, origins};
 use super::paths::Path;
-use super::{Options, is_local};
 use crate::{Source, UserEntry};
 
 /// The fleet sets these keys itself, or stores them in `[recording]`.
@@ -55,13 +54,7 @@ impl Applications {
     }
 }
 
-pub(super) fn import(
-    root: &Map,
-    old: &[Path<'_>],
-    listeners: &Listeners,
-    options: Options,
-    source: &mut Source,
-) {
+pub(super) fn import(root: &Map, old: &[Path<'_>], listeners: &Listeners, source: &mut Source) {
     let has_rpi_camera = old
         .iter()
         .any(|path| path.text("source") == Some("rpiCamera"));
@@ -75,13 +68,13 @@ pub(super) fn import(
     });
     paths
         .defaults
-        .insert("record".to_owned(), defaults.is_recorded(options).into());
+        .insert("record".to_owned(), defaults.is_recorded().into());
 
     let mut pinned = Vec::new();
     for path in old {
         let mut fields = supported_fields(path, has_rpi_camera, &mut source.skipped);
-        fields.retain(|key, _| !(path.is_camera(options) && lists(OF_CAMERAS, key)));
-        if path.text("source") == Some("redirect") || path.is_camera(options) && fields.is_empty() {
+        fields.retain(|key, _| !(path.is_camera() && lists(OF_CAMERAS, key)));
+        if path.text("source") == Some("redirect") || path.is_camera() && fields.is_empty() {
             continue;
         }
 
@@ -91,10 +84,7 @@ pub(super) fn import(
             .into_iter()
             .chain(fields.clone())
             .collect();
-        if !path.is_camera(options)
-            && (needs_node(&effective)
-                || options.pins_local_sources && path.text("source").is_some_and(is_local))
-        {
+        if !path.is_camera() && (needs_node(&effective) || path.has_local_source()) {
             fields.insert(NODE_KEY.to_owned(), "".into());
             pinned.push(path.name);
         }

@@ -3,16 +3,15 @@
 
 use mediamtx_config::Map;
 
-use super::listeners::{self, Listeners, allows_transport};
-use super::paths::Path;
-use super::{Options, is_set};
+use super::is_set;
+use super::listeners::{Listeners, allows_transport};
+use super::surroundings::Surroundings;
 use crate::Source;
 
 pub(super) fn report(
     root: &Map,
-    paths: &[Path<'_>],
     listeners: &Listeners,
-    options: Options,
+    surroundings: &Surroundings,
     source: &mut Source,
 ) {
     let mut note =
@@ -44,7 +43,7 @@ pub(super) fn report(
         "Clients cannot use MoQ or RTSP multicast.",
     );
     note(
-        are_mixed && options.pins_local_sources && !source.users.is_empty(),
+        are_mixed && surroundings.is_on_network() && !source.users.is_empty(),
         "The old server had RTSP turned off, or kept only some protocols private. A client that could \
          publish or watch over one protocol can do so over all of them at the nodes' own ports. To \
          prevent that, protect those ports with a firewall.",
@@ -55,7 +54,7 @@ pub(super) fn report(
          user without networks. From another machine, it can also use a node's own SRT port.",
     );
     note(
-        options.takes_ports && listeners.webrtc.is_some(),
+        listeners.webrtc.is_some(),
         "WHIP publishers send media to the port after that of WebRTC viewers, usually UDP 8190.",
     );
     note(
@@ -70,86 +69,5 @@ pub(super) fn report(
     note(
         !source.record_paths.is_empty(),
         "New recordings are in mediamtx.recording_dir on the camera's node, not in recordPath.",
-    );
-
-    if !options.takes_ports {
-        report_paths(paths, options, source);
-        report_listeners(root, listeners, &mut source.skipped);
-    }
-}
-
-/// `mtxfleet import` adds to a fleet, so it leaves the rules for all streams as they are.
-fn report_paths(paths: &[Path<'_>], options: Options, source: &mut Source) {
-    let mut note =
-        |applies: bool, message: &str| source.notes.extend(applies.then(|| message.to_owned()));
-    let published = || paths.iter().filter(|path| path.is_published());
-
-    note(
-        !published().any(|path| mtxfleet_paths::is_catch_all(path.name)),
-        "The fleet accepts publishers for names that are not listed in the file. To refuse \
-         them, list the names in [paths] and set applications.unlisted_paths = false.",
-    );
-    note(
-        published().any(|path| !path.is_recorded(options)),
-        "Published streams are now recorded, and users who may play recordings can download \
-         them. To prevent that, set record = false in [path_defaults].",
-    );
-}
-
-fn report_listeners(root: &Map, listeners: &Listeners, skipped: &mut Vec<String>) {
-    let mut report = |section: &str, keys: &[(&str, Option<listeners::Listener>)], what: &str| {
-        let lines: Vec<String> = keys
-            .iter()
-            .filter_map(|(key, listener)| Some(format!("{key} = \"{}\"", (*listener)?)))
-            .collect();
-        skipped.extend((!lines.is_empty()).then(|| {
-            format!(
-                "{what} If clients use them, add these settings to [{section}] in agent.toml: {}.",
-                lines.join(", ")
-            )
-        }));
-    };
-    report(
-        "mediamtx",
-        &[
-            ("hls", listeners.hls),
-            ("webrtc", listeners.webrtc),
-            ("rtmp", listeners.rtmp),
-            ("srt", listeners.srt),
-            ("webrtc_media_tcp", listeners.webrtc_tcp),
-            (
-                "webrtc_media",
-                listeners
-                    .webrtc_udp
-                    .filter(|listener| listener.port != 8189),
-            ),
-        ],
-        "Protocols other than RTSP are not enabled.",
-    );
-    report(
-        "applications",
-        &[
-            ("api_listen", listeners.api),
-            ("playback_listen", listeners.playback),
-            ("metrics_listen", listeners.metrics),
-        ],
-        "The ports of the control API, the playback server and the metrics are not opened, and \
-         API users are not imported. Agents serve /v3 and /v1/playback on port 8780, and the \
-         node's own MediaMTX must use other ports than these.",
-    );
-
-    let port = listeners.rtsp.port;
-    let origins = listeners::origins(root, [("hls", listeners.hls), ("webrtc", listeners.webrtc)]);
-    let messages = [
-(port != 8554, format!("The old server's RTSP port {port} is not imported. To make the new MediaMTX listen on that \
-     port, set mediamtx.rtsp = \"127.0.0.1:{port}\" in agent.toml.")),
-(listeners.rtp.is_some(), "Nodes do not accept RTSP over UDP. Start the balancer with --udp-port if clients need it.".to_owned()),
-(!origins.is_empty(), format!("To let pages on other sites play streams, set access.origins = {origins:?}.")),
-(!listeners.webrtc_hosts.is_empty(), format!("For webrtcAdditionalHosts, set mediamtx.webrtc_public = {:?} in agent.toml.", listeners.webrtc_hosts)),
-];
-    skipped.extend(
-        messages
-            .into_iter()
-            .filter_map(|(applies, message)| applies.then_some(message)),
     );
 }

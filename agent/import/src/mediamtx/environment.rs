@@ -14,6 +14,13 @@ const LIST_SUFFIXES: &str = "ips IPs Origins Proxies Transports protocols Method
      Servers2 Exclude Users permissions";
 const MAX_INDEX: usize = 1000;
 
+/// Whether MediaMTX takes a setting from this variable.
+pub fn is_setting(name: &str) -> bool {
+    let words = PREFIXES.iter().find_map(|prefix| name.strip_prefix(prefix));
+    let first = words.and_then(|words| words.split('_').next());
+    first.is_some_and(|first| server_keys::all().any(|key| key.eq_ignore_ascii_case(first)))
+}
+
 pub(super) fn apply(
     document: Document,
     variables: &[(String, String)],
@@ -25,13 +32,11 @@ pub(super) fn apply(
         for (name, text) in variables {
             let Some(words) = name
                 .strip_prefix(prefix)
+                .filter(|_| is_setting(name))
                 .map(|name| Vec::from_iter(name.split('_')))
             else {
                 continue;
             };
-            if !server_keys::all().any(|key| key.eq_ignore_ascii_case(words[0])) {
-                continue;
-            }
 
             let root = root.get_or_insert_with(|| Value::from(document.settings().to_json()));
             set(root, &words, text).ok_or_else(|| {

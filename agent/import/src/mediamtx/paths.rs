@@ -1,20 +1,11 @@
 //! Turns the paths that have an RTSP `source` into pulled cameras.
 
-use std::collections::BTreeMap;
-
 use mediamtx_config::{Map, Yaml};
 
-use super::{Options, flag, is_set, text};
+use super::surroundings::Surroundings;
+use super::{flag, is_set, text};
 use crate::camera::{CameraEntry, CameraUrl, check_name, normalize_fingerprint};
 use crate::{Source, abbreviate};
-
-/// Path features that a pulled camera has no key for, apart from the `runOn` hooks.
-#[rustfmt::skip]
-const UNSUPPORTED: [&str; 13] = [
-    "alwaysAvailable", "fallback", "forward", "maxReaders", "rtspAnyPort", "sourceAnyPortEnable", "rtspDemuxMpegts",
-    "rtspRangeType", "rtspRangeStart", "rtspScale", "srtPublishPassphrase", "srtReadPassphrase",
-    "disablePublisherOverride",
-];
 
 /// One entry of `paths`, together with the defaults that apply to it.
 #[derive(Clone, Copy)]
@@ -22,6 +13,7 @@ pub(super) struct Path<'a> {
     pub name: &'a str,
     pub own: &'a Map,
     root: &'a Map,
+    is_on_network: bool,
 }
 
 impl<'a> Path<'a> {
@@ -31,6 +23,7 @@ impl<'a> Path<'a> {
             name: "pathDefaults",
             own: root.map("pathDefaults"),
             root,
+            is_on_network: false,
         }
     }
 
@@ -60,22 +53,31 @@ impl<'a> Path<'a> {
             .is_none_or(|source| source == "publisher")
     }
 
-    pub(super) fn is_camera(&self, options: Options) -> bool {
+    /// Whether the source is on `localhost`, which machines that join cannot reach.
+    pub(super) fn has_local_source(&self) -> bool {
+        self.is_on_network && self.text("source").is_some_and(super::is_local)
+    }
+
+    pub(super) fn is_camera(&self) -> bool {
         let scheme = self
             .text("source")
             .and_then(|source| source.split_once("://"))
             .map(|(scheme, _)| scheme);
-        let stays_a_path = options.takes_ports && self.get("sourceOnDemand").is_some_and(is_set)
-            || options.pins_local_sources && self.text("source").is_some_and(super::is_local);
+        let stays_a_path =
+            self.get("sourceOnDemand").is_some_and(is_set) || self.has_local_source();
         matches!(scheme, Some("rtsp" | "rtsps")) && !self.is_pattern() && !stays_a_path
     }
 
-    pub(super) fn is_recorded(&self, options: Options) -> bool {
-        self.get("record").map_or(options.is_own_settings, is_set)
+    pub(super) fn is_recorded(&self) -> bool {
+        self.get("record").is_some_and(is_set)
     }
 }
 
-pub(super) fn all<'a>(root: &'a Map, errors: &mut Vec<String>) -> Vec<Path<'a>> {
+pub(super) fn all<'a>(
+    root: &'a Map,
+    surroundings: &Surroundings,
+    errors: &mut Vec<String>,
+) -> Vec<Path<'a>> {
     let is_mapping = |value: &Yaml| matches!(value, Yaml::Map(_) | Yaml::Null);
     for key in ["paths", "pathDefaults"]
         .into_iter()
@@ -110,13 +112,14 @@ pub(super) fn all<'a>(root: &'a Map, errors: &mut Vec<String>) -> Vec<Path<'a>> 
             name,
             own: paths.map(name),
             root,
+            is_on_network: surroundings.is_on_network(),
         })
         .collect()
 }
 
-pub(super) fn import(paths: &[Path<'_>], options: Options, source: &mut Source) {
-    for path in paths.iter().filter(|path| path.is_camera(options)) {
-        match camera(path, options) {
+pub(super) fn import(paths: &[Path<'_>], source: &mut Source) {
+    for path in paths.iter().filter(|path| path.is_camera()) {
+        match camera(path) {
             Ok(camera) => source.cameras.push(camera),
             Err(problem) => source
                 .errors
@@ -132,50 +135,14 @@ pub(super) fn import(paths: &[Path<'_>], options: Options, source: &mut Source) 
             .collect();
         (!names.is_empty()).then(|| abbreviate(&names))
     };
-    source.notes.extend(
-        names(&|path| path.is_camera(options) && path.get("sourceOnDemand").is_some_and(is_set))
-            .map(|names| {
-                format!(
-                    "The fleet pulls cameras all the time, so sourceOnDemand is ignored for these \
-                 cameras: {names}."
-                )
-            }),
-    );
-
     let changes_transport =
-        |path: &Path<'_>| path.is_camera(options) && !matches!(transport(path), "tcp" | "udp");
+        |path: &Path<'_>| path.is_camera() && !matches!(transport(path), "tcp" | "udp");
     source.notes.extend(names(&changes_transport).map(|names| {
         format!(
             "The fleet will use TCP for these cameras, because it does not support the \
              rtspTransport values automatic and multicast: {names}."
         )
     }));
-
-    if options.is_own_settings {
-        source
-            .notes
-            .extend(names(&|path| path.is_camera(options)).map(|names| {
-                format!(
-                    "The import moves these cameras to the fleet settings: {names}. Afterwards, \
-                 remove their paths from the mediamtx.overrides file and run `mtxfleet apply`."
-                )
-            }));
-        return;
-    }
-    if options.takes_ports {
-        return;
-    }
-
-    source.skipped.extend(
-        names(&|path| !path.is_camera(options) && !path.is_published()).map(|names| {
-            format!(
-                "These paths are not imported, because their source is not a fixed RTSP URL: \
-                 {names}. Add them to [paths] in the fleet settings, or to the file set in \
-                 mediamtx.overrides."
-            )
-        }),
-    );
-    report_unsupported(paths, options, &mut source.skipped);
 }
 
 fn transport<'a>(path: &Path<'a>) -> &'a str {
@@ -184,7 +151,7 @@ fn transport<'a>(path: &Path<'a>) -> &'a str {
         .unwrap_or("automatic")
 }
 
-fn camera(path: &Path<'_>, options: Options) -> Result<CameraEntry, String> {
+fn camera(path: &Path<'_>) -> Result<CameraEntry, String> {
     check_name(path.name)?;
     if !["automatic", "tcp", "udp", "multicast"].contains(&transport(path)) {
         return Err(format!(
@@ -227,40 +194,7 @@ fn camera(path: &Path<'_>, options: Options) -> Result<CameraEntry, String> {
 
     // Ingestion nodes record by default, so set `record` only to turn recording off. An explicit
     // `true` would override `mediamtx.record = false`.
-    let is_recorded = flag(path.get("record"), "record")?.unwrap_or(options.is_own_settings);
+    let is_recorded = flag(path.get("record"), "record")?.unwrap_or(false);
     camera.set("record", (!is_recorded).then_some(false));
     Ok(camera)
-}
-
-fn report_unsupported(paths: &[Path<'_>], options: Options, skipped: &mut Vec<String>) {
-    let is_hook = |key: &str| {
-        key.starts_with("runOn")
-            && !["Restart", "Timeout", "After"]
-                .iter()
-                .any(|end| key.ends_with(end))
-    };
-    let mut users_of: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    let defaults = paths.first().map(|path| Path::defaults(path.root));
-    for path in defaults.iter().chain(
-        paths
-            .iter()
-            .filter(|path| path.is_camera(options) || path.is_published()),
-    ) {
-        for (key, _) in path.own.entries().filter(|(key, value)| match *key {
-            "overridePublisher" => **value == Yaml::Bool(false),
-            "useAbsoluteTimestamp" => path.is_published() && is_set(value),
-            _ => (is_hook(key) || UNSUPPORTED.contains(key)) && is_set(value),
-        }) {
-            users_of.entry(key).or_default().push(path.name);
-        }
-    }
-
-    skipped.extend(users_of.iter().map(|(key, names)| {
-        format!(
-            "The setting {key} of {path_names} is not imported. To keep the setting, add it to \
-             the file set in mediamtx.overrides. For cameras that the fleet pulls, put it under \
-             pathDefaults in that file.",
-            path_names = abbreviate(names)
-        )
-    }));
 }

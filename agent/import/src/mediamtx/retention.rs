@@ -6,7 +6,6 @@ use std::time::Duration;
 use mediamtx_config::Map;
 use mtxfleet_config::units::show_duration;
 
-use super::Options;
 use super::paths::Path;
 use crate::camera::CameraEntry;
 use crate::{Source, abbreviate};
@@ -14,7 +13,7 @@ use crate::{Source, abbreviate};
 const HOUR: Duration = Duration::from_secs(3600);
 const MIN_RETENTION: Duration = Duration::from_secs(60);
 const MAX_RETENTION: Duration = Duration::from_secs(3650 * 86_400);
-const DEFAULT_RECORD_PATH: &str = "./recordings/%path/%Y-%m-%d_%H-%M-%S-%f";
+pub const DEFAULT_RECORD_PATH: &str = "./recordings/%path/%Y-%m-%d_%H-%M-%S-%f";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Policy {
@@ -24,26 +23,21 @@ struct Policy {
 }
 
 impl Policy {
-    fn of(path: &Path<'_>, options: Options) -> Result<Self, String> {
+    fn of(path: &Path<'_>) -> Result<Self, String> {
         let read = |key: &str, default: Duration| match path.text(key) {
             None => Ok(default),
             Some(text) => duration(text).ok_or_else(|| {
                 format!("{key} {text:?} is not a duration; use for example 7d or 1h30m")
             }),
         };
-        let (retention, segment) = if options.is_own_settings {
-            (5 * MIN_RETENTION, MIN_RETENTION / 2)
-        } else {
-            (24 * HOUR, HOUR)
-        };
-        let retention = match read("recordDeleteAfter", retention)? {
+        let retention = match read("recordDeleteAfter", 24 * HOUR)? {
             retention if retention.is_zero() || retention > MAX_RETENTION => Duration::MAX,
             retention => retention.max(MIN_RETENTION),
         };
 
         // MediaMTX deletes a segment by its start time, so the fleet limits a segment to half of
         // the retention.
-        let segment = read("recordSegmentDuration", segment)?
+        let segment = read("recordSegmentDuration", HOUR)?
             .clamp(Duration::from_secs(1), (retention / 2).min(24 * HOUR));
         Ok(Self { retention, segment })
     }
@@ -58,30 +52,31 @@ impl Policy {
     }
 }
 
-pub(super) fn import(root: &Map, paths: &[Path<'_>], options: Options, source: &mut Source) {
-    let mut recorded: Vec<(&Path<'_>, Policy)> = Vec::new();
+pub(super) fn import(root: &Map, paths: &[Path<'_>], source: &mut Source) {
     // The defaults apply to paths that an application adds later, which may turn recording on.
-    let defaults = Path::defaults(root);
-    let has_api = options.takes_ports && root.get("api").is_some_and(super::is_set);
-    let uses_defaults = has_api || !options.is_own_settings && defaults.is_recorded(options);
+    let has_api = super::listeners::is_on(root, "api");
+    let defaults = Some(Path::defaults(root)).filter(|defaults| has_api || defaults.is_recorded());
+    let paths = Vec::from_iter(paths.iter().copied().chain(defaults));
 
-    for path in paths.iter().chain(uses_defaults.then_some(&defaults)) {
+    for path in &paths {
+        // Later releases add a time zone to the default. The search accepts names with and without it.
+        let pattern = path.text("recordPath").unwrap_or(DEFAULT_RECORD_PATH);
+        let pattern = pattern.trim_end_matches("_%z").to_owned();
         // A path that no longer records may still have recordings.
-        let pattern = path
-            .text("recordPath")
-            .unwrap_or(DEFAULT_RECORD_PATH)
-            .to_owned();
-        let is_wanted = path.is_recorded(options)
-            || has_api
-            || path
-                .text("recordPath")
-                .is_some_and(|own| own != DEFAULT_RECORD_PATH);
-        if is_wanted && !options.is_own_settings && !source.record_paths.contains(&pattern) {
+        let is_wanted = path.is_recorded() || has_api || pattern != DEFAULT_RECORD_PATH;
+        if is_wanted && !source.record_paths.contains(&pattern) {
             source.record_paths.push(pattern);
         }
+    }
+    import_policies(root, &paths, source);
+}
 
-        match Policy::of(path, options) {
-            _ if !path.is_recorded(options) && path.name != defaults.name => {}
+pub(super) fn import_policies(root: &Map, paths: &[Path<'_>], source: &mut Source) {
+    let mut recorded: Vec<(&Path<'_>, Policy)> = Vec::new();
+    let defaults = Path::defaults(root);
+    for path in paths {
+        match Policy::of(path) {
+            _ if !path.is_recorded() && path.name != defaults.name => {}
             Ok(policy) => recorded.push((path, policy)),
             Err(problem) => source
                 .errors
@@ -96,7 +91,7 @@ pub(super) fn import(root: &Map, paths: &[Path<'_>], options: Options, source: &
         .iter()
         .filter(|(path, _)| path.is_pattern())
         .map(|(_, policy)| *policy);
-    let default = Policy::of(&Path::defaults(root), options).ok();
+    let default = Policy::of(&Path::defaults(root)).ok();
     let default = default.filter(|default| recorded.iter().any(|(_, policy)| policy == default));
     let longest = recorded
         .iter()
@@ -110,13 +105,6 @@ pub(super) fn import(root: &Map, paths: &[Path<'_>], options: Options, source: &
     else {
         return;
     };
-    if options.is_own_settings
-        && recorded
-            .iter()
-            .all(|(path, _)| path.text("recordDeleteAfter").is_none())
-    {
-        return;
-    }
 
     let [retention, segment] = fleet.values();
     source.settings.extend([
@@ -144,11 +132,11 @@ pub(super) fn import(root: &Map, paths: &[Path<'_>], options: Options, source: &
         .find(|(recorded, _)| recorded.name == path.name)
     {
         Some((_, policy)) => path.is_pattern() && *policy != fleet,
-        None => !options.takes_ports,
+        None => false,
     };
     let differing: Vec<&str> = paths
         .iter()
-        .filter(|path| path.is_published())
+        .filter(|path| path.is_published() && path.name != defaults.name)
         .filter(differs)
         .map(|path| path.name)
         .collect();
@@ -156,7 +144,7 @@ pub(super) fn import(root: &Map, paths: &[Path<'_>], options: Options, source: &
     if !differing.is_empty() {
         source.notes.push(format!(
             "The retention {retention} now also applies to these paths, which had other \
-             recording settings or were not recorded: {path_names}.",
+             recording settings: {path_names}.",
             path_names = abbreviate(&differing)
         ));
     }

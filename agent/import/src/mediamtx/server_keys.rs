@@ -5,7 +5,7 @@ use mediamtx_config::{Map, Yaml};
 use mtxfleet_paths::keys::lists;
 
 use super::retention::duration;
-use super::{Options, is_set, list, text};
+use super::{is_set, list, text};
 use crate::Source;
 
 /// Other modules read these keys.
@@ -91,7 +91,7 @@ pub(super) fn all() -> impl Iterator<Item = &'static str> {
         .flat_map(|keys| keys.split(' '))
 }
 
-pub(super) fn import(root: &Map, options: Options, source: &mut Source) {
+pub(super) fn import(root: &Map, source: &mut Source) {
     // The playback server uses a client's address only for access rules.
     let ignores_addresses = source.users.iter().all(|user| user.networks.is_empty())
         && source.settings.iter().all(|(key, _)| *key != "access.http");
@@ -117,19 +117,12 @@ pub(super) fn import(root: &Map, options: Options, source: &mut Source) {
         "MediaMTX 1.20 has no such setting.",
     );
 
-    if options.takes_ports {
-        source.applications.overrides = root
-            .entries()
-            .filter(|(key, value)| is_copied(key, value))
-            .map(|(key, value)| (key.to_owned(), value.to_json()))
-            .collect();
-        move_files(source);
-    } else {
-        report(
-            &is_copied,
-            "To keep these settings, put them in the file set in mediamtx.overrides.",
-        );
-    }
+    source.applications.overrides = root
+        .entries()
+        .filter(|(key, value)| is_copied(key, value))
+        .map(|(key, value)| (key.to_owned(), value.to_json()))
+        .collect();
+    move_files(source);
 }
 
 /// A node's MediaMTX can write only below its working directory, on any machine.

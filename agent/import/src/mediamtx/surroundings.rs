@@ -16,6 +16,8 @@ pub struct Surroundings {
     pub node_address: Option<IpAddr>,
     /// If the server has a network of its own, the ports that are known to lead into it.
     pub published: Option<Vec<PublishedPort>>,
+    /// The ports that this machine took over from the server, which no longer runs.
+    pub taken_over: Option<Listeners>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,9 +28,19 @@ pub struct PublishedPort {
 }
 
 impl Surroundings {
+    /// Whether other machines can be part of the fleet.
+    pub(super) fn is_on_network(&self) -> bool {
+        !self
+            .node_address
+            .is_some_and(|address| address.is_loopback())
+    }
+
     /// Replaces a container's addresses with those on its host. A port that is not published moves
     /// to loopback, and the result is a note that names such ports.
     pub(super) fn move_to_host(&self, listeners: &mut Listeners) -> Option<String> {
+        if let Some(known) = &self.taken_over {
+            *listeners = known.clone();
+        }
         let published = self.published.as_ref()?;
         let mut private = Vec::new();
         for (name, listener) in listeners

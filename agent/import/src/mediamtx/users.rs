@@ -5,8 +5,9 @@ use mediamtx_config::{Map, Network, Yaml};
 use mtxfleet_auth::settings::{name as check_user_name, streams as check_streams};
 use mtxfleet_config::password;
 
+use super::listeners::is_on;
 use super::paths::Path;
-use super::{Options, is_set, list, text};
+use super::{is_set, list, text};
 use crate::{Source, UserEntry};
 
 /// MediaMTX's actions, in the order of [`UserEntry::permissions`].
@@ -21,7 +22,7 @@ struct Account<'a> {
     permissions: Vec<(&'a str, &'a str)>,
 }
 
-pub(super) fn import(root: &Map, paths: &[Path<'_>], options: Options, source: &mut Source) {
+pub(super) fn import(root: &Map, paths: &[Path<'_>], source: &mut Source) {
     let mut copy = |pairs: &[(&'static str, &str)]| {
         let value = |(key, from): &(&'static str, &str)| Some((*key, text(root.get(from))?.into()));
         source.settings.extend(pairs.iter().filter_map(value));
@@ -37,7 +38,7 @@ pub(super) fn import(root: &Map, paths: &[Path<'_>], options: Options, source: &
             ("access.jwt_issuer", "authJWTIssuer"),
             ("access.jwt_audience", "authJWTAudience"),
         ]),
-        "internal" => return import_accounts(root, accounts(root, paths), options, source),
+        "internal" => return import_accounts(root, accounts(root, paths), source),
         other => {
             return source.errors.push(format!(
                 "authMethod: {other:?} is not valid; use internal, http or jwt"
@@ -61,7 +62,7 @@ pub(super) fn import(root: &Map, paths: &[Path<'_>], options: Options, source: &
                 .to_owned(),
         );
     }
-    if carries_api(root, options) {
+    if is_on(root, "api") {
         source
             .settings
             .push(("applications.external_api_auth", true.into()));
@@ -81,14 +82,10 @@ pub(super) fn import(root: &Map, paths: &[Path<'_>], options: Options, source: &
             permissions,
         }]
     });
-    import_accounts(root, excluded, options, source);
+    import_accounts(root, excluded, source);
 }
 
-fn carries_api(root: &Map, options: Options) -> bool {
-    options.takes_ports && root.get("api").is_some_and(is_set)
-}
-
-fn import_api_account(root: &Map, account: &Account<'_>, options: Options, source: &mut Source) {
+fn import_api_account(root: &Map, account: &Account<'_>, source: &mut Source) {
     if !account.ips.is_empty() && root.get("apiTrustedProxies").is_some_and(is_set) {
         return source.skipped.push(format!(
             "The API permission of {} is not imported, because all clients of a proxy would get \
@@ -103,7 +100,6 @@ fn import_api_account(root: &Map, account: &Account<'_>, options: Options, sourc
             permissions: vec![("read", "")],
             ..*account
         },
-        options,
         &mut source.skipped,
     ) {
         Ok(Some(user)) if user.credentials.is_some() => source.applications.api_users.push(user),
@@ -122,12 +118,7 @@ fn import_api_account(root: &Map, account: &Account<'_>, options: Options, sourc
     }
 }
 
-fn import_metrics_account(
-    root: &Map,
-    account: &Account<'_>,
-    options: Options,
-    source: &mut Source,
-) {
+fn import_metrics_account(root: &Map, account: &Account<'_>, source: &mut Source) {
     let may = |wanted| {
         account
             .permissions
@@ -145,7 +136,7 @@ fn import_metrics_account(
                 .filter_map(|ip| text(Some(ip)))
                 .map(str::to_owned),
         ),
-        (user, _) if user != "any" && may("api") && carries_api(root, options) => {}
+        (user, _) if user != "any" && may("api") && is_on(root, "api") => {}
         (user, _) => source.skipped.push(format!(
             "The metrics permission of {user} is not imported. Add that client's address to \
              applications.anonymous_metrics in agent.toml."
@@ -153,27 +144,22 @@ fn import_metrics_account(
     }
 }
 
-fn import_accounts(
-    root: &Map,
-    accounts: Result<Vec<Account<'_>>, String>,
-    options: Options,
-    source: &mut Source,
-) {
+fn import_accounts(root: &Map, accounts: Result<Vec<Account<'_>>, String>, source: &mut Source) {
     let accounts = match accounts {
         Ok(accounts) => accounts,
         Err(problem) => return source.errors.push(format!("authInternalUsers: {problem}")),
     };
     for account in accounts {
-        if options.takes_ports && root.get("metrics").is_some_and(is_set) {
-            import_metrics_account(root, &account, options, source);
+        if is_on(root, "metrics") {
+            import_metrics_account(root, &account, source);
         }
-        if carries_api(root, options)
+        if is_on(root, "api")
             && account
                 .permissions
                 .iter()
                 .any(|(action, _)| *action == "api")
         {
-            import_api_account(root, &account, options, source);
+            import_api_account(root, &account, source);
             if account
                 .permissions
                 .iter()
@@ -183,7 +169,7 @@ fn import_accounts(
             }
         }
 
-        match convert(&account, options, &mut source.skipped) {
+        match convert(&account, &mut source.skipped) {
             Ok(Some(user)) => add(&mut source.users, user),
             Ok(None) => {}
             Err(problem) => source
@@ -197,10 +183,11 @@ fn import_accounts(
 
 /// Merges entries that differ only in their permissions.
 pub(super) fn add(users: &mut Vec<UserEntry>, new: UserEntry) {
-    let Some(same) = users
-        .iter_mut()
-        .find(|user| user.credentials == new.credentials && user.networks == new.networks)
-    else {
+    let Some(same) = users.iter_mut().find(|user| {
+        user.credentials == new.credentials
+            && user.networks == new.networks
+            && user.is_for_everyone == new.is_for_everyone
+    }) else {
         return users.push(new);
     };
 
@@ -336,11 +323,7 @@ fn only_keys(map: &Map, known: &[&str], user: &str) -> Result<(), String> {
 }
 
 /// Returns `None` for an account that the fleet cannot represent, or that has no access to streams.
-fn convert(
-    account: &Account<'_>,
-    options: Options,
-    skipped: &mut Vec<String>,
-) -> Result<Option<UserEntry>, String> {
+fn convert(account: &Account<'_>, skipped: &mut Vec<String>) -> Result<Option<UserEntry>, String> {
     let Account {
         user, pass, ips, ..
     } = *account;
@@ -369,7 +352,6 @@ fn convert(
         .map(|ip| text(Some(ip)).unwrap_or_default().parse::<Network>());
     let mut networks = networks.collect::<Result<Vec<_>, _>>()?;
     let covers = Network::all().map(|all| networks.contains(&all));
-    let is_everywhere = networks.is_empty() || covers.contains(&true);
     if covers == [true; 2] {
         networks.clear();
     }
@@ -389,13 +371,6 @@ fn convert(
             return Err(
                 "the user `any` matches every client, so it cannot have a password; rename the \
                  user"
-                    .to_owned(),
-            );
-        }
-        None if user == "any" && is_everywhere && !options.allow_anonymous => {
-            return skip(
-                "The rule that allows clients without credentials from any address is not \
-                 imported. To keep it, pass --allow-anonymous."
                     .to_owned(),
             );
         }
@@ -425,6 +400,7 @@ fn convert(
     };
 
     Ok(Some(UserEntry {
+        is_for_everyone: credentials.is_none() && (networks.is_empty() || covers.contains(&true)),
         credentials,
         networks,
         permissions,

@@ -45,6 +45,7 @@ pub struct Frontends {
     pub agents: Option<SocketAddr>,
     /// Whether to send the client's address to RTSP servers with the PROXY protocol.
     pub send_proxy: bool,
+    pub hides_camera_pages: bool,
     /// The TLS settings. If they are set, players must use TLS, and RTSP is also offered over TLS.
     pub tls: Option<Tls>,
     /// Whether HAProxy also serves RTSP and RTMP publishers. Clients are then disconnected when
@@ -236,6 +237,7 @@ impl Frontends {
                 camera_pages: self
                     .hls
                     .or(self.whep)
+                    .filter(|_| !self.hides_camera_pages)
                     .map(|_| agents(Some(Role::Distribution))),
                 ..DistributionFrontends::rtsp_only(rtsp)
             }),

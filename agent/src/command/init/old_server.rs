@@ -8,7 +8,6 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use mediamtx_config::{Document, Yaml};
-use mtxfleet_import::mediamtx::Options;
 use mtxfleet_import::recordings;
 
 /// The files that MediaMTX tries when it is started without an argument (`internal/core/core.go`,
@@ -26,23 +25,30 @@ pub(crate) const UNIT_DIR: &str = "/etc/systemd/system";
 /// The name under which the operator's unit is kept if it has the same name as the packaged one.
 pub(crate) const KEPT_UNIT: &str = "mediamtx-before-mtxfleet";
 
+/// Takes new recordings inside the old server's directory. No stream can have this name, so that
+/// server's cleaner leaves them alone.
+pub(crate) const SUBDIRECTORY: &str = "@mtxfleet";
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct OldServer {
     pub pid: u32,
     pub manager: Manager,
     /// The path of the standalone MediaMTX's configuration file, as its own process sees it.
-    file: PathBuf,
+    pub file: PathBuf,
     /// The directory to which the standalone MediaMTX records, if it records and is not in a
     /// container.
-    recordings: Option<PathBuf>,
+    pub recordings: Option<PathBuf>,
 }
 
 /// What started the server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Manager {
     Unit(String),
-    /// The server runs in a container. The value is the first characters of the container's ID.
-    Container(String),
+    Container {
+        /// The program `docker` or `podman`.
+        engine: &'static str,
+        id: String,
+    },
     Shell,
 }
 
@@ -51,11 +57,13 @@ impl OldServer {
     /// address other than the node's is ignored, because the node does not replace it.
     pub(crate) fn find(proc: &Path, advertise: Option<&str>) -> Option<Self> {
         Self::search(proc, &|_, text| listens_at(text, advertise))
+            .into_iter()
+            .next()
     }
 
-    /// Searches for the MediaMTX that runs with `file`, also in a container that has the file
+    /// Searches for each MediaMTX that runs with `file`, also in a container that has the file
     /// mounted.
-    pub(crate) fn running_with(file: &Path) -> Option<Self> {
+    pub(crate) fn running_with(file: &Path) -> Vec<Self> {
         let identity = |file: &Path| {
             fs::metadata(file)
                 .ok()
@@ -67,12 +75,13 @@ impl OldServer {
     }
 
     /// `is_wanted` receives the path and the text of each server's file.
-    fn search(proc: &Path, is_wanted: &dyn Fn(&Path, &str) -> bool) -> Option<Self> {
+    fn search(proc: &Path, is_wanted: &dyn Fn(&Path, &str) -> bool) -> Vec<Self> {
         let pids = fs::read_dir(proc)
-            .ok()?
+            .into_iter()
+            .flatten()
             .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
         pids.filter_map(|pid: u32| Self::inspect(&proc.join(pid.to_string()), pid, is_wanted))
-            .min_by_key(|server| server.pid)
+            .collect()
     }
 
     fn inspect(process: &Path, pid: u32, is_wanted: &dyn Fn(&Path, &str) -> bool) -> Option<Self> {
@@ -112,11 +121,11 @@ impl OldServer {
         }
 
         let manager = Manager::of(&read("cgroup").unwrap_or_default());
-        let record_path = mtxfleet_import::read(text.as_bytes(), Options::default())
+        let record_path = mtxfleet_import::read(text.as_bytes(), &Default::default())
             .ok()
             .and_then(|source| source.record_paths.into_iter().next());
         let record_path =
-            record_path.filter(|_| is_trusted && !matches!(manager, Manager::Container(_)));
+            record_path.filter(|_| is_trusted && !matches!(manager, Manager::Container { .. }));
         let recordings = record_path
             .map(|path| directory.join(recordings::split(&path).0))
             .filter(|directory| directory.is_dir());
@@ -152,7 +161,7 @@ impl OldServer {
         Some(if device(&beside) == device(old) {
             beside
         } else {
-            old.join("mtxfleet")
+            old.join(SUBDIRECTORY)
         })
     }
 
@@ -184,9 +193,9 @@ impl OldServer {
                 format!("systemctl disable --now {unit}"),
                 format!("run `systemctl enable --now {unit}`"),
             ),
-            Manager::Container(id) => (
-                format!("docker stop {id}"),
-                format!("run `docker start {id}`"),
+            Manager::Container { engine, id } => (
+                format!("{engine} stop {id}"),
+                format!("run `{engine} start {id}`"),
             ),
             Manager::Shell => (
                 format!("kill {}", self.pid),
@@ -202,7 +211,7 @@ impl OldServer {
             config_file = self.file.display()
         );
         _ = match (&self.manager, &self.recordings) {
-            (Manager::Container(_), _) => {
+            (Manager::Container { .. }, _) => {
                 writeln!(
                     text,
                     "mtxfleet import FILE --recordings DIRECTORY{flags}\nReplace FILE and DIRECTORY with the host \
@@ -249,6 +258,7 @@ impl Manager {
         let id = |group: &str| {
             let id = group
                 .trim_start_matches("docker-")
+                .trim_start_matches("libpod-")
                 .trim_end_matches(".scope");
             (id.len() == 64 && id.bytes().all(|byte| byte.is_ascii_hexdigit()))
                 .then(|| id[..12].to_owned())
@@ -265,9 +275,16 @@ impl Manager {
             .find_map(|group| group.strip_suffix(".service"))
             .filter(is_own_unit)
             .filter(|_| cgroup.contains("system.slice"));
-        groups()
+        let engine = if cgroup.contains("libpod") {
+            "podman"
+        } else {
+            "docker"
+        };
+        cgroup
+            .split(['/', '\n'])
+            .rev()
             .find_map(id)
-            .map(Self::Container)
+            .map(|id| Self::Container { engine, id })
             .or(unit.map(|unit| Self::Unit(unit.to_owned())))
             .unwrap_or(Self::Shell)
     }
@@ -353,6 +370,11 @@ mod tests {
             ))
             .contains("  docker stop abababababab\n")
         );
+        let podman = format!(
+            "0::/machine.slice/libpod-{}.scope/container\n",
+            "cd".repeat(32)
+        );
+        assert!(steps(&podman).contains("  podman stop cdcdcdcdcdcd\n"));
     }
 
     #[test]

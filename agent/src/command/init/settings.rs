@@ -76,6 +76,16 @@ impl InitKeys {
         Ok(())
     }
 
+    /// Sets every key of these sections.
+    pub(crate) fn extend(&mut self, sections: Table) -> anyhow::Result<()> {
+        for (section, keys) in sections {
+            for (key, value) in keys.try_into::<Table>()? {
+                self.set(&format!("{section}.{key}"), value)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Sets the key unless it already has a value.
     pub(crate) fn set_default(&mut self, key: &str, value: impl Into<Value>) -> anyhow::Result<()> {
         if self.get(key).is_none() {

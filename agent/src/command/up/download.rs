@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use bytes::Bytes;
-use mtxfleet_mediamtx::version::{self, Support};
+use mtxfleet_mediamtx::version::{self, Support, Version};
 use mtxfleet_node::server::version::OLDEST_SUPPORTED;
 use mtxfleet_sys::program;
 use sha2::{Digest as _, Sha256};
@@ -23,19 +23,62 @@ pub(super) const RELEASES: &str = "https://github.com/bluenviron/mediamtx/releas
 const UNIT_PATH: [&str; 4] = ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin"];
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
+fn installed(layout: &Layout) -> Option<PathBuf> {
+    let target = layout.programs.join("mediamtx");
+    match layout.has_services {
+        true => UNIT_PATH
+            .iter()
+            .find_map(|directory| program::find(&format!("{directory}/mediamtx"))),
+        false => program::find(&target.to_string_lossy()).or_else(|| program::find("mediamtx")),
+    }
+}
+
+fn version_of(program: &Path) -> Option<Version> {
+    version::installed(&program.to_string_lossy())
+}
+
+/// Returns the old server's binary, if the fleet can use a copy of it.
+fn reusable(previous: Option<&Previous>) -> Option<&Path> {
+    previous?
+        .trusted_program()
+        .filter(|program| version_of(program).map(Version::support) == Some(Support::Supported))
+}
+
+/// Says which version [`find_or_install`] will choose.
+pub(super) fn describe(layout: &Layout, previous: Option<&Previous>) -> String {
+    let new = installed(layout)
+        .as_deref()
+        .or(reusable(previous))
+        .map_or(Some(OLDEST_SUPPORTED), version_of);
+    compare(
+        previous
+            .and_then(Previous::trusted_program)
+            .and_then(version_of),
+        new,
+    )
+}
+
+fn compare(old: Option<Version>, new: Option<Version>) -> String {
+    let Some(new) = new else {
+        return "The fleet will run the installed MediaMTX, which reports no version.\n".to_owned();
+    };
+    let remark = match (new.problem(), old) {
+        (Some(problem), _) => format!(" {problem}."),
+        (_, Some(old)) if old > new => {
+            format!(" The old server runs {old}, whose newer features will be missing.")
+        }
+        _ => String::new(),
+    };
+    format!("The fleet will run MediaMTX {new}.{remark}\n")
+}
+
 pub(super) async fn find_or_install(
     layout: &Layout,
     previous: Option<&Previous>,
     flags: &Up,
 ) -> anyhow::Result<PathBuf> {
     let target = layout.programs.join("mediamtx");
-    let installed = match layout.has_services {
-        true => UNIT_PATH
-            .iter()
-            .find_map(|directory| program::find(&format!("{directory}/mediamtx"))),
-        false => program::find(&target.to_string_lossy()).or_else(|| program::find("mediamtx")),
-    };
-    if let Some(installed) = installed {
+    if let Some(installed) = installed(layout) {
         check_version(&installed)?;
         return Ok(std::path::absolute(installed)?);
     }
@@ -43,14 +86,7 @@ pub(super) async fn find_or_install(
     std::fs::create_dir_all(&layout.programs)?;
     let directory = tempfile::tempdir_in(&layout.programs)?;
     let new = directory.path().join("mediamtx");
-    let is_supported = |program: &&Path| {
-        version::installed(&program.to_string_lossy())
-            .is_some_and(|version| version.support() == Support::Supported)
-    };
-    match previous
-        .and_then(Previous::trusted_program)
-        .filter(is_supported)
-    {
+    match reusable(previous) {
         Some(program) => _ = std::fs::copy(program, &new)?,
         None => {
             let question = format!(
@@ -81,7 +117,7 @@ fn check_version(program: &Path) -> anyhow::Result<()> {
         "{shown} does not run on this machine; replace or delete it"
     );
 
-    if let Some(version) = version::installed(&program.to_string_lossy())
+    if let Some(version) = version_of(program)
         && let Some(problem) = version.problem()
     {
         ensure!(
@@ -155,4 +191,20 @@ async fn fetch(url: &str) -> anyhow::Result<Bytes> {
     body.await
         .map_err(reqwest::Error::without_url)
         .with_context(|| format!("cannot download {url}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn preview_names_a_downgrade_and_an_untested_version() {
+        let [tested, newer] = ["1.20.1", "1.21.0"].map(Version::parse);
+        assert_eq!(
+            compare(tested, tested),
+            "The fleet will run MediaMTX 1.20.1.\n"
+        );
+        assert!(compare(newer, tested).contains("1.20.1. The old server runs 1.21.0"));
+        assert!(compare(newer, newer).contains("has not been tested"));
+    }
 }

@@ -12,7 +12,7 @@ use tokio::process::{Child, Command};
 
 use super::layout::Layout;
 use super::plan::Plan;
-use super::{Part, ROLES, Supervisor, floating, nodes};
+use super::{Part, ROLES, Supervisor, balancer_file, floating};
 use crate::command::run_mediamtx::terminate;
 use crate::command::{prepare_recordings, stop_cleaner};
 
@@ -172,7 +172,7 @@ impl Supervisor for Foreground {
                 let mut command = without_net_admin(&mtxfleet, plan);
                 command
                     .arg("balancer")
-                    .args(nodes::balancer_options(layout)?)
+                    .args(balancer_file::arguments(layout)?)
                     .args(["--drain-on-stop", "3s"]);
                 command
                     .arg("--dir")
@@ -242,7 +242,7 @@ impl Supervisor for Foreground {
 /// Whether an environment variable must be hidden from MediaMTX. It also accepts the legacy prefix
 /// `RTSP_`, but hooks may need variables such as `RTSP_PASSWORD`.
 fn overrides_file(variable: &str) -> bool {
-    variable.starts_with("MTX_") || (variable.starts_with("RTSP_") && variable.contains("_RECORD"))
+    variable.starts_with("MTX_") || mtxfleet_import::mediamtx::environment::is_setting(variable)
 }
 
 /// The process appends to the file, so it continues at the start after the file is truncated.

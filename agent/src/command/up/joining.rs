@@ -240,15 +240,24 @@ pub(super) async fn trust_balancer(plan: &Plan, api: &Api) -> anyhow::Result<boo
         return Ok(false);
     }
 
-    print_text(
-        "The access rules depend on client addresses, so each node now restarts its listeners \
-         in a drain to trust the new balancer.\n",
-    )?;
     change(
         api,
         &format!("balancer {} added", plan.machine.name),
-        |_, settings| client_addresses::add_balancers(settings, &own),
+        |_, settings| {
+            if let Some(Ok(former)) = plan.former_address.as_deref().map(str::parse) {
+                client_addresses::remove_balancer(settings, former)?;
+            }
+            client_addresses::add_balancers(settings, &own)
+        },
     )
     .await?;
-    Ok(true)
+    // In the foreground, this machine's servers have not started yet.
+    let needs_apply = plan.layout.has_services || api.fleet().await?.machines().len() > 1;
+    if needs_apply {
+        print_text(
+            "The access rules depend on client addresses, so each node now restarts its listeners \
+         in a drain to trust the new balancer.\n",
+        )?;
+    }
+    Ok(needs_apply)
 }

@@ -13,12 +13,16 @@ use mtxfleet_wire::Role;
 const LOCK_FILE: &str = "up.lock";
 /// The link in the default directory through which commands find a fleet that runs elsewhere.
 const RUNNING_LINK: &str = "running";
+/// The image lets any user create this directory, because a container's user may have no home.
+const CONTAINER_DIRECTORY: &str = "/mtxfleet/machine";
 /// The path of a Unix socket has at most 107 bytes, and the directory contains several.
 const MAX_DIRECTORY_BYTES: usize = 72;
 
 #[derive(Debug, Clone)]
 pub(super) struct Layout {
     pub has_services: bool,
+    /// Whether this is the main process of a container that stands for a MediaMTX.
+    pub is_container: bool,
     pub config: PathBuf,
     pub state: PathBuf,
     pub balancer_config: PathBuf,
@@ -32,6 +36,7 @@ impl Layout {
     pub(super) fn packaged() -> Self {
         Self {
             has_services: true,
+            is_container: false,
             config: CONFIG_DIR.into(),
             state: "/var/lib/mtxfleet".into(),
             balancer_config: "/etc/mtxfleet-lb".into(),
@@ -41,9 +46,10 @@ impl Layout {
         }
     }
 
-    pub(super) fn in_directory(given: Option<&Path>) -> anyhow::Result<Self> {
+    pub(super) fn in_directory(given: Option<&Path>, is_container: bool) -> anyhow::Result<Self> {
         let root = given
             .map(Path::to_owned)
+            .or(is_container.then(|| CONTAINER_DIRECTORY.into()))
             .or_else(default_directory)
             .context("HOME is not set; pass --directory")?;
         let root = std::path::absolute(root)?;
@@ -62,6 +68,7 @@ impl Layout {
 
         Ok(Self {
             has_services: false,
+            is_container,
             state: root.join("state"),
             balancer_config: root.clone(),
             balancer_state: root.join("balancer"),
@@ -123,9 +130,15 @@ fn default_directory() -> Option<PathBuf> {
 
 /// Returns the directory of a fleet that this user runs in the foreground.
 pub(crate) fn running_directory() -> Option<PathBuf> {
-    let directory = fs::read_link(default_directory()?.join(RUNNING_LINK)).ok()?;
-    let lock = File::open(directory.join(LOCK_FILE)).ok()?;
-    matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock)).then_some(directory)
+    let linked =
+        default_directory().and_then(|default| fs::read_link(default.join(RUNNING_LINK)).ok());
+    linked
+        .into_iter()
+        .chain([CONTAINER_DIRECTORY.into()])
+        .find(|directory| {
+            File::open(directory.join(LOCK_FILE))
+                .is_ok_and(|lock| matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock)))
+        })
 }
 
 /// Removes what a failed setup has created, so that the next attempt starts from scratch.

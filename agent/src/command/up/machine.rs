@@ -67,7 +67,7 @@ impl NodePorts {
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct Machine {
+pub(crate) struct Machine {
     pub name: NodeId,
     pub advertise: String,
     /// The floating address.
@@ -80,7 +80,7 @@ pub(super) struct Machine {
 
 impl Machine {
     /// Returns `None` if `mtxfleet up` has not set up this directory.
-    pub(super) fn load(directory: &Path) -> anyhow::Result<Option<Self>> {
+    pub(crate) fn load(directory: &Path) -> anyhow::Result<Option<Self>> {
         let file = directory.join(FILE);
         let read = || match std::fs::read(&file) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),

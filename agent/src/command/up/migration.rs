@@ -3,33 +3,32 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, anyhow, ensure};
-use mediamtx_config::Network;
+use anyhow::{Context as _, ensure};
 use mtxfleet_api::fleet_settings::MAX_TEXT_BYTES;
 use mtxfleet_config::edit::item_at;
 use mtxfleet_import::Source;
-use mtxfleet_import::mediamtx::Options;
 use mtxfleet_import::mediamtx::listeners::Listeners;
 use toml_edit::{DocumentMut, Item, value};
 
+use super::layout::Layout;
 use super::machine::Machine;
 use super::plan::Plan;
 use super::previous::Previous;
 use super::{Up, open_ports, surroundings};
+use crate::command::client_addresses;
 use crate::command::import::old_recordings::OldRecordings;
-use crate::command::import::{MAX_FILE_BYTES, report};
+use crate::command::import::{self, report};
 use crate::command::init::host;
 use crate::command::init::initial_settings::InitialSettings;
 use crate::command::init::settings::InitKeys;
-use crate::command::{client_addresses, input};
 use crate::terminal::output::print_text;
 
 pub(super) struct Migration {
     pub file: PathBuf,
     pub listeners: Listeners,
     pub source: Source,
-    working_dir: PathBuf,
-    recordings: Option<PathBuf>,
+    pub working_dir: PathBuf,
+    pub recordings: Option<PathBuf>,
 }
 
 impl Migration {
@@ -42,18 +41,8 @@ impl Migration {
         let shown = file.display();
         let recordings = flags.recordings.clone();
         let node_address = host::listen_at(advertise);
-        let options = Options {
-            allow_anonymous: true,
-            takes_ports: true,
-            pins_local_sources: !node_address.is_loopback(),
-            ..Options::default()
-        };
-        let source = mtxfleet_import::read_with(
-            &input::bytes(file, MAX_FILE_BYTES)?,
-            options,
-            &surroundings::of(file, Some(node_address), &flags.open_ports).await?,
-        )
-        .map_err(|problem| anyhow!("cannot import {shown}: {problem}"))?;
+        let surroundings = surroundings::of(file, Some(node_address), &flags.open_ports).await?;
+        let source = import::read(file, &surroundings, mtxfleet_import::read)?;
         ensure!(
             source.errors.is_empty(),
             "cannot import {shown}, so nothing was changed:\n  {}",
@@ -71,9 +60,11 @@ impl Migration {
         })?;
 
         let file = file.canonicalize()?;
-        let working_dir = previous
-            .and_then(Previous::working_dir)
-            .map_or_else(|| file.with_file_name(""), Path::to_owned);
+        let working_dir = match previous.and_then(Previous::working_dir) {
+            Some(directory) => directory.to_owned(),
+            None if flags.container => std::env::current_dir()?,
+            None => file.with_file_name(""),
+        };
         Ok(Self {
             file,
             listeners,
@@ -89,6 +80,7 @@ impl Migration {
 pub(super) fn initial_settings(
     machine: &Machine,
     migration: Option<&Migration>,
+    layout: &Layout,
 ) -> anyhow::Result<InitialSettings> {
     let mut keys = InitKeys::default();
     keys.set("cluster.starts_strict", true)?;
@@ -101,27 +93,20 @@ pub(super) fn initial_settings(
         // The old server's users replace the two example users.
         initial.credentials.clear();
         *item_at(&mut settings, "access.user")? = Item::None;
-        let changes = mtxfleet_import::plan::apply(source, &mut settings)
+        let mut changes = mtxfleet_import::plan::apply(source, &mut settings)
             .with_context(|| format!("cannot import {}, so nothing was changed", file.display()))?;
 
         let mut notes = Vec::new();
         if source.depends_on_addresses() {
-            let own = machine.source_addresses()?;
-            client_addresses::add_balancers(&mut settings, &own)?;
-            if source
-                .users
-                .iter()
-                .any(|user| !Network::intersect(&user.networks, &own).is_empty())
-            {
-                notes.push(format!(
-                    "The balancer's address matches no user's networks. A program on this machine \
-                     that connects to {} therefore needs a user without networks.",
-                    machine.advertise
-                ));
-            }
+            changes.extend(client_addresses::import(
+                source,
+                &mut settings,
+                &machine.source_addresses()?,
+                &mut notes,
+            )?);
         }
         print_text(report(&changes, source, &notes, false))?;
-        print_text(open_ports::describe(machine, source))?;
+        print_text(open_ports::describe(machine, source, layout))?;
     }
 
     initial.text = mtxfleet_config_reader::renamed::to_former(&settings.to_string());
@@ -152,6 +137,8 @@ pub(super) fn link_recordings(plan: &Plan) -> anyhow::Result<()> {
         Some(&node),
         &initial.text.parse()?,
     );
+    // A container starts without a recording directory unless one is mounted.
+    source.skipped.retain(|_| !plan.layout.is_container);
     source
         .skipped
         .iter()

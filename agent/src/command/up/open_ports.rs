@@ -9,6 +9,7 @@ use mtxfleet_import::mediamtx::listeners::Listener;
 use mtxfleet_import::plan::describe_networks;
 
 use super::ROLES;
+use super::layout::Layout;
 use super::machine::{
     HEALTH_PORT, Machine, NODE_HLS_PORT, NODE_WEBRTC_PORT, NODE_WHIP_PORT, NodePorts,
     RELOCATION_PORT, for_publishers,
@@ -27,31 +28,35 @@ struct Ports<'a> {
     table: Table,
 }
 
-pub(super) fn describe(machine: &Machine, source: &Source) -> String {
+pub(super) fn describe(machine: &Machine, source: &Source, layout: &Layout) -> String {
     let table = Table::new(&["ADDRESS", "PORTS", "PURPOSE", "WITHOUT CREDENTIALS"]);
     let mut ports = Ports {
         machine,
         source,
         table,
     };
-    ports.add_for_clients();
+    ports.add_for_clients(!layout.is_container);
     ports.add_for_media();
     ports.add_for_machines();
 
-    format!(
-        "These ports will be open:\n\n{}\nIf a firewall, a proxy or a stopped container protected \
-         the old server, protect these ports too.\n\n",
-        ports.table
-    )
+    let advice = if layout.is_container {
+        "Outside the container's networks, only its published ports are reachable."
+    } else {
+        "If a firewall, a proxy or a stopped container protected the old server, protect \
+             these ports too."
+    };
+    format!("These ports will be open:\n\n{}\n{advice}\n\n", ports.table)
 }
 
 impl Ports<'_> {
-    fn add_for_clients(&mut self) {
+    fn add_for_clients(&mut self, has_pages: bool) {
         let applications = &self.source.applications;
         for (service, listener) in self.machine.listeners.services() {
             let (purpose, allowed) = match service {
                 "rtsp" => ("RTSP", self.anonymous(STREAMS)),
                 "rtmp" => ("RTMP", self.anonymous(STREAMS)),
+                "hls" if !has_pages => ("HLS", self.anonymous(WATCHING)),
+                "webrtc" if !has_pages => ("WebRTC", self.anonymous(STREAMS)),
                 "hls" => ("HLS, camera pages", self.anonymous([false, true, true])),
                 "webrtc" => ("WebRTC, camera pages", self.anonymous([true; 3])),
                 "srt" => ("SRT (UDP)", self.anonymous(STREAMS)),

@@ -19,6 +19,7 @@ use super::{ROLES, Up, download, floating, services};
 use crate::command::init::host;
 use crate::command::init::initial_settings::InitialSettings;
 use crate::command::input;
+use crate::terminal::output::print_text;
 
 pub(super) struct Plan {
     pub layout: Layout,
@@ -51,6 +52,14 @@ impl Plan {
             true => describe_new(flags, invitation.as_ref()).await?,
             false => describe_existing(flags, &layout, invitation.as_ref())?,
         };
+        let address = current_address(flags, &machine, &layout)?;
+        // A container works out its limits again at each start.
+        if !(layout.is_container && flags.file.is_some()) {
+            check_stays_private(&machine, &address)?;
+        }
+        let former_address = (address != machine.advertise)
+            .then(|| std::mem::replace(&mut machine.advertise, address));
+
         let mut migration = match &flags.file {
             Some(file) => {
                 Some(Migration::read(file, flags, &machine.advertise, previous.as_ref()).await?)
@@ -59,7 +68,7 @@ impl Plan {
         };
         if let Some(migration) = &mut migration {
             migration.source.applications.pin_to(machine.name.as_str());
-            if is_new {
+            if is_new || layout.is_container {
                 machine.listeners = migration.listeners.clone();
                 machine.imported = Some(migration.file.clone());
             }
@@ -71,10 +80,6 @@ impl Plan {
             );
         }
 
-        let address = current_address(flags, &machine, &layout)?;
-        check_stays_private(&machine, &address)?;
-        let former_address = (address != machine.advertise)
-            .then(|| std::mem::replace(&mut machine.advertise, address));
         floating::check(
             &machine,
             flags.address.filter(|new| Some(*new) != machine.address),
@@ -91,8 +96,14 @@ impl Plan {
         }
 
         let initial = (is_new && invitation.is_none())
-            .then(|| migration::initial_settings(&machine, migration.as_ref()))
+            .then(|| migration::initial_settings(&machine, migration.as_ref(), &layout))
             .transpose()?;
+        if migration.is_some() && (is_new || previous.is_some()) {
+            print_text(download::describe(&layout, previous.as_ref()))?;
+        }
+        if let Some(previous) = &previous {
+            print_text(previous.warning().await)?;
+        }
         match &previous {
             Some(previous) => input::confirm(
                 &format!("Replace the running MediaMTX (process {})?", previous.pid()),
@@ -101,6 +112,10 @@ impl Plan {
             None if is_new && migration.is_some() => {
                 input::confirm("Start a fleet with these settings?", flags.yes)?
             }
+            None if migration.is_some() && !layout.is_container => eprintln!(
+                "note: this file is already migrated, so later edits have no effect. Use `mtxfleet \
+                 import` or `mtxfleet settings edit`."
+            ),
             None => {}
         }
         let mediamtx = download::find_or_install(&layout, previous.as_ref(), flags).await?;

@@ -10,7 +10,7 @@ use anyhow::{Context as _, ensure};
 use super::layout::Layout;
 use super::plan::Plan;
 use super::previous::Previous;
-use super::{DEFAULT_DRAIN_TIME, Part, Supervisor, nodes};
+use super::{DEFAULT_DRAIN_TIME, Part, Supervisor, balancer_file};
 use crate::command::init::host::has_units;
 use crate::command::init::old_server::{KEPT_UNIT, Manager, UNIT_DIR};
 
@@ -34,7 +34,7 @@ pub(super) async fn check_unused(
     );
 
     for file in [
-        layout.balancer_config.join(nodes::BALANCER_FILE),
+        balancer_file::path(layout),
         layout.state.join("settings.json"),
     ] {
         ensure!(
@@ -107,6 +107,9 @@ impl Supervisor for Services {
         let units: &[&str] = match part {
             Part::Agents => {
                 self.prepare(plan).await?;
+                if plan.former_address.is_some() {
+                    systemctl(&["stop", "mediamtx", "mediamtx@distribution"]).await?;
+                }
                 &["mtxfleet", "mtxfleet@distribution"]
             }
             Part::Servers => {
@@ -188,6 +191,11 @@ pub(super) async fn systemctl(arguments: &[&str]) -> anyhow::Result<()> {
 
 /// Runs a program, and fails with its error output.
 pub(super) async fn run(program: &str, arguments: &[&str]) -> anyhow::Result<()> {
+    output(program, arguments).await.map(drop)
+}
+
+/// Like [`run`], but returns what the program printed.
+pub(super) async fn output(program: &str, arguments: &[&str]) -> anyhow::Result<String> {
     let output = tokio::process::Command::new(program)
         .args(arguments)
         .stdin(Stdio::null())
@@ -200,5 +208,5 @@ pub(super) async fn run(program: &str, arguments: &[&str]) -> anyhow::Result<()>
         arguments.join(" "),
         String::from_utf8_lossy(&output.stderr).trim()
     );
-    Ok(())
+    Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }

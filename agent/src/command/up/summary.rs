@@ -17,6 +17,16 @@ pub(super) async fn print(plan: &Plan, last_line: &str) -> anyhow::Result<()> {
     } = plan;
     let api = Api::of_config(&layout.agent_toml(Role::Ingestion))?;
     let machines = api.fleet().await?.machines().len();
+    let heading = format!(
+        "{} is up. The fleet has {}.",
+        machine.name,
+        counted(machines, "machine")
+    );
+    // A container does not know the addresses and ports under which its clients reach it.
+    if layout.is_container && plan.migration.is_some() {
+        return print_text(format!("{heading}\n{last_line}\n"));
+    }
+
     let live: Vec<StreamView> = api.get("/v1/streams").await?;
     let imported = plan
         .migration
@@ -77,11 +87,7 @@ pub(super) async fn print(plan: &Plan, last_line: &str) -> anyhow::Result<()> {
             .for_each(|url| table.row(vec![format!("  {label}"), url]));
     }
 
-    let mut text = format!(
-        "{} is up. The fleet has {}.\n\n{table}\n",
-        machine.name,
-        counted(machines, "machine")
-    );
+    let mut text = format!("{heading}\n\n{table}\n");
     if !users.is_empty() {
         text += "These passwords are shown only once. In a browser, sign in as viewer.\n";
     }

@@ -2,17 +2,12 @@
 
 use std::net::IpAddr;
 use std::path::Path;
-use std::time::Duration;
 
 use mtxfleet_import::mediamtx::listeners::{self, Listener};
 use mtxfleet_import::mediamtx::surroundings::{PublishedPort, Surroundings};
-use tokio::process::Command;
 
 use super::previous::Previous;
 use crate::command::init::host;
-use crate::command::init::old_server::Manager;
-
-const DOCKER_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct OpenPorts {
@@ -41,11 +36,8 @@ pub(crate) async fn of(
         return Ok(surroundings);
     };
 
-    let network = |process: &str| std::fs::read_link(format!("/proc/{process}/ns/net")).ok();
-    if network(&previous.pid().to_string()) != network("self") {
-        let listed = docker_ports(&previous.server.manager)
-            .await
-            .unwrap_or_default();
+    if previous.process.has_own_network() {
+        let listed = previous.ask_engine(&["port"]).await.unwrap_or_default();
         let opened = open.open_port.iter().flat_map(|&port| {
             [false, true].map(|is_udp| PublishedPort {
                 inside: port,
@@ -61,23 +53,8 @@ pub(crate) async fn of(
                 .collect(),
         );
     }
-    surroundings.variables = previous.environment;
+    surroundings.variables = previous.process.environment;
     Ok(surroundings)
-}
-
-async fn docker_ports(manager: &Manager) -> Option<String> {
-    let Manager::Container(id) = manager else {
-        return None;
-    };
-    let listing = Command::new("docker")
-        .args(["port", id])
-        .kill_on_drop(true)
-        .output();
-    let output = tokio::time::timeout(DOCKER_TIMEOUT, listing)
-        .await
-        .ok()?
-        .ok()?;
-    String::from_utf8(output.stdout).ok()
 }
 
 /// Parses a line of `docker port`.

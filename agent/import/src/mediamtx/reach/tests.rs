@@ -2,10 +2,9 @@ use mtxfleet_config::Config;
 use mtxfleet_config::edit::{tables, text};
 use toml_edit::DocumentMut;
 
-use crate::mediamtx::Options;
 use crate::mediamtx::listeners::Listener;
 use crate::mediamtx::surroundings::{PublishedPort, Surroundings};
-use crate::{plan, read_with};
+use crate::{plan, read};
 
 const LOCAL: &str = "only from 127.0.0.0/8, ::1/128";
 const ONLY_RTSP: &str = "rtmp: no\nhls: no\nwebrtc: no\nsrt: no\n";
@@ -23,12 +22,7 @@ fn migrate(file: &str, published: Option<Vec<PublishedPort>>) -> (DocumentMut, S
         published,
         ..Surroundings::default()
     };
-    let options = Options {
-        allow_anonymous: true,
-        takes_ports: true,
-        ..Options::default()
-    };
-    let source = read_with(file.as_bytes(), options, &surroundings).unwrap();
+    let source = read(file.as_bytes(), &surroundings).unwrap();
     let mut settings = "[access]\nopen = false\nbalancers = []\n".parse().unwrap();
     let changes = plan::apply(&source, &mut settings).unwrap();
     let node = include_str!("../../../../../docs/ref/agent.toml");

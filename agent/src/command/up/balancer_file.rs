@@ -1,0 +1,197 @@
+//! Reads and writes `balancer.conf`, which holds the command-line options of the machine's balancer.
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+
+use super::ROLES;
+use super::layout::Layout;
+use super::machine::{HEALTH_PORT, NODE_HLS_PORT, NODE_WEBRTC_PORT, NodePorts, RELOCATION_PORT};
+use super::nodes::{self, read_file, write_file};
+use super::plan::Plan;
+use crate::command::init::local::local_address;
+
+pub(super) const FILE: &str = "balancer.conf";
+const PREFIX: &str = "OPTIONS=";
+
+/// The name and the value of each option. A flag has an empty value.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Options(pub Vec<(String, String)>);
+
+impl Options {
+    /// Returns the options with which a new machine starts.
+    pub(super) fn of(plan: &Plan) -> Self {
+        let machine = &plan.machine;
+        let public = &machine.listeners;
+        let [ingestion, distribution] = ROLES.map(NodePorts::of);
+        let agents = [ingestion.agent, distribution.agent]
+            .map(|port| format!("http://{}", local_address(machine.internal(port))));
+
+        let mut options = Self::default();
+        options.set("--name", &machine.name);
+        options.set("--agents", agents.join(","));
+        options.set("--advertise", &machine.advertise);
+        options.set("--health-bind", machine.internal(HEALTH_PORT));
+        options.set("--ingestion-bind", machine.public(public.rtsp));
+        options.set("--distribution-bind", machine.public(public.rtsp));
+        if let Some(rtmp) = public.rtmp {
+            options.set("--ingestion-rtmp-bind", machine.public(rtmp));
+            options.set("--rtmp-bind", machine.public(rtmp));
+            options.set("--rtmp-port", ingestion.rtmp);
+            options.set("--distribution-rtmp-port", distribution.rtmp);
+        }
+        if let Some(rtp) = public.rtp {
+            options.set("--udp-port", rtp.port);
+        }
+        if let Some(srt) = public.srt {
+            options.set("--srt-bind", machine.public(srt));
+            options.set("--srt-port", ingestion.srt);
+            options.set("--distribution-srt-port", distribution.srt);
+        }
+        if let Some(hls) = public.hls {
+            options.set("--hls-bind", machine.public(hls));
+            options.set("--hls-port", NODE_HLS_PORT);
+        }
+        if let Some(webrtc) = public.webrtc {
+            options.set("--whep-bind", machine.public(webrtc));
+            options.set("--whep-port", NODE_WEBRTC_PORT);
+        }
+        // A container cannot see which ports are published, so each must offer only what it did.
+        if plan.layout.is_container && plan.migration.is_some() {
+            options.set("--no-camera-pages", "");
+        }
+        options
+    }
+
+    /// Finds the options in a file's text, as the balancer's systemd unit does.
+    pub(super) fn parse(text: &str) -> anyhow::Result<Self> {
+        let text = join_lines(text);
+        let line = text
+            .lines()
+            .rev()
+            .find_map(|line| line.strip_prefix(PREFIX))
+            .with_context(|| format!("{FILE} has no line that starts with {PREFIX}"))?;
+
+        let mut options = Vec::<(String, String)>::new();
+        for word in line.trim().trim_matches(['"', '\'']).split_whitespace() {
+            match options.last_mut() {
+                Some((_, value)) if value.is_empty() && !word.starts_with("--") => *value += word,
+                _ => {
+                    let (name, value) = word.split_once('=').unwrap_or((word, ""));
+                    options.push((name.to_owned(), value.to_owned()));
+                }
+            }
+        }
+        Ok(Self(options))
+    }
+
+    fn set(&mut self, name: &str, value: impl ToString) {
+        match self.0.iter_mut().find(|(known, _)| known == name) {
+            Some((_, old)) => *old = value.to_string(),
+            None => self.0.push((name.to_owned(), value.to_string())),
+        }
+    }
+
+    /// Changes these options as `old` has changed to `new`.
+    pub(super) fn merge(&mut self, old: &Self, new: &Self) {
+        for (name, _) in old.0.iter().filter(|option| !new.0.contains(option)) {
+            self.0.retain(|(known, _)| known != name);
+        }
+        for (name, value) in new.0.iter().filter(|option| !old.0.contains(option)) {
+            self.set(name, value);
+        }
+    }
+
+    fn words(&self) -> Vec<String> {
+        let words = self.0.iter().flat_map(|(name, value)| [name, value]);
+        words.filter(|word| !word.is_empty()).cloned().collect()
+    }
+}
+
+impl fmt::Display for Options {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "{PREFIX}{}", self.words().join(" "))
+    }
+}
+
+fn join_lines(text: &str) -> String {
+    text.split("\\\n").collect()
+}
+
+pub(super) fn path(layout: &Layout) -> PathBuf {
+    layout.balancer_config.join(FILE)
+}
+
+pub(super) fn arguments(layout: &Layout) -> anyhow::Result<Vec<String>> {
+    Ok(Options::parse(&read_file(&path(layout))?)?.words())
+}
+
+/// Changes the options in a file, and keeps its other lines.
+pub(super) fn edit(file: &Path, change: impl FnOnce(&mut Options)) -> anyhow::Result<()> {
+    let text = join_lines(&read_file(file)?);
+    let old = Options::parse(&text)?;
+    let mut new = old.clone();
+    change(&mut new);
+    if new == old {
+        return Ok(());
+    }
+    let others = text.lines().filter(|line| !line.starts_with(PREFIX));
+    let others: String = others.flat_map(|line| [line, "\n"]).collect();
+    write_file(file, &format!("{others}{new}"))
+}
+
+/// Writes the balancer's options and token. The agents must have received the fleet settings.
+pub(super) fn write(plan: &Plan) -> anyhow::Result<()> {
+    let Plan {
+        layout, machine, ..
+    } = plan;
+    if layout.has_services {
+        write_file(
+            &layout.balancer_config.join("worker.token"),
+            &read_file(&layout.config.join("worker.token"))?,
+        )?;
+    }
+
+    let file = path(layout);
+    if !file.exists() {
+        write_file(&file, &Options::of(plan).to_string())?;
+    }
+    let access = nodes::load(layout)?.access;
+    edit(&file, |options| {
+        if let Some(address) = machine.address {
+            options.set("--floating-address", address);
+            options.set("--relocation-bind", machine.internal(RELOCATION_PORT));
+        }
+        if access.is_some_and(|access| !access.balancers.is_empty()) {
+            options.set("--send-proxy", "");
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn comments_and_similar_values_do_not_disturb_an_edit() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join(FILE);
+        let comment = "# --agents needs no --send-proxy\n";
+        write_file(
+            &file,
+            &format!(
+                "{comment}OPTIONS=\"--agents-bind=[::]:1 \\\n --floating-address 10.0.0.10\"\n"
+            ),
+        )
+        .unwrap();
+
+        let change = |options: &mut Options| {
+            options.set("--floating-address", "10.0.0.1");
+            options.set("--send-proxy", "");
+        };
+        edit(&file, change).unwrap();
+        let line = "OPTIONS=--agents-bind [::]:1 --floating-address 10.0.0.1 --send-proxy\n";
+        assert_eq!(read_file(&file).unwrap(), [comment, line].concat());
+    }
+}

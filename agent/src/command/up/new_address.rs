@@ -1,0 +1,123 @@
+//! Updates a machine's files after its address has changed. The agents then rewrite `mediamtx.yml`.
+
+use toml_edit::visit_mut::VisitMut;
+use toml_edit::{DocumentMut, Formatted};
+
+use super::nodes::edit_toml;
+use super::plan::Plan;
+use super::{ROLES, balancer_file, container};
+use crate::command::init::host::url_host;
+
+/// The keys of `agent.toml` that can name this machine. Others, such as a password or a network of
+/// clients, may merely look like its address.
+const SECTIONS: [&str; 5] = ["gossip", "http", "mediamtx", "resolver", "balancer"];
+const KEYS: [(&str, &str); 4] = [
+    ("node", "advertise"),
+    ("applications", "api_listen"),
+    ("applications", "metrics_listen"),
+    ("applications", "playback_listen"),
+];
+
+#[derive(Clone, Copy)]
+struct Move<'a> {
+    former: &'a str,
+    current: &'a str,
+}
+
+pub(super) fn apply(plan: &Plan, former: &str) -> anyhow::Result<()> {
+    let layout = &plan.layout;
+    let change = Move {
+        former,
+        current: &plan.machine.advertise,
+    };
+
+    for role in ROLES {
+        let files = [
+            layout.agent_toml(role),
+            container::last_import(layout, &format!("{role}.toml")),
+        ];
+        for file in files.iter().filter(|file| file.exists()) {
+            edit_toml(file, |document| change.in_config(document))?;
+        }
+    }
+
+    let files = [
+        balancer_file::path(layout),
+        container::last_import(layout, balancer_file::FILE),
+    ];
+    for file in files.iter().filter(|file| file.exists()) {
+        balancer_file::edit(file, |options| {
+            let is_own =
+                |name: &str| name.ends_with("-bind") || ["--agents", "--advertise"].contains(&name);
+            for (_, value) in options.0.iter_mut().filter(|(name, _)| is_own(name)) {
+                *value =
+                    Vec::from_iter(value.split(',').map(|item| change.in_value(item))).join(",");
+            }
+        })?;
+    }
+    Ok(())
+}
+
+impl Move<'_> {
+    /// Changes a host, a `host:port` or an HTTP URL, if its host is the former address.
+    fn in_value(self, text: &str) -> String {
+        let address = text.trim_start_matches("http://");
+        let scheme = &text[..text.len() - address.len()];
+        match address.rsplit_once(':') {
+            _ if text == self.former => self.current.to_owned(),
+            Some((host, port)) if host == url_host(self.former) => {
+                format!("{scheme}{}:{port}", url_host(self.current))
+            }
+            _ => text.to_owned(),
+        }
+    }
+
+    fn in_config(mut self, document: &mut DocumentMut) {
+        for (section, keys) in document.iter_mut() {
+            for (key, item) in keys
+                .as_table_like_mut()
+                .into_iter()
+                .flat_map(|keys| keys.iter_mut())
+            {
+                if SECTIONS.contains(&section.get()) || KEYS.contains(&(section.get(), key.get())) {
+                    self.visit_item_mut(item);
+                }
+            }
+        }
+    }
+}
+
+impl VisitMut for Move<'_> {
+    fn visit_string_mut(&mut self, text: &mut Formatted<String>) {
+        let mut new = Formatted::new(self.in_value(text.value()));
+        if new.value() != text.value() {
+            *new.decor_mut() = text.decor().clone();
+            *text = new;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_addresses_of_this_machine_change() {
+        let file = |host: &str| {
+            format!(
+                "node.advertise = \"{host}\" # was 10.0.0.5 once\n\
+             gossip.seeds = [\"{0}:7946\", '10.0.0.50:7946']\n\
+             mediamtx.api = \"http://{0}:1\"\n\
+             applications.anonymous_api = [\"10.0.0.5\"]\n",
+                url_host(host)
+            )
+        };
+        let mut document = file("10.0.0.5").parse().unwrap();
+        Move {
+            former: "10.0.0.5",
+            current: "fd00::5",
+        }
+        .in_config(&mut document);
+        assert_eq!(document.to_string(), file("fd00::5"));
+    }
+}
