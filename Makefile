@@ -177,7 +177,7 @@ k8s-test: ## Benchmark the Helm chart in the cluster K8S_KUBECONFIG, which must 
 .PHONY: image-test
 image-test: deb build ## Test the package and the image on booted machines; needs root (slow)
 	@tests/setup/install-missing.sh systemd-container:systemd-nspawn mmdebstrap iproute2:ip curl packer lintian python3-venv \
-		qemu-system-x86:qemu-system-x86_64 qemu-utils:qemu-img openssh-client:ssh-keygen podman crun
+		qemu-system-x86:qemu-system-x86_64 qemu-utils:qemu-img openssh-client:ssh-keygen podman crun netavark aardvark-dns iptables
 	packaging/image-test.sh "$(TARGET)"
 	tests/setup/notes.sh summary
 

@@ -25,4 +25,5 @@ python3 -Bm tests.packaging.image_test "$@"
 if [ $# -eq 0 ]; then
     tests/setup/install-missing.sh gstreamer1.0-tools:gst-launch-1.0 gstreamer1.0-plugins-{good,bad} gstreamer1.0-rtsp
     python3 -Bm tests.packaging.up_test
+    python3 -Bm tests.packaging.compose_test
 fi

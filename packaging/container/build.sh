@@ -65,12 +65,15 @@ build_with_mmdebstrap() {
     cp "$base" "$work/base.tar"
     install -D -m 755 "$mtxfleet" "$work/programs/usr/bin/mtxfleet"
     install -D -m 755 "$mediamtx" "$work/programs/usr/local/bin/mediamtx"
-    tar -C "$work/programs" --owner=0 --group=0 --numeric-owner -cf "$work/programs.tar" usr
+    install -d -m 1777 "$work/programs/mtxfleet"
+    install -m 644 <(echo "paths: {all_others: {}}") "$work/programs/mediamtx.yml"
+    tar -C "$work/programs" --owner=0 --group=0 --numeric-owner -cf "$work/programs.tar" usr mtxfleet mediamtx.yml
 
     digest() { echo "sha256:$(sha256sum <"$work/$1" | cut -d' ' -f1)"; }
     cat >"$work/config.json" <<END
 {"architecture": "$(dpkg --print-architecture)", "os": "linux",
- "config": {"Env": ["PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "TZ=UTC"], "Cmd": ["mtxfleet", "--help"]},
+ "config": {"Env": ["PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "TZ=UTC"],
+            "Cmd": ["tini", "--", "mtxfleet", "up", "--container", "/mediamtx.yml"]},
  "rootfs": {"type": "layers", "diff_ids": ["$(digest base.tar)", "$(digest programs.tar)"]}}
 END
     echo "[{\"Config\": \"config.json\", \"RepoTags\": [\"$tag\"], \"Layers\": [\"base.tar\", \"programs.tar\"]}]" \

@@ -26,6 +26,9 @@ cgroup_manager = "cgroupfs"
 events_logger = "file"
 runtime = "crun"
 tmp_dir = "{folder}/tmp"
+[network]
+network_backend = "netavark"
+network_config_dir = "{folder}/networks"
 """
 STORAGE = """[storage]
 driver = "overlay"
@@ -69,6 +72,10 @@ class Host:
         named = ("--tag=localhost/mtxfleet", f"--file={FILES / 'Containerfile'}")
         # Without chroot isolation, Podman would create its own network.
         self.run("podman", "build", "--isolation=chroot", *bases, *named, str(package.parent), within=300)
+
+    def project(self, file: Path, *command: str) -> str:
+        """Runs a compose command for another project than the packaged one."""
+        return self.run(str(self._compose), "--file", str(file), *command, within=300)
 
     def compose(self, *command: str, stdin: str | None = None, within: float = booted.TIMEOUT) -> str:
         """Runs a compose command."""
