@@ -100,9 +100,19 @@ Parameters:
     Description: Adds balancers that keep cameras connected when nodes change. Uses one instance per 100 cameras, plus spares.
   ReaderBalancers:
     Type: String
-    Default: "no"
+    Default: "yes"
     AllowedValues: ["no", "yes"]
-    Description: Adds one balancer per zone. They keep RTSP viewers connected when nodes change, and serve HLS and WebRTC.
+    Description: Adds balancers that keep RTSP viewers connected when nodes change, and serve HLS and WebRTC. Readers sets their minimum.
+  ReaderBalancerBytesPerMinute:
+    Type: Number
+    Default: 4680000000
+    MinValue: 100000000
+    Description: Outgoing traffic per reader balancer above which AWS adds more. The default (624 Mbit/s) suits c7i.large.
+  KeepReaderBalancers:
+    Type: String
+    Default: "true"
+    AllowedValues: ["false", "true"]
+    Description: If false, AWS removes reader balancers when traffic falls, which disconnects their clients.
   RedisType:
     Type: String
     Default: cache.t4g.small
@@ -127,11 +137,11 @@ Mappings:
     "1000": { Max: 30, Most: 31, Min: 6, Balancers: 12, CrossZone: "false" }
     "2000": { Max: 60, Most: 61, Min: 12, Balancers: 24, CrossZone: "false" }
   Distribution:
-    "500": { Max: 8, Most: 9 }
-    "1000": { Max: 14, Most: 15 }
-    "2000": { Max: 27, Most: 28 }
-    "5000": { Max: 64, Most: 65 }
-    "10000": { Max: 127, Most: 128 }
+    "500": { Max: 8, Most: 9, TwoZones: 1, ThreeZones: 1 }
+    "1000": { Max: 14, Most: 15, TwoZones: 2, ThreeZones: 1 }
+    "2000": { Max: 27, Most: 28, TwoZones: 3, ThreeZones: 2 }
+    "5000": { Max: 64, Most: 65, TwoZones: 7, ThreeZones: 5 }
+    "10000": { Max: 127, Most: 128, TwoZones: 14, ThreeZones: 9 }
 
 Conditions:
   HasOwnNetwork: !Equals [!Ref Vpc, ""]
@@ -374,6 +384,11 @@ Resources:
           - HasCameraBalancers
           - { Description: Balancers, IpProtocol: tcp, FromPort: 8780, ToPort: 8780, SourceSecurityGroupId: !Ref AtCameraBalancers }
           - !Ref AWS::NoValue
+  WorkersToAgentBalancer:
+    Type: AWS::EC2::SecurityGroupIngress
+    Condition: HasBalancers
+    Properties: { Description: Workers, GroupId: !Ref AtAgentBalancer, SourceSecurityGroupId: !Ref AtWorkers,
+      IpProtocol: tcp, FromPort: 8780, ToPort: 8780 }
   AgentBalancerToAgents:
     Type: AWS::EC2::SecurityGroupIngress
     Condition: HasBalancers
@@ -877,6 +892,7 @@ Resources:
           - HasSecurityGroups
           - !Split [",", !Join [",", [!Ref AtReaderBalancers, !Join [",", !Ref SecurityGroups]]]]
           - [!Ref AtReaderBalancers]
+        Monitoring: { Enabled: true }
         MetadataOptions: { HttpTokens: required }
         UserData:
           Fn::Base64: !Sub |
@@ -900,8 +916,8 @@ Resources:
     Condition: HasReaderBalancers
     DependsOn: [NetworkIsThere, DistributionListener, HlsListener, WhepListener, AgentListener]
     Properties:
-      MinSize: "1"
-      MaxSize: "2"
+      MinSize: !If [HasThirdReaderBalancer, !FindInMap [Distribution, !Ref Readers, ThreeZones], !FindInMap [Distribution, !Ref Readers, TwoZones]]
+      MaxSize: !If [HasThirdReaderBalancer, "13", "20"]
       VPCZoneIdentifier: [!If [HasOwnNetwork, !Ref SubnetA, !Select [0, !Ref Subnets]]]
       LaunchTemplate: { LaunchTemplateId: !Ref ReaderBalancerMachine, Version: !GetAtt ReaderBalancerMachine.LatestVersionNumber }
       HealthCheckType: EC2
@@ -913,8 +929,8 @@ Resources:
     Condition: HasReaderBalancers
     DependsOn: [NetworkIsThere, DistributionListener, HlsListener, WhepListener, AgentListener]
     Properties:
-      MinSize: "1"
-      MaxSize: "2"
+      MinSize: !If [HasThirdReaderBalancer, !FindInMap [Distribution, !Ref Readers, ThreeZones], !FindInMap [Distribution, !Ref Readers, TwoZones]]
+      MaxSize: !If [HasThirdReaderBalancer, "13", "20"]
       VPCZoneIdentifier: [!If [HasOwnNetwork, !Ref SubnetB, !Select [1, !Ref Subnets]]]
       LaunchTemplate: { LaunchTemplateId: !Ref ReaderBalancerMachine, Version: !GetAtt ReaderBalancerMachine.LatestVersionNumber }
       HealthCheckType: EC2
@@ -926,14 +942,44 @@ Resources:
     Condition: HasThirdReaderBalancer
     DependsOn: [NetworkIsThere, DistributionListener, HlsListener, WhepListener, AgentListener]
     Properties:
-      MinSize: "1"
-      MaxSize: "2"
+      MinSize: !FindInMap [Distribution, !Ref Readers, ThreeZones]
+      MaxSize: "13"
       VPCZoneIdentifier: [!Select [2, !Split [",", !Join [",", [!Join [",", !Ref Subnets], "", ""]]]]]
       LaunchTemplate: { LaunchTemplateId: !Ref ReaderBalancerMachine, Version: !GetAtt ReaderBalancerMachine.LatestVersionNumber }
       HealthCheckType: EC2
       TargetGroupARNs: [!Ref DistributionTargets, !Ref HlsTargets, !Ref WhepTargets]
       Tags:
         - { Key: Name, Value: !Sub "${AWS::StackName} reader balancer", PropagateAtLaunch: true }
+  ReaderPolicyA:
+    Type: AWS::AutoScaling::ScalingPolicy
+    Condition: HasReaderBalancers
+    Properties:
+      AutoScalingGroupName: !Ref ReaderBalancerInA
+      PolicyType: TargetTrackingScaling
+      TargetTrackingConfiguration:
+        PredefinedMetricSpecification: { PredefinedMetricType: ASGAverageNetworkOut }
+        TargetValue: !Ref ReaderBalancerBytesPerMinute
+        DisableScaleIn: !Ref KeepReaderBalancers
+  ReaderPolicyB:
+    Type: AWS::AutoScaling::ScalingPolicy
+    Condition: HasReaderBalancers
+    Properties:
+      AutoScalingGroupName: !Ref ReaderBalancerInB
+      PolicyType: TargetTrackingScaling
+      TargetTrackingConfiguration:
+        PredefinedMetricSpecification: { PredefinedMetricType: ASGAverageNetworkOut }
+        TargetValue: !Ref ReaderBalancerBytesPerMinute
+        DisableScaleIn: !Ref KeepReaderBalancers
+  ReaderPolicyC:
+    Type: AWS::AutoScaling::ScalingPolicy
+    Condition: HasThirdReaderBalancer
+    Properties:
+      AutoScalingGroupName: !Ref ReaderBalancerInC
+      PolicyType: TargetTrackingScaling
+      TargetTrackingConfiguration:
+        PredefinedMetricSpecification: { PredefinedMetricType: ASGAverageNetworkOut }
+        TargetValue: !Ref ReaderBalancerBytesPerMinute
+        DisableScaleIn: !Ref KeepReaderBalancers
 
   # ---- Nodes
 
@@ -1169,6 +1215,10 @@ Outputs:
   Workers:
     Description: Security group for machines with AI workers
     Value: !Ref AtWorkers
+  Agents:
+    Condition: HasBalancers
+    Description: Stable URL for the workers' MTXFLEET_AGENTS
+    Value: !Sub http://${AgentBalancer.DNSName}:8780
   WorkerToken:
     Description: Secret that holds the workers' token
     Value: !Ref WorkerToken

@@ -15,6 +15,12 @@ from unittest import mock
 ROOT = Path(__file__).parent.parent.parent
 TEMPLATE = (ROOT / "packaging/aws/fleet.yaml").read_text()
 
+BASELINE_MBIT_PER_SECOND = 781
+"""The bandwidth that a c7i.large can sustain (`BaselineBandwidthInGbps` in EC2's DescribeInstanceTypes)."""
+
+VIEWER_MBIT_PER_SECOND = 2.1
+"""What a balancer sends to one viewer of a 2 Mbit/s stream (docs/operate/capacity.md)."""
+
 SYSTEMCTL = """#!/bin/sh
 case "$*" in
     "is-enabled $MASKED") echo masked; exit 1 ;;
@@ -50,6 +56,24 @@ def resources(kind: str) -> dict[str, str]:
     names = re.findall(rf"^  (\w+):\n    Type: {kind}\n", TEMPLATE, re.MULTILINE)
     assert names, f"the template has no {kind}"
     return {name: resource(name) for name in names}
+
+
+def default(parameter: str) -> str:
+    """Returns the default value of a parameter."""
+    return re.findall(r"Default: (.*)", resource(parameter))[0].strip('"')
+
+
+def reader_balancers(size: str, readers: str, zones: str) -> int:
+    """Returns the sum of `MinSize` or `MaxSize` over the reader balancers' groups in the zones "AB" or "ABC"."""
+    (row,) = re.findall(rf'"{readers}": (.*)', resource("Distribution"))
+    columns = dict(re.findall(r"(\w+): (\d+)", row))
+    total = 0
+    for zone in zones:
+        (value,) = re.findall(rf"{size}: (.*)", resource(f"ReaderBalancerIn{zone}"))
+        value = re.sub(r"!FindInMap \[Distribution, !Ref Readers, (\w+)\]", lambda found: columns[found[1]], value)
+        value = re.sub(r"!If \[HasThirdReaderBalancer, (.*), (.*)\]", r"\1" if "C" in zones else r"\2", value)
+        total += int(value.strip('"'))
+    return total
 
 
 class WarmMachine:
@@ -164,6 +188,43 @@ class Template(unittest.TestCase):
             self.assertRegex(group, rf"VPCZoneIdentifier: .*!Select \[{index}, .*!Ref Subnets")
             self.assertIn("TargetGroupARNs: [!Ref DistributionTargets, !Ref HlsTargets, !Ref WhepTargets]", group)
 
+    def test_new_stack_has_reader_balancers(self) -> None:
+        self.assertEqual(default("ReaderBalancers"), "yes")
+
+    def test_reader_balancers_start_with_enough_bandwidth_and_can_grow(self) -> None:
+        self.assertEqual(default("InstanceType"), "c7i.large", "update the baseline bandwidth and the sizes")
+        for readers in re.findall(r'"(\d+)":', resource("Distribution")):
+            needed = math.ceil(int(readers) * VIEWER_MBIT_PER_SECOND / BASELINE_MBIT_PER_SECOND)
+            for zones in ("AB", "ABC"):
+                minimum = reader_balancers("MinSize", readers, zones)
+                self.assertIn(minimum, range(needed, needed + len(zones)), f"{readers} readers in {zones}")
+                self.assertGreater(reader_balancers("MaxSize", readers, zones), minimum * 1.25)
+
+    def test_every_zone_adds_reader_balancers_before_they_are_saturated(self) -> None:
+        target_mbit_per_second = int(default("ReaderBalancerBytesPerMinute")) * 8 / 60 / 1e6
+        self.assertAlmostEqual(target_mbit_per_second / BASELINE_MBIT_PER_SECOND, 0.8, places=2)
+        self.assertIn("Monitoring: { Enabled: true }", resource("ReaderBalancerMachine"))
+        for zone in "ABC":
+            policy, group = resource(f"ReaderPolicy{zone}"), f"ReaderBalancerIn{zone}"
+            self.assertIn(f"AutoScalingGroupName: !Ref {group}\n", policy)
+            self.assertIn(re.findall(r"Condition: .*", resource(group))[0], policy)
+            self.assertIn("PredefinedMetricType: ASGAverageNetworkOut", policy)
+            self.assertIn("TargetValue: !Ref ReaderBalancerBytesPerMinute", policy)
+
+    def test_reader_balancers_are_removed_only_if_the_operator_chooses(self) -> None:
+        self.assertEqual(default("KeepReaderBalancers"), "true")
+        for zone in "ABC":
+            self.assertIn("DisableScaleIn: !Ref KeepReaderBalancers", resource(f"ReaderPolicy{zone}"))
+            # Each of these would let a stack update terminate instances.
+            self.assertNotRegex(resource(f"ReaderBalancerIn{zone}"), "DesiredCapacity|UpdatePolicy|MaxSize: .*!Ref")
+
+    def test_agents_can_track_all_balancers_of_the_largest_stack(self) -> None:
+        code = (ROOT / "agent/server/api/src/balancers.rs").read_text()
+        (limit,) = re.findall(r"const MAX_BALANCERS: usize = (\d+);", code)
+        for_cameras = max(map(int, re.findall(r"Balancers: (\d+)", resource("Ingestion"))))
+        for zones in ("AB", "ABC"):
+            self.assertLessEqual(for_cameras + reader_balancers("MaxSize", "10000", zones), int(limit))
+
     def test_groups_neither_choose_instances_to_terminate_nor_resize_on_update(self) -> None:
         for role in ("Ingestion", "Distribution"):
             group, targets = resource(f"{role}Nodes"), resource(f"{role}Targets")
@@ -277,7 +338,14 @@ class Template(unittest.TestCase):
             rule for rule in re.split(r"\n(?=  \w+:\n)", TEMPLATE) if "SourceSecurityGroupId: !Ref AtWorkers" in rule
         ]
         ports = [re.findall(r"(?:From|To)Port: (\d+)", rule) for rule in rules]
-        self.assertEqual(ports, [["8554"] * 2, ["8780"] * 2])
+        self.assertEqual(ports, [["8554"] * 2, ["8780"] * 2, ["8780"] * 2])
+        self.assertEqual(re.findall(r" GroupId: !Ref (\w+)", "".join(rules)), ["AtNodes", "AtNodes", "AtAgentBalancer"])
+
+    def test_workers_get_a_private_address_that_outlives_every_node(self) -> None:
+        self.assertIn("Value: !Sub http://${AgentBalancer.DNSName}:8780", resource("Agents"))
+        self.assertIn("!Ref AgentTargets", resource("IngestionNodes"))
+        self.assertIn("Scheme: internal\n", resource("AgentBalancer"))
+        self.assertNotIn("Cidr", resource("AtAgentBalancer") + resource("WorkersToAgentBalancer"))
 
 
 class Units(unittest.TestCase):
