@@ -79,6 +79,33 @@ fi
 
 [[ $(balancer --set balancer.imageTag=a) == "$(balancer --set balancer.imageTag=a,image.tag=b,autoscaling.enabled=true)" ]] ||
     fail "an upgrade of the nodes would restart the balancers"
+
+check --set balancer.autoscaling.enabled=true,balancer.replicas=3
+expect 'kind: Deployment, name: mtxfleet-balancer}' 'minReplicas: 3' 'maxReplicas: 10' 'selectPolicy: Disabled' \
+    '"autoscaled":true,"name":"mtxfleet-balancer"' '"autoscaled":false,"name":"mtxfleet-ingestion"'
+check --set-json 'balancer.autoscaling={"enabled": true, "scaleDown": true, "maxReplicas": 4, "targetCPUUtilizationPercentage": 50}'
+expect 'selectPolicy: Max' 'maxReplicas: 4' 'averageUtilization: 50'
+[[ $(balancer) == "$(balancer --set balancer.autoscaling.enabled=true)" ]] ||
+    fail "enabling balancer.autoscaling would restart the balancers"
+# The values of an older release have no balancer.autoscaling.
+for values in autoscaling.enabled=true balancer.autoscaling=null; do
+    render --set "$values" >"$work/manifests"
+    expect '"autoscaled":false,"name":"mtxfleet-balancer"'
+    if grep -q HorizontalPodAutoscaler "$work/manifests"; then
+        fail "$values: the balancers have an autoscaler"
+    fi
+done
+for replicas in null 0 11; do
+    [[ $(render --set "balancer.autoscaling.enabled=true,balancer.replicas=$replicas" 2>&1) == *"balancer.replicas is $replicas;"* ]] ||
+        fail "the balancers' autoscaler accepts a minimum of $replicas"
+done
+
+# `helm template` omits the notes, so a copy of the chart includes them in a manifest.
+cp -r "$chart" "$work/chart"
+echo 'notes: {{ include "mtxfleet/templates/NOTES.txt" . | quote }}' >"$work/chart/templates/notes.yaml"
+chart=$work/chart render --namespace video --set fullnameOverride=cctv >"$work/manifests"
+expect 'MTXFLEET_AGENTS=http://cctv-agents.video.svc:8780' 'name: cctv-agents'
+
 if render --set ingestion.replica=3 >/dev/null 2>&1; then
     fail "the schema accepts a misspelled value"
 fi

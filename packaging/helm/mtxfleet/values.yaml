@@ -112,6 +112,14 @@ nodes:
 
 balancer:
   replicas: 2
+  # A HorizontalPodAutoscaler for the balancers, with `replicas` as its minimum. It needs the Kubernetes Metrics Server.
+  autoscaling:
+    enabled: false
+    maxReplicas: 10
+    # Relative to the CPU request in `resources`.
+    targetCPUUtilizationPercentage: 80
+    # Also remove balancers when the load falls, which disconnects their cameras and viewers.
+    scaleDown: false
   # Pin this to upgrade the nodes without restarting the balancers. It can be TAG or TAG@DIGEST, and defaults to the
   # image of the nodes.
   imageTag: ""
@@ -198,7 +206,7 @@ archive:
   # Name of a Secret with the key secret.key.
   existingSecret: ""
 
-# Let the fleet's orchestrators set the number of replicas. Do not add a HorizontalPodAutoscaler as well.
+# Let the fleet's orchestrators scale the ingestion and distribution pods. Do not add a HorizontalPodAutoscaler for those.
 autoscaling:
   enabled: false
   # The scaling policies: any keys of [ingestion] and [distribution]. Changes do not restart pods.

@@ -37,10 +37,11 @@ spec:
         - --credentials={{ include "mtxfleet.credentials" .root }}
         {{- end }}
         {{- range list "ingestion" "distribution" "balancer" }}
+        {{- $autoscaling := eq . "balancer" | ternary $.root.Values.balancer.autoscaling $.root.Values.autoscaling }}
         {{- $deployment := dict
           "name" (printf "%s-%s" $name .)
           "replicas" (get $.root.Values .).replicas
-          "autoscaled" (and $.root.Values.autoscaling.enabled (ne . "balancer")) }}
+          "autoscaled" (($autoscaling).enabled | default false) }}
         - {{ printf "--deployment=%s" (toJson $deployment) | squote }}
         {{- end }}
       {{- include "mtxfleet.containerSecurity" (list .root 998) | nindent 6 }}
