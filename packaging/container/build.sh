@@ -73,7 +73,7 @@ build_with_mmdebstrap() {
     cat >"$work/config.json" <<END
 {"architecture": "$(dpkg --print-architecture)", "os": "linux",
  "config": {"Env": ["PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "TZ=UTC"],
-            "Cmd": ["tini", "--", "mtxfleet", "up", "--container", "/mediamtx.yml"]},
+            "Cmd": ["tini", "--", "mtxfleet", "up", "--container"]},
  "rootfs": {"type": "layers", "diff_ids": ["$(digest base.tar)", "$(digest programs.tar)"]}}
 END
     echo "[{\"Config\": \"config.json\", \"RepoTags\": [\"$tag\"], \"Layers\": [\"base.tar\", \"programs.tar\"]}]" \

@@ -32,7 +32,7 @@ def servers_with(file):
 
 def identity(pid):
     process = Path(f"/proc/{pid}")
-    account = re.findall(r"^(?:Uid|Gid|Groups):.*", (process / "status").read_text(), re.MULTILINE)
+    account = re.findall(r"^(?:Uid|Gid|Groups|Umask):.*", (process / "status").read_text(), re.MULTILINE)
     return account, (process / "fd/1").readlink(), b"A-B=it's" in (process / "environ").read_bytes()
 
 
@@ -104,6 +104,25 @@ class Replacing(Case):
         machine.up(old.file)
         self.assertTrue(plays(f"rtsp://{machine.address}:8554/yard"))
 
+    def test_second_migration_links_newer_recordings_and_notices_edits(self):
+        machine = Foreground(self, 1)
+        settings = {"paths": {"yard": {"record": True}}}
+        machine.up(self.mediamtx(machine.address, **settings).file)
+        machine.process.send_signal(signal.SIGHUP)
+        self.assertEqual(machine.process.wait(150), 0)
+
+        old = self.mediamtx(machine.address, **settings)
+        self.publish(f"rtsp://{machine.address}:8554/yard")
+        wait_for("a recording", lambda: list(self.directory.glob("recordings/yard/*.mp4")))
+        self.assertIn("has changed since it was migrated", machine.try_up("--yes", old.file))
+        old.send_signal(signal.SIGINT)
+        old.wait(30)
+        self.assertIn("Linked 1 old recording", machine.try_up("--yes", old.file))
+
+        machine.interrupt()
+        next(machine.files.glob("recordings/yard/*.mp4")).unlink()
+        self.assertNotIn("Linked", machine.up(old.file).process.output())
+
     def stop_servers_with(self, file):
         for pid in servers_with(file):
             with contextlib.suppress(OSError):
@@ -111,7 +130,9 @@ class Replacing(Case):
 
     def test_container_follows_its_file_its_variables_and_its_address(self):
         machine = Foreground(self, 1)
-        file = self.directory / "mounted.yml"
+        file = self.directory / "rtsp-simple-server.yml"
+        file.write_text("api: yes\nauthInternalUser: []")
+        self.assertIn("change it to authInternalUsers", machine.try_up("--container"))
         office = {"user": "any", "ips": [f"{self.network}.77"], "permissions": [{"action": "read"}]}
         paths = {"yard": {"source": self.camera(), "rtspTransport": "tcp"}}
         settings = {"rtspAddress": ":8555", "api": True, "playback": True, "paths": paths}

@@ -49,6 +49,8 @@ pub struct Source {
     /// Messages about imported settings that behave differently in the fleet, and about assumptions
     /// that were made about the file.
     pub notes: Vec<String>,
+    /// Messages about unknown keys that resemble a known one, or belong elsewhere in the file.
+    pub typos: Vec<String>,
     /// Invalid entries. Nothing may be imported unless this is empty.
     pub errors: Vec<String>,
 }

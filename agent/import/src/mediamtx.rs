@@ -15,6 +15,7 @@ mod reach;
 pub mod retention;
 mod server_keys;
 pub mod surroundings;
+mod typos;
 mod users;
 
 use mediamtx_config::{Document, Map, Yaml};
@@ -60,6 +61,7 @@ pub(super) fn read(text: &str, surroundings: &Surroundings) -> Result<Source, St
     retention::import(root, &paths, &mut source);
     users::import(root, &paths, &mut source);
     server_keys::import(root, &mut source);
+    source.typos = typos::find(root, &paths);
 
     let mut listeners = listeners::Listeners::read(root)?;
     source

@@ -58,7 +58,38 @@ pub fn apply(old: &Table, new: &Table, current: &mut Table) -> Vec<String> {
             }
         }
     }
+    for entry in &changed {
+        if let Some(stream) = entry
+            .strip_prefix("camera ")
+            .or(entry.strip_prefix("paths."))
+        {
+            remove_other_form(stream, new, current);
+        }
+    }
     changed
+}
+
+/// A change through the control API can turn a camera into a path, and a path into a camera.
+fn remove_other_form(stream: &str, new: &Table, current: &mut Table) {
+    if new
+        .get("paths")
+        .and_then(|paths| paths.get(stream))
+        .is_none()
+        && let Some(paths) = current.get_mut("paths").and_then(Item::as_table_like_mut)
+    {
+        paths.remove(stream);
+    }
+    let is_other = |camera: &Table| text(camera, "name") != Some(stream);
+    if new
+        .get("camera")
+        .and_then(Item::as_array_of_tables)
+        .is_none_or(|it| it.iter().all(is_other))
+        && let Some(cameras) = current
+            .get_mut("camera")
+            .and_then(Item::as_array_of_tables_mut)
+    {
+        cameras.retain(is_other);
+    }
 }
 
 fn merge_entry(key: &str, old: &Table, new: &Table, current: &mut Table) -> Vec<String> {
@@ -166,6 +197,18 @@ paths:
             );
             assert_eq!(left, ["http.token", "paths.own"], "{line}");
         }
+    }
+
+    #[test]
+    fn stream_that_the_api_has_changed_is_removed_with_its_line() {
+        let old = import(FILE, &DocumentMut::new());
+        let new = import(FILE.split("  gate").next().unwrap(), &old);
+        let mut current: DocumentMut = "[paths.gate]\n[[camera]]\nname = 'lobby'".parse().unwrap();
+        apply(&old, &new, &mut current);
+        assert_eq!(
+            ["gate", "lobby"].map(|name| current.to_string().contains(name)),
+            [false; 2]
+        );
     }
 
     #[test]

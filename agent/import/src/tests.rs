@@ -433,3 +433,17 @@ fn import_leaves_the_other_streams_and_the_hooks_of_a_fleet_alone() {
     );
     assert_eq!(import("", "api: yes").unwrap().1, [""; 0]);
 }
+
+#[test]
+fn empty_values_mean_what_they_mean_to_mediamtx() {
+    for value in ["", "''"] {
+        let file = format!("hls:\npathDefaults:\n  record: yes\n  recordDeleteAfter: {value}\n");
+        let source = take_over(&file, &[]);
+        let retention = source
+            .settings
+            .iter()
+            .find(|(key, _)| *key == "recording.retention");
+        assert_eq!(retention.unwrap().1.as_str(), Some("forever"));
+        assert!(source.listeners.unwrap().hls.is_some());
+    }
+}

@@ -77,7 +77,8 @@ pub struct Up {
     #[arg(long)]
     foreground: bool,
     /// Run as a container's main process, in place of MediaMTX. Each start applies what has changed
-    /// in FILE and the MTX_* variables. It implies --yes and --directory /mtxfleet/machine.
+    /// in FILE and the MTX_* variables. FILE defaults to the one that MediaMTX would load. It
+    /// implies --yes and --directory /mtxfleet/machine.
     #[arg(long)]
     container: bool,
     /// Directory for all files. It implies --foreground [default: ~/.local/state/mtxfleet].
@@ -122,6 +123,9 @@ trait Supervisor {
 impl Up {
     pub async fn run(mut self) -> anyhow::Result<()> {
         self.yes |= self.container;
+        if self.container && self.file.is_none() && self.join.is_none() {
+            self.file = Some(container::find_file()?);
+        }
         let has_services = !self.foreground
             && !self.container
             && self.directory.is_none()
@@ -154,6 +158,7 @@ impl Up {
 
         let mut processes = Foreground::new(&plan.layout)?;
         bring_up(&mut plan, &mut processes).await?;
+        container::warn_without_volume(&plan.layout);
         let serving = async {
             let config = plan.layout.agent_toml(Role::Ingestion);
             let running = async {
@@ -196,7 +201,7 @@ async fn bring_up(plan: &mut Plan, supervisor: &mut impl Supervisor) -> anyhow::
     result = start(plan, supervisor) => result,
     };
     let Err(error) = result else {
-        return migration::link_recordings(plan);
+        return migration::link_recordings(plan).await;
     };
 
     let previous = plan
@@ -236,6 +241,12 @@ async fn start(plan: &mut Plan, supervisor: &mut impl Supervisor) -> anyhow::Res
     }
     supervisor.start(Part::Servers, plan).await?;
     if needs_apply {
+        // The other machines can drain only while this one is in service.
+        let config = plan.layout.agent_toml(Role::Ingestion);
+        wait_until(supervisor, async || {
+            shutdown::resume_nodes(&config, &plan.layout.state).await
+        })
+        .await?;
         wait_until(supervisor, async || are_serving(&plan.layout).await).await?;
         Apply::all(api.clone()).await?;
     }
@@ -320,8 +331,12 @@ async fn is_balancing(plan: &Plan, api: &Api) -> anyhow::Result<()> {
 /// Waits for Ctrl-C, SIGTERM or the loss of the terminal.
 async fn interrupted() -> anyhow::Result<()> {
     let stopped = mtxfleet_daemon::process::stop_signal()?;
-    // `nohup` redirects the output, and expects SIGHUP to stay ignored.
-    if !std::io::IsTerminal::is_terminal(&std::io::stderr()) {
+    // `nohup` expects SIGHUP to stay ignored. It is the lowest bit of the mask.
+    let status = std::fs::read_to_string("/proc/self/status")?;
+    let ignored = status
+        .lines()
+        .find_map(|line| line.strip_prefix("SigIgn:\t"));
+    if ignored.is_some_and(|mask| u64::from_str_radix(mask, 16).is_ok_and(|mask| mask & 1 == 1)) {
         stopped.await;
         return Ok(());
     }

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
 
 use serde::{Deserialize, Serialize};
 
-use super::{Map, is_set, list, text};
+use super::{Map, Yaml, is_set, list, text};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listener {
@@ -186,6 +186,7 @@ impl Listeners {
 
 pub(super) fn is_on(root: &Map, service: &str) -> bool {
     root.get(service)
+        .filter(|value| **value != Yaml::Null)
         .map_or(!["api", "playback", "metrics"].contains(&service), is_set)
         && !root.get(&format!("{service}Disable")).is_some_and(is_set)
 }

@@ -43,6 +43,13 @@ impl<'a> Path<'a> {
         text(self.get(key))
     }
 
+    /// Whether the path or its defaults have the key, even without a value.
+    pub(super) fn mentions(&self, key: &str) -> bool {
+        self.get(key)
+            .or(self.root.map("pathDefaults").get(key))
+            .is_some()
+    }
+
     /// Whether the entry matches many streams.
     pub(super) fn is_pattern(&self) -> bool {
         self.name.starts_with('~') || ["all", "all_others", "pathDefaults"].contains(&self.name)

@@ -30,7 +30,13 @@ impl Policy {
                 format!("{key} {text:?} is not a duration; use for example 7d or 1h30m")
             }),
         };
-        let retention = match read("recordDeleteAfter", 24 * HOUR)? {
+        // MediaMTX reads an empty duration as zero.
+        let unset = if path.mentions("recordDeleteAfter") {
+            Duration::ZERO
+        } else {
+            24 * HOUR
+        };
+        let retention = match read("recordDeleteAfter", unset)? {
             retention if retention.is_zero() || retention > MAX_RETENTION => Duration::MAX,
             retention => retention.max(MIN_RETENTION),
         };

@@ -92,6 +92,10 @@ impl OldRecordings {
         Ok(found)
     }
 
+    pub(crate) fn retain(&mut self, is_wanted: impl Fn(&Path) -> bool) {
+        self.segments.retain(|segment| is_wanted(&segment.file));
+    }
+
     pub(crate) fn change(&self) -> Option<Change> {
         let size = file_size(self.segments.iter().map(|segment| segment.bytes).sum());
         let details = format!(

@@ -136,6 +136,19 @@ pub async fn resume(config: &Path, state_dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Returns only the nodes that [`drain`] took out of service. The balancer need not be running.
+pub async fn resume_nodes(config: &Path, state_dir: &Path) -> anyhow::Result<()> {
+    let mut machine = Machine::known(&Api::of_config(config)?, None).await?;
+    let Some(parts) = read_parts(state_dir, &machine.name)? else {
+        return Ok(());
+    };
+    machine
+        .nodes
+        .retain(|node| parts.contains(&node.id.to_string()));
+    machine.balancer = None;
+    machine.undrain_parts(false).await.map(drop)
+}
+
 async fn try_to_resume(config: &Path, state_dir: &Path) -> anyhow::Result<()> {
     let mut machine = Machine::known(&Api::of_config(config)?, None).await?;
     let mut parts = read_parts(state_dir, &machine.name)?.unwrap_or_default();

@@ -7,6 +7,7 @@ use std::fs;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
+use anyhow::Context as _;
 use mtxfleet_config_reader::renamed::to_former;
 use mtxfleet_import::mediamtx::retention::DEFAULT_RECORD_PATH;
 use mtxfleet_import::{merge, recordings};
@@ -27,17 +28,44 @@ use crate::terminal::output::print_text;
 
 const SETTINGS_FILE: &str = "settings.toml";
 
+/// Returns the file that MediaMTX would load if its command line named none.
+pub(super) fn find_file() -> anyhow::Result<PathBuf> {
+    let places = [
+        "rtsp-simple-server.yml",
+        "mediamtx.yml",
+        "/usr/local/etc/mediamtx.yml",
+        "/usr/etc/mediamtx.yml",
+        "/etc/mediamtx/mediamtx.yml",
+    ];
+    let found = places
+        .into_iter()
+        .map(PathBuf::from)
+        .find(|file| file.exists());
+    found.context("the working directory has no mediamtx.yml; name the file in the command")
+}
+
+pub(super) fn warn_without_volume(layout: &Layout) {
+    if layout.is_container && !is_in_volume(&layout.config) {
+        eprintln!(
+            "warning: {} is not in a volume, so the fleet's keys and settings are lost when the \
+             container is recreated",
+            layout.config.display()
+        );
+    }
+}
+
+fn is_in_volume(directory: &Path) -> bool {
+    let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
+    let mut points = mounts.lines().filter_map(|line| line.split(' ').nth(4));
+    points.any(|point| point != "/" && directory.starts_with(point))
+}
+
 pub(super) fn last_import(layout: &Layout, name: &str) -> PathBuf {
     layout.config.join("imported").join(name)
 }
 
 /// Returns a directory in the volume to which the old server recorded, if there is one.
 pub(super) fn recording_dir(migration: &Migration) -> Option<PathBuf> {
-    let mounts = fs::read_to_string("/proc/self/mountinfo").ok()?;
-    let is_mounted = |directory: &PathBuf| {
-        let mut points = mounts.lines().filter_map(|line| line.split(' ').nth(4));
-        points.any(|point| point != "/" && directory.starts_with(point))
-    };
     let patterns = migration
         .source
         .record_paths
@@ -49,7 +77,7 @@ pub(super) fn recording_dir(migration: &Migration) -> Option<PathBuf> {
     let old = migration
         .recordings
         .clone()
-        .or_else(|| directories.find(is_mounted))?;
+        .or_else(|| directories.find(|it| is_in_volume(it)))?;
     Some(migration.working_dir.join(old).join(SUBDIRECTORY))
 }
 

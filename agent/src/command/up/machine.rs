@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::command::init::{host, local};
 
-const FILE: &str = "machine.json";
+pub(super) const FILE: &str = "machine.json";
 pub(super) const HEALTH_PORT: u16 = 8781;
 pub(super) const RELOCATION_PORT: u16 = 8782;
 pub(super) const NODE_HLS_PORT: u16 = 18888;

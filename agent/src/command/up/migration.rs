@@ -15,13 +15,19 @@ use super::machine::Machine;
 use super::plan::Plan;
 use super::previous::Previous;
 use super::{Up, open_ports, surroundings};
+use crate::command::api::Api;
 use crate::command::client_addresses;
 use crate::command::import::old_recordings::OldRecordings;
 use crate::command::import::{self, report};
 use crate::command::init::host;
 use crate::command::init::initial_settings::InitialSettings;
 use crate::command::init::settings::InitKeys;
+use crate::command::settings_change::document;
 use crate::terminal::output::print_text;
+use mtxfleet_wire::Role;
+
+/// The modification time of this file says when the old recordings were last linked.
+const LINKED_AT: &str = "recordings-linked";
 
 pub(super) struct Migration {
     pub file: PathBuf,
@@ -42,7 +48,11 @@ impl Migration {
         let recordings = flags.recordings.clone();
         let node_address = host::listen_at(advertise);
         let surroundings = surroundings::of(file, Some(node_address), &flags.open_ports).await?;
-        let source = import::read(file, &surroundings, mtxfleet_import::read)?;
+        let mut source = import::read(file, &surroundings, mtxfleet_import::read)?;
+        // A container starts without an operator who reads the preview.
+        if flags.container {
+            source.errors.append(&mut source.typos);
+        }
         ensure!(
             source.errors.is_empty(),
             "cannot import {shown}, so nothing was changed:\n  {}",
@@ -120,30 +130,51 @@ pub(super) fn initial_settings(
 
 /// Links the old recordings into the node. The fleet is already serving, so a failure is only
 /// reported.
-pub(super) fn link_recordings(plan: &Plan) -> anyhow::Result<()> {
-    let (Some(migration), Some(initial)) = (&plan.migration, &plan.initial) else {
+pub(super) async fn link_recordings(plan: &Plan) -> anyhow::Result<()> {
+    let Some(migration) = &plan.migration else {
         return Ok(());
     };
+    print_text(try_to_link(plan, migration).await.unwrap_or_else(|error| {
+        format!(
+            "The old recordings were not imported: {error:#}. To try again, run `mtxfleet import \
+             {} --recordings DIRECTORY`.\n",
+            migration.file.display()
+        )
+    }))
+}
+
+/// An earlier run may have been interrupted, or the old server may have run again since.
+async fn try_to_link(plan: &Plan, migration: &Migration) -> anyhow::Result<String> {
     let mut source = Source {
         record_paths: migration.source.record_paths.clone(),
         ..Source::default()
     };
-    let node = super::nodes::load(&plan.layout)?;
-
-    let found = OldRecordings::find(
+    let api = Api::of_config(&plan.layout.agent_toml(Role::Ingestion))?;
+    let mut found = OldRecordings::find(
         &migration.working_dir,
         migration.recordings.as_deref(),
         &mut source,
-        Some(&node),
-        &initial.text.parse()?,
-    );
+        Some(&super::nodes::load(&plan.layout)?),
+        &document(&api.settings(None).await?)?,
+    )?;
+    let linked_at = plan.layout.config.join(LINKED_AT);
+    // A file that the fleet has deleted in the meantime must not return.
+    found.retain(|file| modified(file) > modified(&linked_at));
+
     // A container starts without a recording directory unless one is mounted.
-    source.skipped.retain(|_| !plan.layout.is_container);
     source
         .skipped
-        .iter()
-        .chain(&source.notes)
-        .for_each(|note| eprintln!("note: {note}"));
-    print_text(found.and_then(|found| found.link()).unwrap_or_else(|error| format!("The old recordings were not imported: {error:#}. To try again, run `mtxfleet import \
-         {} --recordings DIRECTORY`.\n", migration.file.display())))
+        .retain(|_| !plan.layout.is_container && plan.is_new);
+    for note in source.skipped.iter().chain(&source.notes) {
+        eprintln!("note: {note}");
+    }
+    let result = found.link()?;
+    if !result.is_empty() {
+        super::nodes::write_file(&linked_at, &result)?;
+    }
+    Ok(result)
+}
+
+pub(super) fn modified(file: &Path) -> Option<std::time::SystemTime> {
+    file.metadata().ok()?.modified().ok()
 }

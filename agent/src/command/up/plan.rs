@@ -46,7 +46,8 @@ impl Plan {
             .file
             .as_deref()
             .map(Previous::find)
-            .transpose()?
+            .transpose()
+            .context("cannot inspect the old server, which may be restarting; try again")?
             .flatten();
         let mut machine = match is_new {
             true => describe_new(flags, invitation.as_ref()).await?,
@@ -78,6 +79,9 @@ impl Plan {
                 layout.config.display(),
                 migration.file.display()
             );
+            if !is_new && !layout.is_container {
+                check_repeated_migration(migration, &layout, previous.is_some())?;
+            }
         }
 
         floating::check(
@@ -112,10 +116,6 @@ impl Plan {
             None if is_new && migration.is_some() => {
                 input::confirm("Start a fleet with these settings?", flags.yes)?
             }
-            None if migration.is_some() && !layout.is_container => eprintln!(
-                "note: this file is already migrated, so later edits have no effect. Use `mtxfleet \
-                 import` or `mtxfleet settings edit`."
-            ),
             None => {}
         }
         let mediamtx = download::find_or_install(&layout, previous.as_ref(), flags).await?;
@@ -133,6 +133,28 @@ impl Plan {
             haproxy,
         })
     }
+}
+
+/// A user who was removed after a return to the old server must not regain access unnoticed.
+fn check_repeated_migration(
+    migration: &Migration,
+    layout: &Layout,
+    is_running: bool,
+) -> anyhow::Result<()> {
+    let last_run = migration::modified(&layout.config.join(super::machine::FILE));
+    ensure!(
+        !is_running || migration::modified(&migration.file) <= last_run,
+        "{0} has changed since it was migrated, and the fleet in {1} still has the earlier users \
+         and cameras. To start that fleet, stop the old server and run this command again. Then \
+         run `mtxfleet import {0}`, and remove what the file no longer has",
+        migration.file.display(),
+        layout.config.display()
+    );
+    eprintln!(
+        "note: this file is already migrated, so later edits have no effect. Use `mtxfleet import` \
+         or `mtxfleet settings edit`."
+    );
+    Ok(())
 }
 
 async fn describe_new(flags: &Up, invitation: Option<&Invitation>) -> anyhow::Result<Machine> {

@@ -24,6 +24,7 @@ pub(crate) struct Process {
     arguments: Vec<OsString>,
     /// The options of `setpriv` for its user and groups.
     account: [String; 3],
+    umask: u32,
     /// Its network namespace, if that is not ours. The open file keeps it in existence.
     network: Option<File>,
     log: Option<File>,
@@ -56,7 +57,12 @@ impl Process {
 
         let program = fs::read_link(process.join("exe"))?;
         let output = Some(process.join("fd/1")).filter(|output| output.is_file());
+        let status = fs::read_to_string(process.join("status"))?;
+        let umask = status
+            .lines()
+            .find_map(|line| line.strip_prefix("Umask:\t"));
         Ok(Self {
+            umask: u32::from_str_radix(umask.unwrap_or("022"), 8)?,
             program: program
                 .to_string_lossy()
                 .trim_end_matches(" (deleted)")
@@ -65,8 +71,7 @@ impl Process {
             environment: list("environ")?.iter().filter_map(variable).collect(),
             has_own_root: is_own("root"),
             arguments: list("cmdline")?.into_iter().skip(1).collect(),
-            account: account(&fs::read_to_string(process.join("status"))?)
-                .context("cannot read the old server's user")?,
+            account: account(&status).context("cannot read the old server's user")?,
             network: is_own("ns/net")
                 .then(|| File::open(process.join("ns/net")))
                 .transpose()?,
@@ -135,7 +140,7 @@ impl Process {
 
     /// A name that a shell cannot export, such as `MTX_PATHS_CAM-1_SOURCE`, needs `env`.
     fn script(&self) -> String {
-        let mut exports = String::new();
+        let mut exports = format!("umask {:o}\n", self.umask);
         let mut others = String::new();
         for (name, value) in &self.environment {
             let word = quote(Path::new(&format!("{name}={value}")));
