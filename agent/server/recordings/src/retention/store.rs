@@ -164,6 +164,7 @@ fn write(directory: &Path, name: &str, content: &impl Serialize) -> io::Result<(
 mod tests {
     use mediamtx_config::Retention;
 
+    use super::super::confirmation::Confirmation;
     use super::*;
 
     const RELEASED: &str =
@@ -193,6 +194,26 @@ mod tests {
 
         fs::remove_dir_all(&root).unwrap();
         assert_ne!(start().update(|_| ()).unwrap().disk, first.disk);
+    }
+
+    #[test]
+    fn released_disk_name_and_peers_are_read() {
+        let samples = Path::new(concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/../../../tests/data/released/recordings"
+        ));
+        let root = tempfile::tempdir().unwrap();
+        let directory = root.path().join(DIRECTORY);
+        fs::create_dir(&directory).unwrap();
+        fs::copy(samples.join(NAME_FILE), directory.join(NAME_FILE)).unwrap();
+        let mut store = Store::new(root.path().to_owned(), root.path().join("state"));
+        assert_eq!(store.update(|_| ()).unwrap().disk, "9c41d27be0a35f68");
+
+        let peers = read(&samples.join(Confirmation::FILE)).unwrap().unwrap();
+        assert_eq!(
+            Confirmation::new(peers, Default::default()).peers().len(),
+            3
+        );
     }
 
     #[test]
