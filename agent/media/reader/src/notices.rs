@@ -238,16 +238,11 @@ impl Agents {
     async fn follow(&mut self, settings: &CheckedConfig) {
         let agents = &settings.agents;
         let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
-        let mut last = None;
         let mut trusted_after = Duration::ZERO;
         for agent in agents.iter().cycle() {
-            if agents.len() > 1 {
-                // Event IDs are specific to one agent, so forget the last ID when switching agents.
-                last = None;
-            }
             tracing::debug!(%agent, "subscribing to an agent's events");
 
-            let (connected_for, error) = self.listen(agent, &mut last, trusted_after).await;
+            let (connected_for, error) = self.listen(agent, trusted_after).await;
             self.agent_connected.send_replace(false);
             tracing::debug!(%agent, %error, "an agent's event stream failed");
             match connected_for {
@@ -277,7 +272,6 @@ impl Agents {
     async fn listen(
         &mut self,
         agent: &Url,
-        last: &mut Option<String>,
         trusted_after: Duration,
     ) -> (Option<Duration>, SseError) {
         let Self {
@@ -287,6 +281,9 @@ impl Agents {
             agent_connected,
         } = self;
         let mut answered: Option<Instant> = None;
+        // Each agent orders events in its own way, and after a failure the same URL may lead to
+        // another agent.
+        let mut last = None;
         loop {
             let asked =
                 Some(workers.borrow().clone()).filter(|asked| asked.len() <= MAX_WORKER_FILTERS);
@@ -305,7 +302,7 @@ impl Agents {
             };
 
             tokio::select! {
-                Err(error) = sse::read(answer, last, events) => return (Some(since.elapsed()), error),
+                Err(error) = sse::read(answer, &mut last, events) => return (Some(since.elapsed()), error),
                 () = believing => {}
                 _ = workers.wait_for(is_more) => {}
             }

@@ -378,7 +378,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn new_worker_resubscribes_from_the_last_event() {
+    async fn subscription_resumes_for_a_new_worker_and_restarts_after_a_failure() {
+        let (replace_agent, replaced) = tokio::sync::watch::channel(false);
         let (sender, mut asked) = mpsc::unbounded_channel();
         let event = serde_json::to_string(&notice(&[("w1", "cam1")])).expect("JSON");
         let events = move |RawQuery(query): RawQuery, headers: HeaderMap| {
@@ -389,8 +390,10 @@ mod tests {
             let first = futures::stream::iter([Ok::<_, std::io::Error>(format!(
                 "id: e1\ndata: {event}\n\n"
             ))]);
+            let mut replaced = replaced.clone();
+            let end = async move { drop(replaced.changed().await) };
             std::future::ready(axum::body::Body::from_stream(
-                first.chain(futures::stream::pending()),
+                first.chain(futures::stream::pending()).take_until(end),
             ))
         };
 
@@ -435,6 +438,8 @@ mod tests {
             ask().await,
             ("replay=64&workers=w1,w2".to_owned(), Some("e1".to_owned()))
         );
+        replace_agent.send_replace(true);
+        assert_eq!(ask().await, ("replay=64&workers=w1,w2".to_owned(), None));
     }
 
     #[tokio::test]
