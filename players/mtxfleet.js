@@ -32,6 +32,9 @@
   const sleep = (ms) => new Promise((done) => setTimeout(done, ms));
   const nodeIn = (address) => new URL(address).searchParams.get('mtxfleet');
 
+  /** The lower half of the 64-bit FNV-1a hash, by which an overloaded node names the players that should move. */
+  const hashOf = (name) => [...name].reduce((hash, letter) => Math.imul(hash ^ letter.charCodeAt(0), 0x1b3), 0x84222325) >>> 0;
+
   /** A stream's address, with who asks and for which of his sessions: the fleet counts a player once while it has two. */
   const addressed = (address, { player }) => {
     const url = new URL(address, location.href);
@@ -391,7 +394,7 @@
         // A balancer of an earlier release answers at its root alone.
         const answer = await ask('mtxfleet/leaving').catch(() => ask('/mtxfleet/leaving')).catch(() => false);
         if (answer === true && !leg.isLeft) await sleep(LEAVE_WITHIN * Math.random());
-        leg.isLeft = answer === true;
+        leg.isLeft = answer === true || (Array.isArray(answer) && answer.includes(hashOf(this.options.player.name)));
       }
     }
 

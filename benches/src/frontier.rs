@@ -113,6 +113,7 @@ fn frontiers(trace: &Trace, lead: Duration) -> Result<(Frontier, Frontier)> {
             .context("readers are counted")?
             .per_node,
         bandwidth_per_node: f64::INFINITY,
+        viewing_time: Some(mtxfleet_leader::simulation::spread::VIEWING_TIME),
         min: policy.min,
         max: policy.max,
     };

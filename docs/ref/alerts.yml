@@ -84,6 +84,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is using more than 90% of its configured bandwidth."
           runbook: "docs/operate/monitoring.md#alerts"
+      - alert: MtxfleetNodeOverloaded
+        expr: mtxfleet_used_capacity_ratio > 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is at {{ $value | humanizePercentage }} of its capacity ({{ $labels.resource }}). `mtxfleet status` says why."
+          runbook: "docs/operate/runbook.md#node_overloaded"
       - alert: MtxfleetPulledOften
         expr: max by (cluster) (mtxfleet_pull_amplification * on (job, instance) group_left (cluster) mtxfleet_node_info) > 2
         for: 30m

@@ -22,6 +22,7 @@ mod orchestrator;
 pub mod placement;
 pub mod plan;
 pub mod plan_checker;
+pub mod rebalance;
 mod renewal;
 
 pub mod calls;

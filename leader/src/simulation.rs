@@ -2,16 +2,17 @@
 //! `mtxfleet simulate` and the benchmarks use it to compare policies.
 //!
 //! The model is simple and identical for every autoscaler. Each node has a fixed capacity for
-//! readers, and for bandwidth and CPU if the trace has them. Readers are spread evenly over the
-//! serving nodes. A launched node is paid for immediately and serves after the lead time. A
-//! draining node is paid for until its drain ends, but provides no capacity. Metrics are delayed by
-//! the lag.
+//! readers, and for bandwidth and CPU if the trace has them. New readers go to nodes with
+//! room, but those that arrived at a full cluster stay where they are until they leave or are
+//! moved. A launched node is paid for immediately and serves after the lead time. A draining node is
+//! paid for until its drain ends, but provides no capacity. Metrics are delayed by the lag.
 
 pub mod chart;
 pub mod clairvoyant;
 pub mod csv;
 pub mod frontier;
 pub mod rules;
+pub mod spread;
 pub mod trace;
 
 use std::time::Duration;
@@ -34,6 +35,8 @@ pub struct World {
     pub per_node: f64,
     /// One node's capacity in bits per second. It is used only if the trace has bandwidth.
     pub bandwidth_per_node: f64,
+    /// The mean time for which a client stays, if clients cannot be moved.
+    pub viewing_time: Option<Duration>,
     pub min: u32,
     pub max: u32,
 }
@@ -141,9 +144,9 @@ impl Outcome {
 
     /// Accounts for one step of length `seconds`. `needed` is the load in nodes, and the part that
     /// exceeds `serving` counts as over capacity.
-    fn serve(&mut self, readers: f64, needed: f64, serving: u32, seconds: f64) {
+    fn serve(&mut self, readers: f64, needed: f64, serving: f64, seconds: f64) {
         let over = if needed > 0.0 {
-            readers * (1.0 - f64::from(serving) / needed).max(0.0)
+            readers * (1.0 - serving / needed).max(0.0)
         } else {
             0.0
         };
@@ -199,6 +202,7 @@ pub fn run_from(start: u32, trace: &Trace, world: &World, rule: &mut dyn Rule) -
     let bandwidth = reported(&trace.bandwidth);
     let cpu = reported(&trace.cpu);
     let mut outcome = Outcome::default();
+    let mut overload = spread::Overload::default();
     for (at, readers) in trace.readers.values.iter().copied().enumerate() {
         let since = trace.step * u32::try_from(at).unwrap_or(u32::MAX);
         let now = Mono(since);
@@ -254,7 +258,8 @@ pub fn run_from(start: u32, trace: &Trace, world: &World, rule: &mut dyn Rule) -
 
         let paid = serving + (launching.len() + draining.len()) as u32;
         outcome.node_hours += f64::from(paid) * step / 3_600.0;
-        outcome.serve(readers, needed[at], serving, step);
+        let excess = overload.advance(world, needed[at], serving, trace.step);
+        outcome.serve(readers, needed[at], needed[at] - excess, step);
         outcome.paid.push(paid);
         outcome.serving.push(serving);
     }

@@ -17,6 +17,7 @@ tests:
       - {series: 'mtxfleet_disk_free_bytes{instance="d1"}', values: 100000000000-500000000x130}
       - {series: 'mtxfleet_outbound_bytes_per_second{instance="d1"}', values: 95+0x130}
       - {series: 'mtxfleet_capacity_bytes_per_second{instance="d1"}', values: 100+0x130}
+      - {series: 'mtxfleet_used_capacity_ratio{resource="clients",instance="d1"}', values: 3+0x130}
       - {series: 'mtxfleet_pull_amplification{instance="d1"}', values: 3+0x130}
       - {series: 'mtxfleet_discarded_packets_total{instance="d1"}', values: 0+120x130}
     promql_expr_test:
@@ -33,6 +34,7 @@ tests:
           - {labels: '{alertname="MtxfleetDrainLostPackets"}', value: 1}
           - {labels: '{alertname="MtxfleetDiskFills"}', value: 1}
           - {labels: '{alertname="MtxfleetNodeFull"}', value: 1}
+          - {labels: '{alertname="MtxfleetNodeOverloaded"}', value: 1}
           - {labels: '{alertname="MtxfleetPulledOften"}', value: 1}
           - {labels: '{alertname="MtxfleetReadersTooSlow"}', value: 1}
   - name: a second lost camera raises an alert, and a recovered camera does not

@@ -125,6 +125,52 @@ async fn cross_origin_page_plays_over_tls_without_udp_on_mediamtx() {
         .expect("the scenario passes");
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_of_two_players_leaves_an_overloaded_node_on_mediamtx() -> Result<()> {
+    let Some(server) = real("pages with our script on an overloaded node").await else {
+        return Ok(());
+    };
+    let _turn = cluster::turn_alone().await;
+    let more = "[distribution]\nreaders_per_node = 1\ncpu_limit = 0\n".to_owned();
+    let builder = TestCluster::builder()
+        .distribution(2)
+        .cameras([CameraKind::H264])
+        .settings(Settings {
+            more,
+            ..Settings::demo()
+        });
+    let (cluster, _balancer) = balanced(builder.server(server), &[]).await?;
+    let spare = &cluster.node(&NodeId::new("dist-2")?)?.agent;
+    drain::run(spare, "test", DRAIN_TIMEOUT, |_| {}).await?;
+    let mut viewers = Vec::new();
+    for kind in [Kind::WebRtc, Kind::Hls] {
+        viewers.push((kind, open(&cluster, Page::Ours, kind, "http").await?));
+    }
+    let before = all_settled(&cluster, &viewers).await?;
+
+    spare
+        .undrain()
+        .await?
+        .context("dist-2 stayed out of service")?;
+    wait_for(
+        "one player to move",
+        DRAIN_TIMEOUT,
+        async || -> Result<()> {
+            let (one, other) = (viewers[0].1.sample().await?, viewers[1].1.sample().await?);
+            ensure!(one.node != other.node, "{one:?} {other:?}");
+            Ok(())
+        },
+    )
+    .await?;
+
+    for ((_, viewer), (_, before)) in viewers.iter().zip(before) {
+        viewer.wait_playing().await?;
+        let after = viewer.sample().await?;
+        ensure!(after.freezes.len() == before.freezes.len(), "{after:?}");
+    }
+    Ok(())
+}
+
 /// Tests web players while a node is added and the camera's ingestion node is drained.
 ///
 /// The camera publishes directly to its node, so the drain disconnects it. In redirect mode, that

@@ -51,6 +51,11 @@ async fn shorter_retention_waits_and_lost_recordings_are_reported() -> anyhow::R
     run("expiring").await
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn joining_machine_relieves_an_overloaded_one() -> anyhow::Result<()> {
+    run("rebalancing").await
+}
+
 /// Runs a script that is built on `access_site.py`.
 pub async fn run_with_subnets(script: &str, arguments: &[&str]) -> anyhow::Result<()> {
     let _turn = cluster::turn().await;

@@ -20,6 +20,7 @@ pub struct NodeSection {
     pub state_dir: PathBuf,
     pub advertise: String,
     pub instance: Option<InstanceId>,
+    pub rebalances: bool,
 }
 
 /// The `[cluster]` section.
@@ -147,7 +148,16 @@ pub(super) fn node(section: &Section<'_>, machine: Option<&Machine>) -> Option<N
         .filter(|_| zone.is_empty())
         .map_or(zone, |machine| machine.zone.clone());
 
+    let rebalances = section
+        .key(
+            "rebalance",
+            "Whether this node [hands load to other \
+         nodes](../operate/autoscaling.md#rebalancing) when it is full.",
+        )
+        .flag(true);
+
     Some(NodeSection {
+        rebalances,
         id: id?,
         role: role?,
         zone,

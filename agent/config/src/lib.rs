@@ -19,6 +19,7 @@ use mtxfleet_cloud::settings as cloud;
 use mtxfleet_config_reader::file::read_toml;
 use mtxfleet_config_reader::section::{self, Reader, Section};
 use mtxfleet_gossip::settings::{self as gossip, GossipSection};
+use mtxfleet_leader::engine::{Metric, MetricRule};
 use mtxfleet_leader::{distribution_orchestrator, ingestion_orchestrator};
 use mtxfleet_mediamtx::settings::{self as mediamtx, MediaMtxSection};
 use mtxfleet_registry::settings::{self as registry, RegistrySection};
@@ -476,11 +477,17 @@ fn sections(
     let policy = |section: &Section<'_>, role, defaults| {
         crate::policy::policy(section, role, defaults, minimum(role))
     };
-    let ingestion = policy(
+    let mut ingestion = policy(
         &root.table("ingestion"),
         Role::Ingestion,
         ingestion_orchestrator::policy(),
     );
+    // Balancers read RTSP viewers' streams from the owner. This limit has no key in `[ingestion]`,
+    // because agents of earlier releases would reject it.
+    ingestion.metrics.push(MetricRule {
+        metric: Metric::Outbound,
+        per_node: mediamtx.capacity.0.max(1) as f64,
+    });
     let distribution_table = root.table("distribution");
     let source = resolver::distribution(&distribution_table);
     let distribution = policy(

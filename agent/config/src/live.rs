@@ -147,6 +147,8 @@ const LIVE_KEYS: [(&[&str], ApplyFn); 12] = [
         ],
         |live, new| {
             live.mediamtx.capacity = new.mediamtx.capacity;
+            // The ingestion policy includes that capacity.
+            live.policies.clone_from(&new.policies);
             // `mediamtx.restart_command` is only read at startup.
             let can_restart = live.mediamtx.health.can_restart;
             live.mediamtx.health = HealthSettings {

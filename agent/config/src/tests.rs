@@ -695,8 +695,23 @@ fn policy_errors_say_how_to_fix_them() {
         minimal.policies.distribution,
         mtxfleet_leader::distribution_orchestrator::policy()
     );
-    assert_eq!(
-        minimal.policies.ingestion,
-        mtxfleet_leader::ingestion_orchestrator::policy()
+    let mut ingestion = minimal.policies.ingestion;
+    ingestion
+        .metrics
+        .retain(|rule| rule.metric != mtxfleet_leader::engine::Metric::Outbound);
+    assert_eq!(ingestion, mtxfleet_leader::ingestion_orchestrator::policy());
+}
+
+#[test]
+fn ingestion_scales_by_its_outgoing_traffic_too() {
+    let text = format!(
+        "node = {{ role = 'ingestion', advertise = '10.0.0.7' }}\ncluster = {{ name = 'a', \
+         key = '{}' }}\nmediamtx.capacity = '300Mbit/s'",
+        "0f".repeat(32)
     );
+    let policy = Config::parse(&text, "agent.toml")
+        .unwrap()
+        .policies
+        .ingestion;
+    assert_eq!(policy.capacity().0, [50.0, 400e6, 300e6, 0.8]);
 }

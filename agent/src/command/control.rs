@@ -42,8 +42,8 @@ pub struct RoleArgs {
 pub async fn pause(flags: RoleArgs) -> anyhow::Result<()> {
     let ends = format!("Run `mtxfleet resume {}` to resume.", flags.role);
     let message = format!(
-        "autoscaling is paused. No nodes will be launched, drained or replaced, but drains in \
-         progress continue. {ends}"
+        "autoscaling is paused. No nodes will be launched, drained, replaced or rebalanced, but \
+         drains in progress continue. {ends}"
     );
     control_role(flags, "/v1/pause", &message).await
 }

@@ -1,12 +1,12 @@
 //! `mtxfleet decisions` prints what the orchestrators decided and why, including decisions to do
-//! nothing.
+//! nothing. It also lists the moves with which nodes have reduced their load.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use mtxfleet_wire::{
     DecisionEffect, DecisionView, ElectionStatusView, NodeId, OrchestratorView, OutcomeView,
-    PlannedDrain, Role, UnixMillis,
+    PlannedDrain, Rebalanced, Role, UnixMillis,
 };
 
 use super::api::{AgentAccess, Api};
@@ -55,13 +55,15 @@ impl Decisions {
             return print_json(&shown);
         }
 
+        let mut moves = Vec::new();
         print_text(if self.json {
             lines(&shown)?
         } else {
             render(&orchestrators, &shown)
         })?;
+        self.print_moves(&api, &mut moves).await?;
         if self.follow {
-            self.follow_new(&api, all.iter().flatten().map(key).collect())
+            self.follow_new(&api, all.iter().flatten().map(key).collect(), moves)
                 .await
         } else {
             Ok(())
@@ -69,7 +71,12 @@ impl Decisions {
     }
 
     /// Prints new decisions until the command is interrupted.
-    async fn follow_new(&self, api: &Api, mut known: BTreeSet<Key>) -> anyhow::Result<()> {
+    async fn follow_new(
+        &self,
+        api: &Api,
+        mut known: BTreeSet<Key>,
+        mut moves: Vec<Rebalanced>,
+    ) -> anyhow::Result<()> {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             // Ignore errors, because the agent may be restarting.
@@ -77,6 +84,7 @@ impl Decisions {
                 continue;
             };
 
+            self.print_moves(api, &mut moves).await?;
             let new = by_time(
                 all.into_iter()
                     .flatten()
@@ -90,6 +98,34 @@ impl Decisions {
                 })?;
             }
         }
+    }
+
+    /// Prints the rebalancing moves that are not in `known`. In JSON, they are part of `/v1/fleet`.
+    async fn print_moves(&self, api: &Api, known: &mut Vec<Rebalanced>) -> anyhow::Result<()> {
+        let Some(fleet) = api.fleet().await.ok().filter(|_| !self.json) else {
+            return Ok(());
+        };
+        let mut all = Vec::new();
+        for member in fleet.members {
+            let role = member.facts.map(|facts| facts.role);
+            let report = member
+                .load
+                .and_then(|load| load.rebalancing)
+                .filter(|_| self.role.or(role) == role);
+            all.extend(
+                report
+                    .into_iter()
+                    .flat_map(|it| it.history)
+                    .map(|entry| (entry, member.node.clone())),
+            );
+        }
+        all.sort_by_key(|(entry, _)| entry.at);
+
+        for (entry, node) in all.iter().filter(|(entry, _)| !known.contains(entry)) {
+            print_text(format!("{}    {node} {entry}\n", clock(entry.at)))?;
+        }
+        *known = all.into_iter().map(|(entry, _)| entry).collect();
+        Ok(())
     }
 
     /// Returns each orchestrator and its decisions. Queries the leader directly if it is reachable,

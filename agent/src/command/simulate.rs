@@ -67,6 +67,9 @@ pub struct Simulate {
     /// Duration of a drain.
     #[arg(long, default_value = "60s", value_parser = units::duration)]
     drain: Duration,
+    /// Mean time for which a viewer stays on its node. Cameras are moved instead [default: 10m].
+    #[arg(long, value_name = "TIME", value_parser = units::duration)]
+    viewing_time: Option<Duration>,
     /// Target utilization for HPA and AWS target tracking, as a fraction of a node's capacity.
     #[arg(long, default_value_t = 0.7)]
     target: f64,
@@ -204,6 +207,10 @@ impl Simulate {
             lead: self.lead.unwrap_or(policy.lead.assumed),
             lag: self.lag,
             drain: self.drain,
+            viewing_time: (self.role == Role::Distribution).then(|| {
+                self.viewing_time
+                    .unwrap_or(mtxfleet_leader::simulation::spread::VIEWING_TIME)
+            }),
             per_node: per_node([Metric::Readers, Metric::Cameras]),
             bandwidth_per_node: per_node([Metric::Outbound, Metric::Inbound]),
             // Widen the limits to cover schedules, which may go below the policy's `min` or above

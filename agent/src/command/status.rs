@@ -226,7 +226,7 @@ fn drain(member: &MemberView) -> Option<String> {
         member
             .moves
             .as_ref()
-            .map(|_| "handing over cameras".to_owned())
+            .map(|_| "handing over clients".to_owned())
     })
 }
 

@@ -53,7 +53,7 @@ pub fn run(trace: &Trace, world: &World) -> Outcome {
     }
 
     for (at, readers) in trace.readers.values.iter().enumerate() {
-        outcome.serve(*readers, worth[at], outcome.serving[at], step);
+        outcome.serve(*readers, worth[at], outcome.serving[at].into(), step);
     }
     outcome.node_hours = outcome
         .paid

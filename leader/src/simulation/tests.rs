@@ -18,6 +18,7 @@ fn world(lead: u64) -> World {
         drain: seconds(60),
         per_node: 100.0,
         bandwidth_per_node: 8e8,
+        viewing_time: Some(Duration::ZERO),
         min: 2,
         max: 20,
     }
@@ -468,5 +469,25 @@ fn chart_shows_clock_hours_and_the_load_unit() {
     assert!(
         svg.contains("cameras per node") && !svg.contains("readers"),
         "{svg}"
+    );
+}
+
+#[test]
+fn new_nodes_relieve_a_full_one_only_as_its_clients_move_or_leave() {
+    let seconds_until_relieved = |viewing_time| {
+        let world = World {
+            viewing_time,
+            per_node: 50.0,
+            ..world(90)
+        };
+        let mut overload = super::spread::Overload::default();
+        let mut advance = |serving| overload.advance(&world, 2.9, serving, Duration::from_secs(1));
+        advance(1);
+        (1..1_000).find(|_| advance(4) == 0.0)
+    };
+    assert_eq!(seconds_until_relieved(None), Some(29));
+    assert_eq!(
+        seconds_until_relieved(Some(Duration::from_secs(600))),
+        Some(639)
     );
 }

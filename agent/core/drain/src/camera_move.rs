@@ -20,7 +20,7 @@ use mtxfleet_wire::{
 };
 
 use crate::action::Action;
-use crate::drain::{Drain, DrainSpec};
+use crate::drain::Drain;
 use crate::observation::{IngestionSide, Observation};
 use crate::phase_3_camera_migration as phase_3;
 use crate::settings::DrainSettings;
@@ -46,24 +46,9 @@ impl CameraMove {
         now: Mono,
         wall: UnixMillis,
     ) -> Self {
-        let reason = "camera placement changed".to_owned();
-        let (forced, keep, manual, ordered_by, plan) = Default::default();
-        let order = DrainSpec {
-            drain: id,
-            node,
-            reason,
-            forced,
-            keep,
-            manual,
-            ordered_by,
-            plan,
-        };
-
-        let (drain, _) = Drain::begin(order, settings, now, wall);
         let drain = Drain {
-            phase: Phase::WorkerMigration,
             ingestion: true,
-            ..drain
+            ..Drain::only_phase_3(id, node, settings, now, wall)
         };
         Self {
             drain,

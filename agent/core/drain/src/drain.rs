@@ -376,6 +376,32 @@ impl Drain {
         (moving, streams)
     }
 
+    /// Starts the state machine of a move during which the node stays in service.
+    pub(crate) fn only_phase_3(
+        id: DrainId,
+        node: NodeId,
+        settings: DrainSettings,
+        now: Mono,
+        wall: UnixMillis,
+    ) -> Self {
+        let (reason, forced, keep, manual, ordered_by, plan) = Default::default();
+        let order = DrainSpec {
+            drain: id,
+            node,
+            reason,
+            forced,
+            keep,
+            manual,
+            ordered_by,
+            plan,
+        };
+
+        Self {
+            phase: Phase::WorkerMigration,
+            ..Self::begin(order, settings, now, wall).0
+        }
+    }
+
     /// Builds the report that is published through gossip.
     pub fn report(&self) -> DrainReport {
         let publishes = |stream: &StreamName| {

@@ -45,6 +45,7 @@ mod ranking;
 mod settings;
 mod time_limit;
 mod transition;
+mod worker_move;
 
 pub use action::Action;
 pub use blockers::Blocker;
@@ -58,6 +59,7 @@ pub use observation::{
 pub use ranking::rank;
 pub use settings::DrainSettings;
 pub use transition::Step;
+pub use worker_move::WorkerMove;
 
 #[cfg(test)]
 mod tests;

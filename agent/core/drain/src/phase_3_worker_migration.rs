@@ -52,7 +52,7 @@ pub(crate) fn disconnect_readers_after_legs(
     })
 }
 
-fn move_next_batch(
+pub(crate) fn move_next_batch(
     drain: &mut Drain,
     seen: &Observation,
     actions: &mut Vec<Action>,

@@ -19,10 +19,12 @@ mod camera_move;
 mod crashed;
 mod credentials;
 mod held;
+mod movable;
 mod orphans;
 mod placeholder;
 mod probes;
 pub(super) mod readers;
+mod reassigned;
 mod recordings;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -103,6 +105,7 @@ pub struct Cameras {
     pub camera_move: Option<CameraMove>,
     pub recordings: RecordingUse,
     pub held: held::HeldCameras,
+    pub reassigned: reassigned::Reassigned,
     /// Whether any input has changed since the last call to `reconcile`.
     is_dirty: bool,
 }
@@ -118,9 +121,10 @@ impl Cameras {
         target
             .and_then(|target| fleet.get(target))
             .is_some_and(|member| member.is_alive() && delivers(member, stream))
+            || self.held.has_arrived(stream)
     }
 
-    /// Returns the cameras that this node still pulls although their next owner already receives
+    /// Returns the cameras that this node still receives although their next owner already receives
     /// video from them.
     pub(super) fn delivered_elsewhere(&self) -> impl Iterator<Item = &StreamName> {
         let is_here = |stream: &&StreamName| {
@@ -128,7 +132,10 @@ impl Cameras {
                 .as_ref()
                 .is_some_and(|paths| paths.ours.contains(*stream))
         };
-        self.elsewhere.keys().filter(is_here)
+        self.elsewhere
+            .keys()
+            .filter(is_here)
+            .chain(self.held.arrived())
     }
 
     pub(super) fn is_placed_at(&self, stream: &StreamName, node: &NodeId) -> bool {
@@ -185,6 +192,7 @@ impl Cameras {
                 .collect(),
             old_logins,
             refused_logins,
+            reassigned: self.reassigned.known.clone(),
             problem: self.problem.clone(),
         }
     }
@@ -266,18 +274,19 @@ impl Cameras {
 
     /// Decides which cameras this node pulls, updates MediaMTX and announces the changes.
     pub(super) fn reconcile(&mut self, view: View<'_>, drain: &OwnDrain, out: &mut Outbox) {
+        self.held.follow(view);
         let Some(settings) = view.settings.cameras else {
             // This starts the settling time, so that a fleet's first camera need not wait for it.
             self.eligible_nodes
                 .update(view.now.mono, Duration::MAX, &BTreeMap::new());
-            return;
+            return self.step_handover(view, out);
         };
         self.place(view, settings);
         self.detect_orphans(view);
         self.detect_crashed_nodes(view, out);
 
         let Some(paths) = self.paths.clone() else {
-            return;
+            return self.step_handover(view, out);
         };
         self.track_next_owners(view, &paths);
         self.step_handover(view, out);
@@ -318,8 +327,9 @@ impl Cameras {
             return;
         };
 
+        let has_new_exceptions = self.reassigned.update(view, inventory, &eligible_nodes);
         let of = (inventory.hash.clone(), eligible_nodes);
-        if self.placement_inputs.as_ref() != Some(&of) {
+        if has_new_exceptions || self.placement_inputs.as_ref() != Some(&of) {
             let known = self
                 .placement_inputs
                 .as_ref()
@@ -328,6 +338,7 @@ impl Cameras {
                 self.placer = Placer::new(inventory.names());
             }
             self.placed = self.placer.place(&of.1);
+            self.placed.extend(self.reassigned.applied.clone());
             self.placement_inputs = Some(of);
         }
     }

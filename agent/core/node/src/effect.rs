@@ -69,6 +69,8 @@ pub enum Effect {
     /// Set the other availability zones that have enough capacity of their own. Their load
     /// balancers should send almost no clients to this node (see [`super::publishing`]).
     ServedZones(BTreeSet<String>),
+    /// Sets the web players that should change to another node, by the hashes of their names.
+    MovePlayers(BTreeSet<u32>),
     /// Update the table of stream owners in the resolver, which tells MediaMTX which ingestion node
     /// to pull a stream from.
     Owners(Vec<(StreamName, StreamOwner)>),
@@ -152,8 +154,8 @@ pub enum Pace {
 /// The backend state that the agent reports to a load balancer's agent-check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BackendState {
-    /// In service. Sends `up` with a weight of 1 to 100 %. The weight is always 100 % if the load
-    /// balancer chooses nodes by hashing.
+    /// In service. Sends `up` with a weight of up to 100 %. It is 0 while this node is full and
+    /// another has room.
     Up { weight: u8 },
     /// In service. Sends `ready up`, which makes the load balancer stop treating the node as
     /// draining. It goes to a load balancer that is new or that last received `drain`. See

@@ -11,6 +11,7 @@
 //! | [`server`] | The latest sample of the local MediaMTX: readers, traffic and streams |
 //! | [`drain`] | Starting, running and cancelling this node's drain |
 //! | [`cameras`] | Which cameras this node pulls, and their handover to other nodes |
+//! | [`rebalancing`] | Handing load to other nodes while this one is above its capacity |
 //! | [`sizing`] | Autoscaling: election, plans and cloud requests |
 //! | [`machine`] | Termination notices, standby and lifecycle hooks of this node's instance |
 //! | [`health`] | Health checks, MediaMTX restarts and availability history |
@@ -30,6 +31,7 @@ mod now;
 mod outbox;
 pub mod problems;
 pub mod publishing;
+pub mod rebalancing;
 pub mod saved;
 pub mod server;
 pub mod settings;
@@ -76,6 +78,7 @@ pub struct Node {
     reaches_registry: bool,
     drain: OwnDrain,
     cameras: Cameras,
+    rebalancing: rebalancing::Rebalancing,
     sizing: Sizing,
     machine: OwnMachine,
     /// Progress of uploading recordings to the archive. `None` if archiving is not configured.
@@ -118,6 +121,7 @@ impl Node {
             reaches_registry: false,
             drain: OwnDrain::default(),
             cameras: Cameras::default(),
+            rebalancing: rebalancing::Rebalancing::default(),
             sizing: Sizing::new(&mut settings),
             machine: OwnMachine::default(),
             archived: settings.archives.then(Archived::default),
@@ -166,6 +170,17 @@ impl Node {
             self.out.push(Effect::Exit);
         }
         if self.cameras.is_due() {
+            let is_paused = self
+                .sizing
+                .controls
+                .paused(self.settings.facts.role)
+                .is_some();
+            self.rebalancing.step(
+                view!(self, now),
+                is_paused,
+                &mut self.cameras,
+                &mut self.out,
+            );
             self.cameras
                 .reconcile(view!(self, now), &self.drain, &mut self.out);
             self.refresh_cameras();
@@ -417,18 +432,23 @@ impl Node {
     fn worker_reported(&mut self, report: WorkerReport, via: Via) {
         if self.drain.worker_reported(&report)
             || self.cameras.worker_reported(&report)
+            || self
+                .rebalancing
+                .readers
+                .workers
+                .as_mut()
+                .is_some_and(|it| it.worker_reported(&report))
             || via != Via::Http
         {
             return;
         }
 
         // The worker may learn of a drain before this node does, so also match on the drain ID,
-        // which is `NODE.TIME` or `NODE.cameras.TIME`.
-        let node = report
-            .drain()
-            .as_str()
-            .rsplit_once('.')
-            .map(|(node, _)| node.trim_end_matches(".cameras"));
+        // which is `NODE.TIME`, `NODE.cameras.TIME` or `NODE.workers.TIME`.
+        let node = report.drain().as_str().rsplit_once('.').map(|(node, _)| {
+            node.trim_end_matches(".cameras")
+                .trim_end_matches(".workers")
+        });
         let concerns = |member: &&Member| {
             Some(member.peer.node.as_str()) == node
                 || member
@@ -691,6 +711,7 @@ impl Node {
         let parts = Parts {
             drain: &self.drain,
             cameras: &self.cameras,
+            rebalancing: &self.rebalancing,
             sizing: &self.sizing,
             health: &self.health,
         };
@@ -712,6 +733,7 @@ impl Node {
         let parts = Parts {
             drain: &self.drain,
             cameras: &self.cameras,
+            rebalancing: &self.rebalancing,
             sizing: &self.sizing,
             health: &self.health,
         };

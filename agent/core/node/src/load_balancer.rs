@@ -19,4 +19,7 @@ pub trait LoadBalancer: std::fmt::Debug + Send + Sync {
     /// Sets the zones that have enough nodes of their own. Load balancers in those zones should
     /// prefer their local nodes.
     fn set_served(&self, _: BTreeSet<String>) {}
+
+    /// Sets the web players that should change to another node.
+    fn move_players(&self, _: BTreeSet<u32>) {}
 }

@@ -109,6 +109,7 @@ fn cameras_may_come(view: View<'_>) -> bool {
 pub struct Parts<'a> {
     pub drain: &'a OwnDrain,
     pub cameras: &'a Cameras,
+    pub rebalancing: &'a crate::rebalancing::Rebalancing,
     pub sizing: &'a Sizing,
     pub health: &'a Health,
 }
@@ -135,7 +136,7 @@ impl Publishing {
         if update_if_changed(&mut self.reported.pace, &pace) {
             out.push(Effect::SetPace(pace));
         }
-        if let Some(state) = Balancers::backend_state(view, of.health)
+        if let Some(state) = Balancers::backend_state(view, of.health, of.rebalancing.admission)
             && update_if_changed(&mut self.reported.state, &state)
         {
             out.push(Effect::BackendState(state));

@@ -26,6 +26,9 @@ pub struct NodeSettings {
     /// The number of cameras or readers at which a node is full. This applies with or without
     /// autoscaling.
     pub full_at: (Metric, f64),
+    /// The load above which the node hands clients to other nodes.
+    pub capacities: mtxfleet_wire::Amounts,
+    pub rebalances: bool,
     /// The number of nodes of this role that must stay in service during a drain.
     pub minimum: u32,
     pub anonymous_rtsp: AnonymousRtsp,

@@ -32,6 +32,8 @@ pub fn settings(role: Role) -> NodeSettings {
         facts: facts("me", role),
         capacity: Bitrate(1_000_000_000),
         full_at: mtxfleet_leader::node_capacity(role, &[]),
+        capacities: mtxfleet_wire::Amounts::default(),
+        rebalances: true,
         minimum: 2,
         anonymous_rtsp: AnonymousRtsp::Worker,
         min_disk_free: 1,

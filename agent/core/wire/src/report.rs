@@ -263,6 +263,9 @@ pub struct LoadReport {
     pub disk_free: Option<u64>,
     /// The node's configured outbound capacity, in bits per second.
     pub capacity: Bitrate,
+    /// The node's capacities and its moves. Absent in releases that do not rebalance.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rebalancing: Option<Box<crate::RebalancingReport>>,
     /// The nodes that this node currently suspects of having failed. A node is declared dead only
     /// if a second node also suspects it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -68,9 +68,9 @@ pub(super) fn line(of: &NodeId, own: &NodeId, what: &EventKind) -> Option<String
         EventKind::CamerasHandedOver { hand_over, record } => {
             let moved = record
                 .as_ref()
-                .map(|record| format!(": {}", list_streams(record.moved.keys())))
-                .unwrap_or_default();
-            format!("{hand_over}: handed over cameras{moved}")
+                .map(|record| format!("cameras: {}", list_streams(record.moved.keys())))
+                .unwrap_or_else(|| "clients".to_owned());
+            format!("{hand_over}: handed over {moved}")
         }
         EventKind::CamerasUnreachable { streams, why } => {
             let why = why

@@ -158,6 +158,10 @@ impl EventLoop {
                 .balancers
                 .iter()
                 .for_each(|balancer| balancer.set_state(word)),
+            Effect::MovePlayers(players) => fleet
+                .balancers
+                .iter()
+                .for_each(|balancer| balancer.move_players(players.clone())),
             Effect::ServedZones(zones) => fleet
                 .balancers
                 .iter()

@@ -112,6 +112,8 @@ pub(super) fn node_settings(
             config.node.role,
             &config.policies.of(config.node.role).metrics,
         ),
+        capacities: config.policies.of(config.node.role).capacity(),
+        rebalances: config.node.rebalances,
         minimum: config.cluster.minimum(config.node.role),
         anonymous_rtsp: config.mediamtx.rtsp_readers,
         min_disk_free: config.mediamtx.min_disk_free,

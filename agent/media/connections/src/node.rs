@@ -39,6 +39,8 @@ pub struct Node {
     pub is_responding: bool,
     /// The node's relative share of new connections. Always greater than 0.
     pub weight: f64,
+    /// The cameras that the node hands over while it stays in service, each with its next owner.
+    pub leaving: std::collections::BTreeMap<String, NodeId>,
     /// The address and encryption of the agent's HTTP API.
     pub agent: Option<(SocketAddr, Encryption)>,
     /// The address and encryption of MediaMTX's RTMP server.

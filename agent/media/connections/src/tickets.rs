@@ -192,6 +192,7 @@ mod tests {
             is_open: true,
             is_alive: true,
             is_responding: true,
+            leaving: [].into(),
             weight: 100.0,
             agent: Some((address, Encryption::Plain)),
             rtmp: None,

@@ -441,7 +441,10 @@ impl Held {
                 .any(|leg| leg.id == id && leg.is_stuck(now))
         };
 
-        for command in self.plan.step(now, &nodes, ranked, is_stuck) {
+        for command in self
+            .plan
+            .step(now, &self.claim.path, &nodes, ranked, is_stuck)
+        {
             match command {
                 Command::Open(id, node) => self.open(id, *node),
                 Command::Close(id) => self.legs.retain(|leg| leg.id != id),

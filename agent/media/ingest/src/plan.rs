@@ -12,6 +12,9 @@
 //! A draining node closes its own leg, because only that node knows when its readers have moved. If
 //! a node closes the newest leg because another publisher took the path, the camera is
 //! disconnected, as it would be with a direct connection.
+//!
+//! A node above its capacity names a camera and its next owner, and withdraws that request once its
+//! readers have moved.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -212,16 +215,18 @@ impl Plan {
     pub fn step(
         &mut self,
         now: Mono,
+        path: &str,
         nodes: &[Node],
         ranked: impl FnOnce() -> Vec<Node>,
         is_stuck: impl Fn(LegId) -> bool,
     ) -> Vec<Command> {
         let mut commands = Vec::new();
         let is_open = |id: &NodeId| nodes.iter().any(|node| node.is_open && node.id == *id);
+        let next_owner = |id: &NodeId| nodes.iter().find(|node| node.id == *id)?.leaving.get(path);
         let owner = self.newest().cloned();
         if let Some(owner) = &owner {
             let is_over = |leg: &mut PlannedLeg| {
-                let older_for = if is_open(&leg.node) {
+                let older_for = if is_open(&leg.node) && next_owner(&leg.node).is_none() {
                     SUPERSEDED_LEG_TIMEOUT
                 } else {
                     DRAINING_LEG_TIMEOUT
@@ -255,7 +260,8 @@ impl Plan {
             self.failed.retain(|_, failure| failure.avoided_until > now);
         }
 
-        if is_healthy || self.legs.iter().any(|leg| !leg.is_recording) {
+        let requested = owner.as_ref().and_then(|owner| next_owner(&owner.node));
+        if is_healthy && requested.is_none() || self.legs.iter().any(|leg| !leg.is_recording) {
             return commands;
         }
         let ranked = ranked();
@@ -280,6 +286,7 @@ impl Plan {
         };
         let candidates = ranked
             .into_iter()
+            .filter(|node| !is_healthy || requested == Some(&node.id))
             .filter(|node| (!is_avoided(node) || is_last_resort(node)) && !has_leg(node));
         if let Some(node) = candidates
             .min_by_key(|node| (is_avoided(node), failure(node).map(|failure| failure.at)))

@@ -22,6 +22,9 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 /// long.
 const MAX_RESPONSE_BYTES: u64 = 64;
 
+/// A full node ranks last, but still gets a client that no other node accepts.
+const FULL_WEIGHT: f64 = 1e-9;
+
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct BackendState {
     /// Whether the node accepts new connections.
@@ -42,7 +45,7 @@ impl BackendState {
         let share = words.find_map(|word| word.strip_suffix('%')?.parse().ok());
         Some(Self {
             is_open,
-            weight: share.unwrap_or(100.0_f64).max(1.0),
+            weight: share.unwrap_or(100.0_f64).max(FULL_WEIGHT),
         })
     }
 }
@@ -87,9 +90,9 @@ async fn poll_one(
         .read_to_string(&mut answer)
         .await?;
 
-    // A draining node must not disconnect the cameras that this balancer moves. An agent before
-    // 0.2.0 has already closed the connection.
-    if answer.trim() == "drain" {
+    // A draining node must not disconnect the cameras that this balancer moves, and a full node
+    // chooses among them. An agent before 0.2.0 has already closed the connection.
+    if ["drain", "up 0%"].contains(&answer.trim()) {
         let lines: String = cameras()
             .iter()
             .map(|camera| format!("{camera}\n"))
@@ -108,7 +111,7 @@ mod tests {
         let word = |is_open, weight| Some(BackendState { is_open, weight });
         for (answer, understood) in [
             ("ready up 75%\n", word(true, 75.0)),
-            ("up 0%\n", word(true, 1.0)),
+            ("up 0%\n", word(true, FULL_WEIGHT)),
             ("drain\n", word(false, 100.0)),
             ("", None),
         ] {

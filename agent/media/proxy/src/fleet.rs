@@ -68,6 +68,9 @@ pub struct Member {
     /// was only loaded from disk.
     #[serde(skip)]
     pub is_down: bool,
+    /// The cameras that the node wants moved, each with its next owner.
+    #[serde(skip)]
+    pub leaving: BTreeMap<mtxfleet_wire::StreamName, NodeId>,
     /// The number of polls since the node's agent was last reported alive.
     #[serde(skip)]
     polls_since_alive: u32,
@@ -99,6 +102,11 @@ impl Member {
             ),
             agent: facts.http.clone(),
             state: load.state,
+            leaving: load
+                .rebalancing
+                .as_ref()
+                .map(|it| it.leaving.clone())
+                .unwrap_or_default(),
             is_down: load.server != ServerHealth::Up,
             polls_since_alive: if member.liveness == Liveness::Alive {
                 0
@@ -212,6 +220,7 @@ impl Fleet {
                 agent,
                 state,
                 is_down: false,
+                leaving: BTreeMap::new(),
                 polls_since_alive: 0,
                 polls_since_listed: 0,
             };

@@ -186,6 +186,12 @@ impl Nodes {
                 is_alive: node.has_agent(),
                 is_responding: is_responding(id),
                 weight: state.weight,
+                leaving: node
+                    .leaving
+                    .iter()
+                    .filter(|_| node.has_agent())
+                    .map(|(stream, to)| (stream.to_string(), to.clone()))
+                    .collect(),
                 rtmp: node.rtmp(match node.role {
                     Role::Ingestion => self.rtmp_port,
                     Role::Distribution => self.distribution_rtmp_port,

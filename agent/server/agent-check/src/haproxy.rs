@@ -98,7 +98,7 @@ pub struct Poll {
     /// check.
     pub balancer: Option<BalancerState>,
     /// The publishing cameras that `mtxfleet balancer` moves itself. It sends their names, one per
-    /// line, after it has received `drain`.
+    /// line, after it has received `drain` or `up 0%`.
     pub cameras: Option<BTreeSet<StreamName>>,
 }
 
@@ -127,6 +127,7 @@ pub struct AgentCheck {
 #[derive(Debug, Default)]
 struct Responder {
     state: watch::Sender<Option<BackendState>>,
+    leaving_players: watch::Sender<BTreeSet<u32>>,
     served: watch::Sender<BTreeSet<String>>,
     ready_reported: watch::Sender<ReadyTracker>,
     player_page: watch::Sender<Option<AnnouncedPage>>,
@@ -203,6 +204,10 @@ impl LoadBalancer for AgentCheck {
         self.responder.state.send_replace(Some(state));
     }
 
+    fn move_players(&self, players: BTreeSet<u32>) {
+        self.responder.leaving_players.send_replace(players);
+    }
+
     fn set_served(&self, zones: BTreeSet<String>) {
         self.responder.served.send_replace(zones);
     }
@@ -235,7 +240,7 @@ impl Responder {
             BackendState::Up { weight } | BackendState::Ready { weight }
                 if self.is_served(poller) =>
             {
-                *weight = 1
+                *weight = 1.min(*weight)
             }
             _ => {}
         }
@@ -283,9 +288,13 @@ async fn handle(
         if let Some(player_page) = players::page(&sent, peer.ip()) {
             responder.player_page.send_replace(Some(player_page));
         }
-        let state = *responder.state.borrow();
+        let leaving = players::leaving(
+            *responder.state.borrow(),
+            &responder.leaving_players.borrow(),
+        );
         // Ignore errors, because the web player may disconnect at any time.
-        let _ = tokio::time::timeout(RESPONSE_TIMEOUT, players::answer(sent, stream, state)).await;
+        let _ =
+            tokio::time::timeout(RESPONSE_TIMEOUT, players::answer(sent, stream, leaving)).await;
         return;
     }
 
@@ -319,7 +328,9 @@ async fn handle(
         .counters
         .send_modify(|counted| counted.answered += 1);
     let cameras = match (state, balancer) {
-        (BackendState::Drain, Some(_)) => held_cameras(stream).await,
+        (BackendState::Drain | BackendState::Up { weight: 0 }, Some(_)) => {
+            held_cameras(stream).await
+        }
         _ => None,
     };
     if polls

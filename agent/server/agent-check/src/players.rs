@@ -3,9 +3,10 @@
 //!
 //! | Path | Response |
 //! |---|---|
-//! | `/mtxfleet/leaving` | `true` if viewers should move to another node |
+//! | `/mtxfleet/leaving` | `true` if all players should move to another node, or the name hashes of those that should, or `false` |
 //! | `/mtxfleet/player.js` | The player script, which polls the path above |
 
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::future::ready;
 use std::io::Cursor;
@@ -58,15 +59,11 @@ pub(super) fn page(sent: &[u8], from: IpAddr) -> Option<AnnouncedPage> {
 ///
 /// # Errors
 /// Fails if the connection breaks or the request is not valid HTTP.
-pub(super) async fn answer(
-    sent: Vec<u8>,
-    stream: TcpStream,
-    state: Option<BackendState>,
-) -> hyper::Result<()> {
+pub(super) async fn answer(sent: Vec<u8>, stream: TcpStream, leaving: String) -> hyper::Result<()> {
     let (read, write) = stream.into_split();
     let io = TokioIo::new(tokio::io::join(Cursor::new(sent).chain(read), write));
     let service = service_fn(|request: Request<Incoming>| {
-        ready(Ok::<_, Infallible>(respond(request.uri().path(), state)))
+        ready(Ok::<_, Infallible>(respond(request.uri().path(), &leaving)))
     });
     http1::Builder::new()
         .keep_alive(false)
@@ -74,14 +71,18 @@ pub(super) async fn answer(
         .await
 }
 
-fn respond(path: &str, state: Option<BackendState>) -> Response<Full<Bytes>> {
-    let is_leaving = matches!(state, Some(BackendState::Drain | BackendState::Down));
+/// Returns the response to `/mtxfleet/leaving`. A player of an earlier release ignores a list.
+pub(super) fn leaving(state: Option<BackendState>, players: &BTreeSet<u32>) -> String {
+    match state {
+        Some(BackendState::Drain | BackendState::Down) => "true".to_owned(),
+        _ if players.is_empty() => "false".to_owned(),
+        _ => format!("{:?}", Vec::from_iter(players)),
+    }
+}
+
+fn respond(path: &str, leaving: &str) -> Response<Full<Bytes>> {
     let (status, kind, text) = match path {
-        "/mtxfleet/leaving" => (
-            StatusCode::OK,
-            "application/json",
-            if is_leaving { "true" } else { "false" },
-        ),
+        "/mtxfleet/leaving" => (StatusCode::OK, "application/json", leaving),
         "/mtxfleet/player.js" => (StatusCode::OK, "text/javascript; charset=utf-8", PLAYER),
         _ => (
             StatusCode::NOT_FOUND,
@@ -96,6 +97,6 @@ fn respond(path: &str, state: Option<BackendState>) -> Response<Full<Bytes>> {
         .header(CACHE_CONTROL, "max-age=1");
     let answer = answer
         .header(ACCESS_CONTROL_ALLOW_ORIGIN, "*")
-        .body(Full::from(text));
+        .body(Full::from(text.to_owned()));
     answer.expect("the static headers are valid")
 }

@@ -4,13 +4,14 @@
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
+use mtxfleet_leader::rebalance::Usage;
 use mtxfleet_node::problems::kinds;
 use mtxfleet_sys::clock::Clock;
 use mtxfleet_sys::metrics;
 pub use mtxfleet_sys::metrics::{Collector, Metric, Sample};
 use mtxfleet_wire::{
-    AvailabilitySubject, Bitrate, ElectionStatusView, HealthFault, Liveness, NodeState, Problem,
-    Role, ServerHealth,
+    Amounts, AvailabilitySubject, Bitrate, ElectionStatusView, HealthFault, Liveness, NodeState,
+    Problem, Resource, Role, ServerHealth,
 };
 use prometheus::proto::{Counter, Gauge, LabelPair, Metric as Point, MetricFamily, MetricType};
 use prometheus::{Encoder, TextEncoder};
@@ -131,6 +132,9 @@ metrics! {
     gauge OUTBOUND = "mtxfleet_outbound_bytes_per_second", "Traffic sent by MediaMTX.";
     gauge CAPACITY = "mtxfleet_capacity_bytes_per_second",
         "Configured maximum outbound traffic of this node.";
+    gauge USED_CAPACITY = "mtxfleet_used_capacity_ratio",
+        "Load of this node as a fraction of its capacity. Labels: `resource` (`clients`, \
+         `inbound`, `outbound`, `cpu`).";
     gauge CPU = "mtxfleet_cpu_ratio", "CPU utilization across all cores.";
     gauge MEMORY = "mtxfleet_memory_ratio", "Fraction of memory in use.";
     gauge DISK = "mtxfleet_disk_free_bytes", "Free space on the recordings disk.";
@@ -313,6 +317,19 @@ fn this_node(snapshot: &Snapshot, samples: &mut Vec<Sample>) {
         (&PROTECTED, Some(flag(load.protected))),
         (&DISCARDED, Some(load.discarded_packets as f64)),
     ];
+
+    let role = node.facts.as_ref().map(|facts| facts.role);
+    if let Some(usage) = role.and_then(|role| Usage::of(&node.node, role, load, Amounts::default()))
+    {
+        for resource in Resource::ALL
+            .into_iter()
+            .filter(|&it| usage.capacity[it] > 0.0)
+        {
+            samples.push(
+                USED_CAPACITY.labelled(&[("resource", resource.as_str())], usage.share(resource)),
+            );
+        }
+    }
 
     if let Some(health) = &load.health {
         for fault in HealthFault::ALL {

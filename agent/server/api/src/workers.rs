@@ -43,7 +43,7 @@ const RECORD_TTL: Duration = Duration::from_secs(60);
 
 /// How long a balancer's record is kept. Each balancer reports to one agent every 2 s.
 const BALANCER_RECORD_TTL: Duration = Duration::from_secs(7);
-const MAX_BALANCER_RECORDS: usize = 32;
+const MAX_BALANCER_RECORDS: usize = 64;
 
 /// The status records of workers and balancers that [`WorkerRecords::read`] gathered from Redis and
 /// from all agents.

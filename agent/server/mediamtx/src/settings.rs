@@ -162,7 +162,8 @@ pub fn mediamtx(section: &Section<'_>) -> MediaMtxSection {
     let capacity = section
         .key(
             "capacity",
-            "The maximum outbound bit rate that this node should carry.",
+            "The maximum outbound bit rate that this node should carry. For ingestion \
+                 nodes, autoscaling and rebalancing use this limit.",
         )
         .bitrate("1Gbit/s");
     let readers = [

@@ -12,6 +12,7 @@ use mtxfleet_wire::{
 
 use super::Cameras;
 use crate::View;
+use crate::effect::Effect;
 use crate::outbox::Outbox;
 
 impl Cameras {
@@ -47,7 +48,14 @@ impl Cameras {
         };
 
         camera_move.add(leaving, view.now.mono);
-        camera_move.cancel_where(|stream| self.is_placed_at(stream, me));
+        let stays_published = |stream: &StreamName| {
+            !self.held.has_arrived(stream)
+                && view
+                    .server
+                    .stream(stream)
+                    .is_some_and(|it| it.pushed && it.ready)
+        };
+        camera_move.cancel_where(|stream| self.is_placed_at(stream, me) || stays_published(stream));
         for action in camera_move.observe(&self.handover_observation(view, &camera_move)) {
             let drain = camera_move.id().clone();
             let node = me.clone();
@@ -64,9 +72,14 @@ impl Cameras {
                 Action::Move(legs) => {
                     out.announce(EventKind::DrainMove(MoveCommand { drain, node, legs }))
                 }
-                Action::Disconnect { session } => {
-                    out.extend(view.server.readers.disconnect(session))
-                }
+                Action::Disconnect { session } => match view.server.readers.disconnect(session) {
+                    // The balancer closes this connection, because only it knows that it has another.
+                    Some(Effect::Disconnect {
+                        publishes: Some(stream),
+                        ..
+                    }) => self.held.release(&stream),
+                    effect => out.extend(effect),
+                },
                 // These actions come only from a node drain, never from a camera handover.
                 Action::PhaseEntered(_)
                 | Action::Cancelled(_)

@@ -110,7 +110,7 @@ pub(crate) fn readers_through(view: View<'_>, cameras: &[ObservedCamera]) -> u32
 }
 
 /// Returns the stream reports of the nodes that pull these cameras from this node.
-fn pulled<'a>(
+pub(super) fn pulled<'a>(
     view: View<'a>,
     cameras: &'a [ObservedCamera],
 ) -> Vec<(&'a NodeId, &'a StreamReport)> {

@@ -808,6 +808,19 @@ kinds! {
     MEDIAMTX_SETTINGS = "mediamtx_settings", Warning, 0,
         "MediaMTX's configuration needs attention.",
         "mtxfleet apply, if NAME has pending settings";
+    /// A node has had more clients or traffic than its [capacity](autoscaling.md#rebalancing) for a
+    /// minute, or its CPU usage has exceeded `cpu_limit` for ten minutes.
+    /// Impact: Its clients may lose frames.
+    /// Diagnosis: The status output names the exceeded capacity, and says why the load has not
+    /// moved. This command shows recent moves and why no node is launched.
+    /// $ mtxfleet decisions
+    /// Fix: If no other node has room, add a machine or raise `max`. If the machines can carry more,
+    /// raise the capacity in `[ingestion]` or `[distribution]`, such as `cameras_per_node`. Clients
+    /// that cannot move go to another node when they reconnect.
+    /// $ mtxfleet settings edit
+    NODE_OVERLOADED = "node_overloaded", Warning, 0,
+        "Nodes are above their capacity.",
+        "mtxfleet settings edit, to raise the capacity if NAME can carry more";
     /// You have set a recording retention but no archive, so these nodes hold the only copy of some
     /// recordings.
     /// Impact: Autoscaling neither drains nor replaces these nodes while they are running, and

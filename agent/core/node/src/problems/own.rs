@@ -74,6 +74,7 @@ impl ProblemTracker {
             && !has_no_peers;
         found.extend(is_apart.then(|| kinds::SEEDS_SILENT.found(me, "")));
         found.extend(archive_fails.map(|why| kinds::ARCHIVE_FAILS.found(me, why)));
+        found.extend(of.rebalancing.problem.clone());
         found.extend(super::recordings::temporary(view));
         found.extend(disk(view, &of.health.report));
         found.extend(

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use mtxfleet_drain::Polls;
 use mtxfleet_leader::Member;
+use mtxfleet_leader::rebalance::Admission;
 use mtxfleet_wire::{
     BalancerState, Bitrate, Mono, NodeState, ProblemReport, Role, ServerHealth, WorkerId,
 };
@@ -304,7 +305,11 @@ impl Balancers {
     /// Returns `None` before the first MediaMTX sample, and while it is unknown whether this node
     /// can find streams. Load balancers then keep their previous state, so an agent restart changes
     /// nothing. [`super::ready_tracker`] decides when to send `ready` instead of `up`.
-    pub fn backend_state(view: View<'_>, health: &Health) -> Option<BackendState> {
+    pub fn backend_state(
+        view: View<'_>,
+        health: &Health,
+        admission: Admission,
+    ) -> Option<BackendState> {
         if view.state != NodeState::Active {
             return Some(BackendState::Drain);
         }
@@ -340,7 +345,11 @@ impl Balancers {
         }
 
         finds_streams.map(|_| BackendState::Up {
-            weight: weight(view),
+            weight: match admission {
+                Admission::Open => weight(view),
+                Admission::LastChoice => 1,
+                Admission::Closed => 0,
+            },
         })
     }
 }
@@ -360,7 +369,7 @@ fn api_fails_on_most_nodes(view: View<'_>) -> bool {
         && view.fleet.others_serving(view.role()).count() <= odd
 }
 
-/// Returns the node's load balancer weight in percent.
+/// Returns the load balancer weight of a node that has room, in percent.
 ///
 /// Load balancers choose a distribution node by hashing, so every weight change would move streams.
 /// The weight of a distribution node is therefore fixed. Ingestion nodes are chosen by `leastconn`,

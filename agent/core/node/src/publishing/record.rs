@@ -6,8 +6,8 @@
 
 use std::sync::Arc;
 
-use mtxfleet_drain::CameraMove;
-use mtxfleet_wire::{LoadReport, NodeState, NodeTls, Rtsps, UnixMillis};
+use mtxfleet_drain::{CameraMove, WorkerMove};
+use mtxfleet_wire::{LoadReport, NodeState, NodeTls, RebalancingReport, Rtsps, UnixMillis};
 
 use crate::server::retention::HOLDS_RECORDINGS;
 use crate::{Node, Now};
@@ -46,7 +46,18 @@ impl Node {
     pub fn refresh_cameras(&mut self) {
         let carried = self.carried_cameras();
         let me = &mut self.fleet.me_mut().peer;
-        me.moves = self.cameras.camera_move.as_ref().map(CameraMove::report);
+        me.moves = self
+            .cameras
+            .camera_move
+            .as_ref()
+            .map(CameraMove::report)
+            .or_else(|| {
+                self.rebalancing
+                    .readers
+                    .workers
+                    .as_ref()
+                    .map(WorkerMove::report)
+            });
         me.cameras = self.settings.cameras.map(|_| self.cameras.report());
         if let Some(load) = &mut me.load {
             load.cameras = carried;
@@ -84,6 +95,11 @@ impl Node {
             memory: server.machine.memory,
             disk_free: server.machine.disk_free,
             capacity: settings.capacity,
+            rebalancing: Some(Box::new(RebalancingReport {
+                capacity: settings.capacities,
+                leaving: self.cameras.held.requests(now.mono),
+                history: self.rebalancing.history.clone(),
+            })),
             redis: settings.has_registry.then_some(self.reaches_registry),
             protected,
             declines,

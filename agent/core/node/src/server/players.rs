@@ -23,7 +23,7 @@ const MAX_REPORTED: usize = 200;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Player {
     /// A hash of the player's name.
-    name: u32,
+    pub name: u32,
     /// The session's sequence number for this player, starting at 1.
     number: u32,
 }
@@ -45,6 +45,8 @@ impl Player {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Counted {
     pub viewers: u32,
+    /// The name hashes of the web players among them.
+    pub named: BTreeSet<u32>,
     /// The web players that have just reconnected to this node, as name hash and session number.
     /// They are gossiped in [`mtxfleet_wire::LoadReport::arrived`].
     pub arrived: Vec<(u32, u32)>,
@@ -85,6 +87,7 @@ pub fn count(
 
     Counted {
         viewers: nameless + named.len() as u32,
+        named,
         arrived: arrived.into_iter().collect(),
     }
 }

@@ -117,7 +117,7 @@ impl World {
             .collect();
         for command in self
             .plan
-            .step(now, &known, ranked, |id| stuck.contains(&id))
+            .step(now, "cam", &known, ranked, |id| stuck.contains(&id))
         {
             self.log.push(format!("{:?} {command:?}", now.0));
             match command {
@@ -212,6 +212,7 @@ fn draining_node_keeps_its_leg_until_it_closes_it() {
     let step = |plan: &mut Plan, now, nodes: &[Node]| {
         plan.step(
             at(now),
+            "cam",
             nodes,
             || nodes.iter().filter(|node| node.is_open).cloned().collect(),
             |_| false,
@@ -250,9 +251,12 @@ fn superseded_leg_on_an_active_node_is_closed() {
         is_recording: true,
     });
     plan.next = 2;
-    assert_eq!(plan.step(at(10_900), &nodes, Vec::new, |_| false), []);
     assert_eq!(
-        plan.step(at(11_000), &nodes, Vec::new, |_| false),
+        plan.step(at(10_900), "cam", &nodes, Vec::new, |_| false),
+        []
+    );
+    assert_eq!(
+        plan.step(at(11_000), "cam", &nodes, Vec::new, |_| false),
         [Command::Close(0)]
     );
 }
@@ -263,12 +267,12 @@ fn camera_is_disconnected_when_replaced_or_rejected_everywhere() {
     let mut plan = Plan::new(node(0).id, at(0));
     plan.closed(0, PathState::Taken, at(100));
     assert_eq!(
-        plan.step(at(200), &nodes, three, |_| false),
+        plan.step(at(200), "cam", &nodes, three, |_| false),
         [],
         "the node may be about to drain"
     );
     assert_eq!(
-        plan.step(at(1100), &nodes, three, |_| false),
+        plan.step(at(1100), "cam", &nodes, three, |_| false),
         [Command::End(EndReason::Disconnected)]
     );
 
@@ -276,7 +280,7 @@ fn camera_is_disconnected_when_replaced_or_rejected_everywhere() {
     plan.closed(0, PathState::Free, at(100));
     for id in 1..=3 {
         assert!(matches!(
-            plan.step(at(100 * id), &nodes, three, |_| false)[..],
+            plan.step(at(100 * id), "cam", &nodes, three, |_| false)[..],
             [Command::Open(..)]
         ));
         plan.failed(
@@ -287,7 +291,7 @@ fn camera_is_disconnected_when_replaced_or_rejected_everywhere() {
     }
 
     assert_eq!(
-        plan.step(at(400), &nodes, three, |_| false),
+        plan.step(at(400), "cam", &nodes, three, |_| false),
         [Command::End(EndReason::Refused)]
     );
 }
@@ -299,24 +303,52 @@ fn camera_of_a_draining_node_moves_to_a_node_that_was_recently_stuck() {
     let mut plan = Plan::new(nodes[0].id.clone(), at(0));
     let opens = |id, node: &Node| [Command::Open(id, Box::new(node.clone()))];
     assert_eq!(
-        plan.step(at(1), &nodes, || nodes.to_vec(), |leg| leg == 0),
+        plan.step(at(1), "cam", &nodes, || nodes.to_vec(), |leg| leg == 0),
         opens(1, &nodes[1])
     );
 
     plan.opened(1, at(1));
     assert_eq!(
-        plan.step(at(1), &nodes, || nodes.to_vec(), |leg| leg == 0),
+        plan.step(at(1), "cam", &nodes, || nodes.to_vec(), |leg| leg == 0),
         [Command::Close(0)]
     );
     assert_eq!(
-        plan.step(at(3), &nodes, || nodes.to_vec(), |_| true),
+        plan.step(at(3), "cam", &nodes, || nodes.to_vec(), |_| true),
         [],
         "two slow nodes must not swap the camera"
     );
 
     nodes[1].is_open = false;
     assert_eq!(
-        plan.step(at(3), &nodes, || nodes[..1].to_vec(), |_| false),
+        plan.step(at(3), "cam", &nodes, || nodes[..1].to_vec(), |_| false),
         opens(2, &nodes[0])
     );
+}
+
+#[test]
+fn overloaded_node_keeps_its_leg_until_it_withdraws_the_request() {
+    let at = |seconds| Mono(Duration::from_secs(seconds));
+    let mut nodes = [0, 1, 2].map(node);
+    let mut plan = Plan::new(node(0).id, at(0));
+    let step = |plan: &mut Plan, seconds, nodes: &[Node]| {
+        plan.step(at(seconds), "cam", nodes, || nodes.to_vec(), |_| false)
+    };
+    nodes[0].leaving.insert("cam".to_owned(), node(2).id);
+    assert_eq!(
+        step(&mut plan, 1, &nodes),
+        [Command::Open(1, Box::new(node(2)))]
+    );
+
+    plan.failed(1, &OpenError::Refused(String::new()), at(2));
+    assert_eq!(
+        step(&mut plan, 3, &nodes),
+        [],
+        "a failed move leaves the camera where it is"
+    );
+    assert_eq!(step(&mut plan, 13, &nodes).len(), 1);
+    plan.opened(2, at(13));
+    assert_eq!(step(&mut plan, 60, &nodes), []);
+
+    nodes[0].leaving.clear();
+    assert_eq!(step(&mut plan, 61, &nodes), [Command::Close(0)]);
 }

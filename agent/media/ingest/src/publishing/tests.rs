@@ -32,6 +32,7 @@ pub(crate) fn example_node(number: usize, rtsp: SocketAddr) -> Node {
         is_open: true,
         is_alive: true,
         is_responding: true,
+        leaving: [].into(),
         agent: None,
         rtmp: Some((rtsp, Encryption::Plain)),
     }

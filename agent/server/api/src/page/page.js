@@ -390,8 +390,8 @@ const some = (streams, more) => `${streams.join(", ")}${more > 0 ? ` and ${more}
 
 function drains(members) {
   const draining = members.filter(([, member]) => member.drain);
-  const moving = members.filter(([, member]) => member.moves).map(([node, { moves }]) =>
-    make("li", { key: moves.id }, strong(node), " is moving ",
+  const moving = members.filter(([, member]) => member.moves).map(([node, { moves, role }]) =>
+    make("li", { key: moves.id }, strong(node), role === "distribution" ? " is moving workers of " : " is moving ",
       some(moves.streams.map(([stream, to]) => (to ? `${stream} to ${to}` : stream)), moves.more) || "cameras"));
   const moved = (lines.get("moves") ?? []).map(({ from, to, at, streams, more }) => [at,
     make("li", { key: `${from}/${to}/${at}` }, make("small", null, `${span(now - at)} ago: `), `${some(streams, more)} moved from `, strong(from),
@@ -402,7 +402,9 @@ function drains(members) {
         : completed ? [strong(node), " was drained"] : ["The drain of ", strong(node), " was cancelled"],
       details ? ` ${completed ? "in" : "after"} ${span(details.duration_ms)}. ${details.clients}` : ".",
       details?.reason && details.reason !== "requested by an operator" && make("small", null, ` Reason: ${details.reason}`))]);
-  const past = [...ended, ...moved].sort(([one], [other]) => other - one).map(([, item]) => item);
+  const rebalanced = members.flatMap(([node, member]) => (member.rebalanced ?? []).map(([at, text]) => [at,
+    make("li", { key: `${node}/load/${at}` }, make("small", null, `${span(now - at)} ago: `), strong(node), ` ${text}.`)]));
+  const past = [...ended, ...moved, ...rebalanced].sort(([one], [other]) => other - one).map(([, item]) => item);
   at("draining").hidden = draining.length === 0;
   at("drains").hidden = moving.length + past.length === 0;
   put(at("draining").querySelector(".cards"), draining.map(drainCard));

@@ -106,7 +106,9 @@ impl World {
             }
             // These effects need no simulation, because the simulated balancers have no zones and
             // the fleet settings never change.
-            Effect::ServedZones(_) | Effect::Publish(OwnReport::Settings(_)) => {}
+            Effect::ServedZones(_)
+            | Effect::MovePlayers(_)
+            | Effect::Publish(OwnReport::Settings(_)) => {}
             Effect::Owners(owners) => {
                 let owners = owners
                     .into_iter()

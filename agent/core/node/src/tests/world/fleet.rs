@@ -6,6 +6,7 @@ mod cloud_faults;
 mod drains;
 mod election;
 mod orchestrators;
+mod rebalancing;
 mod renewal;
 mod replacement;
 mod two_clusters;

@@ -288,7 +288,13 @@ fn decision(view: &DecisionView, at: UnixMillis) -> Value {
 
 fn node(member: &MemberView, machine: &NodeId, at: UnixMillis) -> Value {
     let facts = member.facts.as_ref();
+    let rebalanced = member
+        .load
+        .iter()
+        .flat_map(|load| &load.rebalancing)
+        .flat_map(|it| &it.history);
     json!({
+        "rebalanced": rebalanced.map(|entry| json!([entry.at, entry.to_string()])).collect::<Value>(),
         "machine": machine,
         "liveness": member.liveness,
         "role": facts.map(|facts| facts.role),

@@ -138,6 +138,7 @@ pub(super) fn words(effect: &Effect) -> (&'static str, Entry) {
         Effect::SaveTerms(saved) => ("SaveTerms", Line(terms(saved))),
         Effect::Publish(OwnReport::Terms(report)) => ("PublishTerms", Line(terms_report(report))),
         Effect::BackendState(word) => ("BalancerWord", Line(backend_state(*word))),
+        Effect::MovePlayers(players) => ("MovePlayers", Line(players.len().to_string())),
         Effect::ServedZones(zones) => {
             ("ServedZones", Line(list(&zones.iter().collect::<Vec<_>>())))
         }
