@@ -130,8 +130,7 @@ impl FleetBalancer {
         let program = programs::of_workspace("mtxfleet")?;
         let haproxy = wrap("haproxy", &programs::find("haproxy")?)?;
         let rtsp = wrap("rtsp", &program)?;
-        let agents: Vec<String> = cluster.nodes.iter().map(|node| node.agent.url()).collect();
-        let agents = agents.join(",");
+        let agents = cluster.agent_urls().join(",");
         let bind = live.to_string();
         let spec = ProcessSpec::new(name, program)
             .args([

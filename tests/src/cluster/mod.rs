@@ -495,7 +495,10 @@ impl TestCluster {
         if let Some(camera) = self.pulled.iter().find(|camera| camera.name == stream) {
             return Ok(ReconnectingReader::start(&camera.url()));
         }
-        Ok(ReconnectingReader::start(&self.url_at_owner(stream).await?))
+        let url = wait::wait_for("the camera's owner", wait::TIMEOUT, async || {
+            self.url_at_owner(stream).await
+        });
+        Ok(ReconnectingReader::start(&url.await?))
     }
 
     /// Returns the URL for reading a stream directly from its owner.
@@ -503,13 +506,29 @@ impl TestCluster {
     /// # Errors
     /// Fails if no ingestion node owns the stream.
     pub async fn url_at_owner(&self, stream: &str) -> Result<String> {
-        for node in self.of_role(Role::Ingestion) {
-            let streams = node.agent.streams().await?;
+        let own = self.of_role(Role::Ingestion);
+        let mut nodes =
+            Vec::from_iter(own.map(|it| (it.agent.api.clone(), it.server.at.rtsp.to_string())));
+        for group in self
+            .groups
+            .iter()
+            .filter(|it| it.settings.role == Role::Ingestion)
+        {
+            nodes.extend(
+                self.nodes_of(group)
+                    .await?
+                    .into_iter()
+                    .map(|it| (it.api, it.rtsp)),
+            );
+        }
+
+        for (api, rtsp) in nodes {
+            let streams = api.streams().await?;
             if streams
                 .iter()
-                .any(|s| s.node == node.id && s.stream.owned && s.stream.name.as_str() == stream)
+                .any(|s| s.node == api.node && s.stream.owned && s.stream.name.as_str() == stream)
             {
-                return Ok(format!("rtsp://{}/{stream}", node.server.at.rtsp));
+                return Ok(format!("rtsp://{rtsp}/{stream}"));
             }
         }
         bail!("no ingestion node owns {stream}")

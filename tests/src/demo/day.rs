@@ -1,26 +1,27 @@
-//! The second part of the demo, which simulates 24 hours in three minutes. The number of viewers
-//! rises tenfold and falls again, and the distribution cluster scales to match.
+//! The second part of the demo, which simulates 24 hours in under three minutes. The viewers grow
+//! tenfold and the cameras threefold, at different times, and each cluster follows its own load.
 
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
-use mtxfleet_leader::cloud::InstanceState;
-use mtxfleet_wire::{DecisionView, NodeId, OutcomeView, Role};
+use mtxfleet_wire::{NodeId, Role};
 use serde::Serialize;
 
-use super::{chart, progress};
+use super::day_shift::{self, DayShift};
+use super::monitor::Monitor;
+use super::{BALANCER, chart, progress};
 use crate::cluster::TestCluster;
 use crate::cluster::audience::{Audience, PerCamera, Results};
 use crate::cluster::camera::CameraKind;
 use crate::cluster::cloud::{CloudNode, CloudSettings};
+use crate::cluster::fleet_balancer::FleetBalancer;
 use crate::cluster::node::Settings;
 use crate::cluster::reader::ReconnectingReader;
 use crate::cluster::wait::{TIMEOUT, wait_for};
 use crate::server_binary::ServerBinary;
 
 /// The real time that the simulated 24 hours take.
-const DAY: Duration = Duration::from_secs(180);
+pub(super) const DAY: Duration = Duration::from_secs(144);
 
 /// Each camera has one worker and one plain reader all day. The plain reader is disconnected
 /// whenever its node drains.
@@ -47,10 +48,11 @@ const VIEWERS: [(f64, f64); 11] = [
 ];
 
 /// The capacity of one node in the demo, counting viewers, workers and plain readers.
-const READERS_PER_NODE: u32 = 10;
+pub(super) const READERS_PER_NODE: u32 = 10;
+pub(super) const CAMERAS_PER_NODE: u32 = 6;
 
-const MIN: u32 = 2;
-const MAX: u32 = 6;
+pub(super) const MIN: u32 = 2;
+pub(super) const MAX: u32 = 6;
 
 /// The simulated hour from which nodes without workers are protected from scale-in. The protection
 /// ends once a node with workers has been chosen for a drain. Without it, the orchestrator would
@@ -60,9 +62,6 @@ const EVENING: f64 = 21.0;
 
 /// How often the number of viewers is adjusted.
 const STEP: Duration = Duration::from_millis(250);
-
-/// How often the fleet is sampled.
-const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long after midnight the cluster may take to finish its drains and return to its minimum
 /// size.
@@ -94,15 +93,20 @@ pub struct Day {
     pub(super) fixed_node_minutes: f64,
     pub(super) launched: u32,
     pub(super) drained: u32,
+    /// The cameras that went from the overloaded ingestion node to the new one.
+    pub(super) cameras_moved: usize,
     pub(super) results: Results,
 }
 
 impl Day {
-    /// Returns whether the cluster scaled out and in, at least one worker moved, and every worker
-    /// received every frame once and in order.
+    /// Returns whether the cluster scaled out and in, workers and cameras moved, and every worker
+    /// and every viewer of those cameras received every frame once and in order.
     #[must_use]
     pub fn passed(&self) -> bool {
-        self.results.imperfect().next().is_none() && self.grew_and_shrank() && self.handovers() > 0
+        self.results.imperfect().next().is_none()
+            && self.grew_and_shrank()
+            && self.handovers() > 0
+            && self.cameras_moved > 0
     }
 
     pub(super) fn grew_and_shrank(&self) -> bool {
@@ -120,24 +124,28 @@ impl Day {
     }
 }
 
-/// Starts a fleet whose distribution nodes come from the local cloud driver, and runs the simulated
-/// day.
+/// Starts a fleet whose nodes come from the local cloud driver, and runs the simulated day.
 ///
 /// # Errors
 /// Fails if a part of the fleet does not start or stops responding.
 pub(super) async fn run(server: Option<ServerBinary>) -> Result<(TestCluster, Day)> {
     let began = Instant::now();
     progress::title("Part 2: autoscaling over a simulated day (takes three minutes)");
+    let [up_window, down_window] = [2, 8].map(Duration::from_secs);
     let cloud = CloudSettings {
         min: MIN,
         max: MAX,
         launch_delay: Duration::from_secs(2),
-        policy: CloudSettings::policy(
-            READERS_PER_NODE,
-            Duration::from_secs(2),
-            Duration::from_secs(8),
-        ),
+        policy: CloudSettings::policy(READERS_PER_NODE, up_window, down_window),
         ..CloudSettings::default()
+    };
+    let ingestion = CloudSettings {
+        role: Role::Ingestion,
+        nodes: "ingest-{n}",
+        min: 1,
+        max: 2,
+        policy: CloudSettings::policy_by_cameras(CAMERAS_PER_NODE, up_window, down_window),
+        ..cloud
     };
 
     let settings = Settings {
@@ -147,24 +155,31 @@ pub(super) async fn run(server: Option<ServerBinary>) -> Result<(TestCluster, Da
     let mut builder = TestCluster::builder()
         .cameras(CameraKind::DEMO)
         .settings(settings)
-        .cloud(cloud);
+        .cloud(cloud)
+        .cloud(ingestion);
     if let Some(server) = server {
         builder = builder.server(server);
     }
 
     let cluster = builder.start().await?;
-    let audience = Audience::start(&cluster, AUDIENCE).await?;
-    progress::day_begins(
-        &cluster,
-        &audience,
-        MIN,
-        MAX,
-        READERS_PER_NODE,
-        began.elapsed(),
-    );
+    let (balancer, audience) = tokio::try_join!(
+        FleetBalancer::start(BALANCER, &cluster, &[]),
+        Audience::start(&cluster, AUDIENCE)
+    )?;
+    // The reference recordings are made at this node, so it must stay.
+    let first = cluster
+        .nodes_of(&cluster.groups[1])
+        .await?
+        .pop()
+        .context("no ingestion node")?
+        .api;
+    first.protect(true).await?;
+    progress::day_begins(&first, &audience, began.elapsed());
 
     let steady = (audience.workers.len() + audience.controls.len()) as u32;
-    let mut monitor = Monitor::new(&cluster, steady);
+    let mut monitor = Monitor::new(&cluster, first.clone(), steady);
+    let mut shift = None;
+    let mut shift_results = (Vec::new(), 0);
     let mut protected: Option<ProtectedNodes> = None;
     let mut viewers: Vec<ReconnectingReader> = Vec::new();
     let midnight = tokio::time::Instant::now();
@@ -184,6 +199,13 @@ pub(super) async fn run(server: Option<ServerBinary>) -> Result<(TestCluster, Da
             viewers.push(cluster.plain_reader(camera_for_viewer(&cluster, viewers.len())));
         }
         monitor.sample(hour.min(24.0), viewers.len()).await?;
+
+        let is_working = day_shift::HOURS.contains(&hour);
+        if is_working && shift.is_none() {
+            shift = Some(DayShift::start(&balancer).await?);
+        } else if let Some(shift) = shift.take_if(|_| !is_working) {
+            shift_results = shift.finish(&first).await?;
+        }
 
         match &mut protected {
             None if hour >= EVENING => {
@@ -213,6 +235,7 @@ pub(super) async fn run(server: Option<ServerBinary>) -> Result<(TestCluster, Da
     )
     .await?;
 
+    cluster.groups[1].wait_size(1, SCALE_IN_TIMEOUT).await?;
     monitor.final_sample(viewers.len()).await?;
     audience.wait_for_more(25, TIMEOUT).await?;
     drop(viewers);
@@ -220,8 +243,12 @@ pub(super) async fn run(server: Option<ServerBinary>) -> Result<(TestCluster, Da
         "Comparing the frames that each reader received with the frames that its camera sent...",
     );
 
-    let results = audience.finish().await?;
-    let day = monitor.day(results);
+    let (via_balancer, cameras_moved) = shift_results;
+    let results = Results {
+        via_balancer,
+        ..audience.finish().await?
+    };
+    let day = monitor.day(results, cameras_moved);
     super::table::print(&cluster, &day.results);
     chart::print(&day.samples, MAX);
     progress::day_ends(&day);
@@ -285,134 +312,6 @@ fn viewers_at(hour: f64) -> usize {
         low + (high - low) * (hour - from) / (to - from)
     })
     .round() as usize
-}
-
-/// Samples the fleet during the day and prints each scaling decision.
-struct Monitor<'a> {
-    cluster: &'a TestCluster,
-    /// The number of readers that stay connected all day.
-    steady: u32,
-    last_sampled: Option<Instant>,
-    samples: Vec<Sample>,
-    node_seconds: f64,
-    seconds: f64,
-    /// The number of the last decision printed for each orchestrator. A new orchestrator does not
-    /// continue its predecessor's numbering.
-    last_printed: BTreeMap<NodeId, u64>,
-    launched: u32,
-    drained: u32,
-}
-
-impl<'a> Monitor<'a> {
-    fn new(cluster: &'a TestCluster, steady: u32) -> Self {
-        Self {
-            cluster,
-            steady,
-            last_sampled: None,
-            samples: Vec::new(),
-            node_seconds: 0.0,
-            seconds: 0.0,
-            last_printed: BTreeMap::new(),
-            launched: 0,
-            drained: 0,
-        }
-    }
-
-    async fn sample(&mut self, hour: f64, viewers: usize) -> Result<()> {
-        if self
-            .last_sampled
-            .is_some_and(|last_sampled| last_sampled.elapsed() < SAMPLE_INTERVAL)
-        {
-            return Ok(());
-        }
-
-        let since = self
-            .last_sampled
-            .replace(Instant::now())
-            .map_or(0.0, |last_sampled| last_sampled.elapsed().as_secs_f64());
-        let group = self.cluster.cloud()?.group().await?;
-        let paid = group.instances.len() as u32;
-        let serving = group
-            .instances
-            .iter()
-            .filter(|i| i.state == InstanceState::InService)
-            .count() as u32;
-        self.node_seconds += since * f64::from(paid);
-        self.seconds += since;
-
-        let sample = Sample {
-            hour,
-            readers: viewers as u32 + self.steady,
-            paid,
-            serving,
-        };
-        self.samples.push(sample);
-
-        for decision in self.new_decisions().await? {
-            match decision.outcome {
-                OutcomeView::Grow { launch, .. } => self.launched += launch,
-                OutcomeView::Shrink { drain } => self.drained += drain,
-                OutcomeView::Nothing => {}
-            }
-            progress::decided(&sample, &decision);
-        }
-        Ok(())
-    }
-
-    async fn final_sample(&mut self, viewers: usize) -> Result<()> {
-        self.last_sampled = self
-            .last_sampled
-            .and_then(|last_sampled| last_sampled.checked_sub(SAMPLE_INTERVAL));
-        self.sample(24.0, viewers).await
-    }
-
-    /// Returns the decisions since the last sample that launch or drain nodes.
-    async fn new_decisions(&mut self) -> Result<Vec<DecisionView>> {
-        let seen_by = self
-            .cluster
-            .of_role(Role::Ingestion)
-            .next()
-            .context("the test cluster has no ingestion node")?;
-        let views = seen_by.agent.orchestrators().await?;
-        let decisions = views
-            .into_iter()
-            .filter(|view| view.role == Role::Distribution)
-            .flat_map(|view| view.decisions);
-        let is_new = |decision: &DecisionView| {
-            self.last_printed
-                .get(&decision.by)
-                .is_none_or(|last_printed| decision.number > *last_printed)
-        };
-        let new: Vec<DecisionView> = decisions.filter(is_new).collect();
-
-        for decision in &new {
-            let last_printed = self.last_printed.entry(decision.by.clone()).or_default();
-            *last_printed = decision.number.max(*last_printed);
-        }
-
-        Ok(new
-            .into_iter()
-            .filter(|decision| decision.outcome != OutcomeView::Nothing)
-            .collect())
-    }
-
-    fn day(self, results: Results) -> Day {
-        let peak = self
-            .samples
-            .iter()
-            .map(|sample| sample.paid)
-            .max()
-            .unwrap_or(0);
-        Day {
-            samples: self.samples,
-            node_minutes: self.node_seconds / 60.0,
-            peak,
-            fixed_node_minutes: f64::from(peak) * self.seconds / 60.0,
-            launched: self.launched,
-            drained: self.drained,
-            results,
-        }
-    }
 }
 
 #[cfg(test)]

@@ -4,6 +4,8 @@
 
 mod chart;
 mod day;
+mod day_shift;
+mod monitor;
 mod outcome;
 mod progress;
 mod table;
@@ -99,8 +101,7 @@ pub async fn run(options: Options) -> Result<Outcome> {
     progress::fleet(&cluster, began.elapsed());
     let nodes: Vec<NodeId> = distribution(&cluster).map(|node| node.id.clone()).collect();
     let (balancer, mut audience) = tokio::try_join!(
-        // By default, a balancer would not notice the drain of a distribution node at all.
-        FleetBalancer::start_with(BALANCER, &cluster, &nodes, &["--read-from-distribution"]),
+        FleetBalancer::start(BALANCER, &cluster, &nodes),
         Audience::start(&cluster, AUDIENCE)
     )?;
     audience.watch_through(balancer.live).await?;
@@ -163,7 +164,7 @@ pub async fn run(options: Options) -> Result<Outcome> {
         println!("{outcome}");
     }
     if options.keep {
-        progress::addresses(&cluster);
+        progress::addresses(&cluster).await?;
         tokio::signal::ctrl_c()
             .await
             .context("cannot wait for Ctrl-C")?;
@@ -173,10 +174,10 @@ pub async fn run(options: Options) -> Result<Outcome> {
 
 /// Chooses the node to drain.
 ///
-/// It should serve both an ordinary RTSP reader and the balancer, so that all kinds of reader go
-/// through the same drain. Among such nodes, the one with the most worker connections is chosen.
+/// It should serve an ordinary RTSP reader, which shows what the drain does to an unprotected
+/// client. Among such nodes, the one with the most worker connections is chosen.
 async fn choose(cluster: &TestCluster) -> Result<NodeId> {
-    let mut best: Option<([bool; 2], usize, NodeId)> = None;
+    let mut best: Option<(bool, usize, NodeId)> = None;
     for (node, legs) in cluster.legs().await? {
         let streams = cluster.node(&node)?.agent.streams().await?;
         let readers: u32 = streams
@@ -184,18 +185,7 @@ async fn choose(cluster: &TestCluster) -> Result<NodeId> {
             .filter(|s| s.node == node)
             .map(|s| s.stream.readers)
             .sum();
-        let mut here = streams
-            .iter()
-            .filter(|s| s.node == node)
-            .flat_map(|s| &s.stream.legs);
-        let candidate = (
-            [
-                readers > 0,
-                here.any(|leg| leg.worker.as_str().starts_with(BALANCER)),
-            ],
-            legs,
-            node,
-        );
+        let candidate = (readers > 0, legs, node);
 
         if best
             .as_ref()

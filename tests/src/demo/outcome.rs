@@ -28,6 +28,8 @@ struct DayOutcome {
     passed: bool,
     grew_and_shrank: bool,
     handovers: u64,
+    cameras_moved: usize,
+    viewers: usize,
     workers: usize,
     frames: u64,
     lost: u64,
@@ -59,6 +61,8 @@ impl Outcome {
             passed: day.passed(),
             grew_and_shrank: day.grew_and_shrank(),
             handovers: day.handovers(),
+            cameras_moved: day.cameras_moved,
+            viewers: day.results.via_balancer.len(),
             workers: rows.len(),
             frames: rows.iter().map(|row| row.frames.sent).sum(),
             lost: rows.iter().map(|row| row.frames.lost).sum(),
@@ -97,7 +101,9 @@ impl fmt::Display for Outcome {
                 f,
                 "FAILED: {} of {} readers did not receive every frame exactly once and in order",
                 self.imperfect.len(),
-                self.workers + self.viewers + self.day.as_ref().map_or(0, |day| day.workers)
+                self.workers
+                    + self.viewers
+                    + self.day.as_ref().map_or(0, |day| day.workers + day.viewers)
             )?;
             for line in &self.imperfect {
                 writeln!(f, "  {line}")?;
@@ -139,7 +145,16 @@ impl fmt::Display for Outcome {
                     "INCONCLUSIVE: no drain during the simulated day moved a worker"
                 )?;
             }
+            if day.cameras_moved == 0 {
+                writeln!(f, "FAILED: no camera moved to the new ingestion node")?;
+            }
             if day.passed {
+                writeln!(
+                    f,
+                    "OK: {} cameras moved to a new ingestion node, and their viewers received every \
+                     frame.",
+                    day.cameras_moved
+                )?;
                 writeln!(
                     f,
                     "OK: the cluster scaled with a tenfold change in viewers, and {} AI workers moved \

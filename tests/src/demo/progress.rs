@@ -4,11 +4,14 @@ use std::io::{IsTerminal as _, Write as _};
 use std::time::Duration;
 
 use anyhow::Result;
-use mtxfleet_wire::{DecisionView, DrainRecord, DrainView, LegEnd, NodeId, OutcomeView, Phase};
+use mtxfleet_wire::{
+    DecisionView, DrainRecord, DrainView, LegEnd, Liveness, NodeId, OutcomeView, Phase, Role,
+};
 
-use super::day::{Day, Sample};
-use super::distribution;
+use super::day::{CAMERAS_PER_NODE, DAY, Day, MAX, MIN, READERS_PER_NODE};
+use super::{day_shift, distribution};
 use crate::cluster::TestCluster;
+use crate::cluster::agent::Api;
 use crate::cluster::audience::Audience;
 
 pub(super) fn title(text: &str) {
@@ -44,22 +47,20 @@ pub(super) fn fleet(cluster: &TestCluster, took: Duration) {
         took.as_secs_f64()
     );
     println!("  cameras   {}", cameras.join(" | "));
-    status_page(cluster);
+    status_page(&cluster.nodes[0].agent);
 }
 
-fn status_page(cluster: &TestCluster) {
-    if let Some(node) = cluster.nodes.first() {
-        println!(
-            "  status    open {}/ in a browser while the demo runs",
-            node.agent.url()
-        );
-    }
+fn status_page(agent: &Api) {
+    println!(
+        "  status    open {}/ in a browser while the demo runs",
+        agent.url()
+    );
 }
 
 pub(super) fn audience(audience: &Audience, after: Duration) {
     println!(
         "  readers   {} AI workers that use the mtxfleet client library\n            {} RTSP viewers \
-         through `mtxfleet balancer --read-from-distribution`\n            {} RTSP viewers through HAProxy, for comparison",
+         through `mtxfleet balancer`, which reads from the ingestion node\n            {} RTSP viewers through HAProxy, for comparison",
         audience.workers.len(),
         audience.via_balancer.len(),
         audience.controls.len()
@@ -76,9 +77,7 @@ pub(super) async fn drain_begins(
     number: u32,
     of: u32,
 ) -> Result<()> {
-    println!(
-        "\nReaders on each node, per camera (workers and mtxfleet balancer + HAProxy viewers)"
-    );
+    println!("\nReaders on each node, per camera (workers + HAProxy viewers)");
     for node in distribution(cluster) {
         let member = node.agent.member().await?;
         let streams = node.agent.streams().await?;
@@ -178,7 +177,7 @@ impl Phases {
             record.outcome
         );
         println!(
-            "  {moved} of {} worker and balancer connections moved to other nodes.\n  Of the HAProxy \
+            "  {moved} of {} worker connections moved to other nodes.\n  Of the HAProxy \
              viewers, {} left on their own and {} had to be disconnected.",
             record.legs.len(),
             record.viewers_left,
@@ -208,23 +207,22 @@ fn phase_line(phase: Phase, seconds: f64, timed_out: bool, waiting_for: &[String
     );
 }
 
-pub(super) fn day_begins(
-    cluster: &TestCluster,
-    audience: &Audience,
-    min: u32,
-    max: u32,
-    per_node: u32,
-    after: Duration,
-) {
+pub(super) fn day_begins(agent: &Api, audience: &Audience, after: Duration) {
     println!(
-        "  fleet     {} ingestion node and {min} to {max} distribution nodes, launched as local \
-         processes",
-        cluster.nodes.len()
+        "  fleet     1 or 2 ingestion nodes and {MIN} to {MAX} distribution nodes, launched as \
+         local processes"
     );
-    status_page(cluster);
+    status_page(agent);
     println!(
-        "  policy    {per_node} readers per node; scale out after 2 s of high load, scale in \
-         after 8 s of low load"
+        "  policy    {CAMERAS_PER_NODE} cameras or {READERS_PER_NODE} readers per node; scale out \
+         after 2 s of high load, scale in after 8 s of low load"
+    );
+    println!(
+        "  cameras   4 all day, and {} more from {:02}:00 to {}:00, each with a viewer through \
+         `mtxfleet balancer`",
+        day_shift::CAMERAS,
+        day_shift::HOURS.start,
+        day_shift::HOURS.end
     );
     println!(
         "  readers   {} AI workers and {} RTSP viewers all day, plus 4 to 40 viewers that come \
@@ -234,12 +232,13 @@ pub(super) fn day_begins(
     );
     println!(
         "            all are receiving video after {:.1} s\n  clock     one simulated hour \
-         takes 7.5 s\n",
-        after.as_secs_f64()
+         takes {} s\n",
+        after.as_secs_f64(),
+        DAY.as_secs() / 24
     );
 }
 
-pub(super) fn decided(sample: &Sample, decision: &DecisionView) {
+pub(super) fn decided(hour: f64, decision: &DecisionView) {
     let what = match decision.outcome {
         OutcomeView::Grow {
             launch: 0,
@@ -258,12 +257,20 @@ pub(super) fn decided(sample: &Sample, decision: &DecisionView) {
         OutcomeView::Nothing => return,
     };
 
-    let hour = sample.hour as u32;
-    let minute = (sample.hour.fract() * 60.0) as u32;
-    let why = decision.reasons.first().map_or("", String::as_str);
+    event(
+        hour,
+        decision.role,
+        &what,
+        decision.reasons.first().map_or("", String::as_str),
+    );
+}
+
+pub(super) fn event(hour: f64, role: Role, what: &str, why: &str) {
+    let minute = (hour.fract() * 60.0) as u32;
     println!(
-        "  {hour:02}:{minute:02}  {:>3} readers  {} nodes  {what:<16} {why}",
-        sample.readers, sample.serving
+        "  {:02}:{minute:02}  {:<13} {what:<16} {why}",
+        hour as u32,
+        role.as_str()
     );
 }
 
@@ -279,7 +286,7 @@ pub(super) fn protected(nodes: &[&str]) {
 pub(super) fn day_ends(day: &Day) {
     let saved = 100.0 * (1.0 - day.node_minutes / day.fixed_node_minutes);
     println!(
-        "\nThe day used {:.1} node-minutes. A fixed cluster of {} nodes would use {:.1}, so autoscaling \
+        "\nDistribution used {:.1} node-minutes. A fixed cluster of {} nodes would use {:.1}, so autoscaling \
          saved {saved:.0} %.",
         day.node_minutes, day.peak, day.fixed_node_minutes
     );
@@ -292,7 +299,7 @@ pub(super) fn day_ends(day: &Day) {
     );
 }
 
-pub(super) fn addresses(cluster: &TestCluster) {
+pub(super) async fn addresses(cluster: &TestCluster) -> Result<()> {
     println!(
         "\nThe fleet keeps running until you press Ctrl-C. Open a node's HTTP address in a browser to see its \
      status page."
@@ -300,13 +307,16 @@ pub(super) fn addresses(cluster: &TestCluster) {
     println!("  publish    rtsp://{}/NAME", cluster.balancer.ingest);
     println!("  read       rtsp://{}/cam1", cluster.balancer.live);
 
-    for node in &cluster.nodes {
-        println!(
-            "  {:<10} {}/   MediaMTX rtsp://{}",
-            node.id.as_str(),
-            node.agent.url(),
-            node.server.at.rtsp
-        );
+    let agent = cluster.any_agent().await?;
+    for member in agent.fleet().await?.members {
+        if let Some(facts) = member.facts.filter(|_| member.liveness == Liveness::Alive) {
+            println!(
+                "  {:<10} {}/   MediaMTX rtsp://{}",
+                member.node.as_str(),
+                facts.http,
+                facts.rtsp
+            );
+        }
     }
 
     if let Some(redis) = &cluster.redis {
@@ -315,15 +325,14 @@ pub(super) fn addresses(cluster: &TestCluster) {
     println!("  token      {}", cluster.token);
     println!("  cluster    {}", crate::cluster::CLUSTER);
     println!("  files      {}", cluster.directory().display());
-    if let Some(node) = cluster.nodes.first() {
-        println!(
-            "\nTo use target/debug/mtxfleet (status, streams, drain, undrain), run this in \
-             another terminal:"
-        );
-        println!(
-            "  export MTXFLEET_AGENT={} MTXFLEET_TOKEN={}",
-            node.agent.url(),
-            cluster.token
-        );
-    }
+    println!(
+        "\nTo use target/debug/mtxfleet (status, streams, drain, undrain), run this in another \
+         terminal:"
+    );
+    println!(
+        "  export MTXFLEET_AGENT={} MTXFLEET_TOKEN={}",
+        agent.url(),
+        cluster.token
+    );
+    Ok(())
 }
