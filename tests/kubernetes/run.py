@@ -5,6 +5,7 @@
 """
 
 import argparse
+import collections
 import json
 import re
 import subprocess
@@ -26,6 +27,7 @@ from tests.kubernetes.cluster import (
 
 POD_NAME = rf"{RELEASE}-(?:ingestion|distribution)-\w+-\w+"
 FIRST_FRAME_GOAL = 60
+RELIEF_GOAL = 30
 
 
 class Test:
@@ -261,6 +263,30 @@ class Test:
         counts = releases.counts(cluster)
         self.report("helm rollback after autoscaling", counts == [2, 2, 2], f"replicas {counts}")
 
+    def burst(self):
+        """The cameras triple, and all connect before the third ingestion pod has started."""
+        self.enable_autoscaling()
+        capacity = self.options.cameras
+
+        def cameras_per_pod():
+            streams = json.loads(self.cluster.mtxfleet("streams", "--json"))
+            return sorted(collections.Counter(it["node"] for it in streams if it["owned"]).values())
+
+        self.load.get(f"/extra?count={2 * capacity}")
+        wait_for("an overloaded pod", lambda: max(cameras_per_pod()) > capacity)
+        wait_for("a third ingestion pod", lambda: self.cluster.replicas("ingestion") == 3)
+        before = cameras_per_pod()
+        self.cluster.wait_until_stable("ingestion")
+        begin = time.monotonic()
+        wait_for("the cameras to spread", lambda: cameras_per_pod() == [capacity] * 3)
+        seconds = time.monotonic() - begin
+        self.report("relief after a burst", seconds <= RELIEF_GOAL, f"from {before} cameras per pod in {seconds:.0f} s")
+        self.report_frames("burst of cameras")
+
+        self.load.get("/extra?count=0")
+        wait_for("the scale-in", lambda: all(self.cluster.replicas(role) == 2 for role in ROLES))
+        self.cluster.wait_until_stable(*ROLES)
+
     def outage(self):
         self.enable_autoscaling()
         cause = "cannot reach the Kubernetes API server"
@@ -338,6 +364,7 @@ WITH_RELEASE = [
     Test.archive,
     Test.balancers,
     advice.secret,
+    Test.burst,
     Test.autoscale,
     Test.outage,
     Test.uninstall,

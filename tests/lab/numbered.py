@@ -81,15 +81,16 @@ class Camera(Client):
 
     sdp = SDP
 
-    def __init__(self, case, url, udp=False, frame_bytes=1000, began=None):
+    def __init__(self, case, url, udp=False, frame_bytes=1000, began=None, rate=RATE):
+        self.rate = rate
         spec, rng = CameraSpec(), random.Random(url)
-        units = (video.access_unit(spec, rng, "P" if at else "I", at, not at, frame_bytes) for at in range(RATE))
+        units = (video.access_unit(spec, rng, "P" if at else "I", at, not at, frame_bytes) for at in range(rate))
         self.film = [video.nal_payloads(spec, unit) for unit in units]
         self.began, self.stalled_until = began or time.monotonic() - rng.random(), 0
         super().__init__(case, url, udp)
 
     def current_number(self):
-        return int((time.monotonic() - self.began) * RATE)
+        return int((time.monotonic() - self.began) * self.rate)
 
     def stall(self, seconds):
         """Sends nothing for this time, and then the backlog."""
@@ -103,15 +104,15 @@ class Camera(Client):
 
         number, sequence = self.current_number(), 0
         while self.is_open():
-            for payload, is_last in self.film[number % RATE]:
+            for payload, is_last in self.film[number % self.rate]:
                 header = struct.pack(
-                    "!BBHII", 128, 96 + 128 * is_last, sequence % 65536, number * 90000 // RATE % 2**32, 1
+                    "!BBHII", 128, 96 + 128 * is_last, sequence % 65536, number * 90000 // self.rate % 2**32, 1
                 )
                 packet = header + payload + mark(number) * is_last
                 self.udp.send(packet) if self.uses_udp else self.link.write(rtsp.interleaved(0, packet))
                 sequence += 1
             number += 1
-            await asyncio.sleep(max(self.stalled_until, self.began + number / RATE) - time.monotonic())
+            await asyncio.sleep(max(self.stalled_until, self.began + number / self.rate) - time.monotonic())
 
 
 class Viewer(Client):

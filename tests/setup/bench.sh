@@ -9,7 +9,7 @@ shift
 names=("$@")
 if [ ${#names[@]} -eq 0 ]; then
     mapfile -t names < <(sed -n 's/^        "\(.*\)" => .*/\1/p' benches/src/main.rs)
-    names+=(recordings fleet_cost control_api)
+    names+=(recordings fleet_cost control_api full_day)
     if [ "$(id -u)" -eq 0 ]; then
         names+=(relocation)
     fi

@@ -139,19 +139,21 @@ async fn one_of_two_players_leaves_an_overloaded_node_on_mediamtx() -> Result<()
             more,
             ..Settings::demo()
         });
-    let (cluster, _balancer) = balanced(builder.server(server), &[]).await?;
-    let spare = &cluster.node(&NodeId::new("dist-2")?)?.agent;
-    drain::run(spare, "test", DRAIN_TIMEOUT, |_| {}).await?;
+    let (mut cluster, _balancer) = balanced(builder.server(server), &[]).await?;
+    let late = NodeId::new("dist-2")?;
+    let node = cluster.node_mut(&late)?;
+    node.agent.process.kill();
+    node.server.process.kill();
     let mut viewers = Vec::new();
     for kind in [Kind::WebRtc, Kind::Hls] {
         viewers.push((kind, open(&cluster, Page::Ours, kind, "http").await?));
     }
     let before = all_settled(&cluster, &viewers).await?;
 
-    spare
-        .undrain()
-        .await?
-        .context("dist-2 stayed out of service")?;
+    let node = cluster.node_mut(&late)?;
+    node.server.process.restart()?;
+    node.server.wait_ready().await?;
+    node.restart_agent().await?;
     wait_for(
         "one player to move",
         DRAIN_TIMEOUT,
