@@ -8,11 +8,13 @@ import json
 import os
 import platform
 import re
+import shutil
 import signal
 import socket
 import tarfile
 from pathlib import Path
 
+from tests import ROOT
 from tests.lab.case import Case, main
 from tests.lab.foreground import Foreground
 from tests.lab.programs import MEDIAMTX, plays
@@ -157,6 +159,12 @@ class Replacing(Case):
         for port in 8888, 18888:
             self.assertRaises(ConnectionRefusedError, socket.create_connection, (machine.address, port), 5)
         self.assertIn("by-command", machine.mtxfleet("user", "list"))
+
+        # This record of an earlier start has the user anna, whom the file lacks.
+        machine.mtxfleet("user", "add", "anna", "--watch", "*")
+        machine.interrupt()
+        shutil.copytree(ROOT / "tests/data/released/up/imported", machine.files / "imported", dirs_exist_ok=True)
+        self.assertNotIn("anna", machine.up("--container", file).mtxfleet("user", "list"))
 
     def test_download_is_verified(self):
         machine = Foreground(self, 1)
