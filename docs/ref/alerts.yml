@@ -90,7 +90,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} is at {{ $value | humanizePercentage }} of its capacity ({{ $labels.resource }}). `mtxfleet status` says why."
-          runbook: "docs/operate/runbook.md#node_overloaded"
+          runbook: "docs/operate/monitoring.md#alerts"
       - alert: MtxfleetPulledOften
         expr: max by (cluster) (mtxfleet_pull_amplification * on (job, instance) group_left (cluster) mtxfleet_node_info) > 2
         for: 30m

@@ -51,7 +51,17 @@ fn cloud_with_every_metric() -> Arc<CloudStats> {
 /// Returns `/metrics` with every collector except those of gossip, the resolver and the agent
 /// check.
 async fn every_metric() -> String {
-    every_metric_of(&full_snapshot()).await
+    let mut snapshot = full_snapshot();
+    snapshot
+        .node
+        .load
+        .as_mut()
+        .expect("a load report")
+        .rebalancing = Some(Box::new(mtxfleet_wire::RebalancingReport {
+        capacity: mtxfleet_wire::Amounts([1.0; 4]),
+        ..Default::default()
+    }));
+    every_metric_of(&snapshot).await
 }
 
 async fn every_metric_of(snapshot: &Snapshot) -> String {
