@@ -447,3 +447,15 @@ fn empty_values_mean_what_they_mean_to_mediamtx() {
         assert!(source.listeners.unwrap().hls.is_some());
     }
 }
+
+#[test]
+fn path_that_is_not_recording_keeps_its_own_retention() {
+    let file =
+        "api: yes\npathDefaults: {recordDeleteAfter: 1m}\npaths: {idle: {recordDeleteAfter: 90d}}";
+    let settings = merge::settings_of(&mut take_over(file, &[]), &DocumentMut::new()).unwrap();
+    let retentions = retentions::Retentions::of(&settings);
+    assert_eq!(
+        [Some("idle"), None].map(|it| retentions.get(it).unwrap().as_secs()),
+        [90 * 86_400, 60]
+    );
+}

@@ -63,7 +63,7 @@ pub(super) fn report(
     );
     note(
         listeners.api.is_some(),
-        "As in a restart of MediaMTX, paths that were added through its API are lost. Add them \
+        "As in a restart of MediaMTX, changes that were made through its API are lost. Make them \
          once more, and the fleet keeps them.",
     );
     note(

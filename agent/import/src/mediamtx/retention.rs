@@ -81,8 +81,10 @@ pub(super) fn import_policies(root: &Map, paths: &[Path<'_>], source: &mut Sourc
     let mut recorded: Vec<(&Path<'_>, Policy)> = Vec::new();
     let defaults = Path::defaults(root);
     for path in paths {
+        // A path that is not recording may have old files, or an application may turn it on.
+        let has_own = path.own.get("recordDeleteAfter").is_some() || path.name == defaults.name;
         match Policy::of(path) {
-            _ if !path.is_recorded() && path.name != defaults.name => {}
+            _ if !path.is_recorded() && !has_own => {}
             Ok(policy) => recorded.push((path, policy)),
             Err(problem) => source
                 .errors

@@ -78,6 +78,14 @@ impl OldRecordings {
 
         found.directories.dedup();
         let is_kept = is_within_retention(settings);
+        let expired = found.segments.iter().filter(|it| !is_kept(it)).count();
+        source.notes.extend((expired > 0).then(|| {
+            format!(
+                "The fleet's retention does not cover {}. To play such files, keep them, raise the \
+                 retention, and run `mtxfleet import FILE --recordings DIRECTORY`.",
+                counted(expired, "old recording file")
+            )
+        }));
         found
             .segments
             .retain(|segment| is_kept(segment) && !segment.is_linked(&found.recording_dir));
@@ -133,7 +141,7 @@ impl OldRecordings {
             true => format!(
                 "Linked {count}. The original files in {old} are unchanged and never expire. Delete them once you \
                  are sure that you will not return to the old server. The links are hard links, so the fleet can \
-                 still play the recordings after you delete the originals.\n"
+                 still play the linked recordings after you delete the originals, but no others.\n"
             ),
             false => format!(
                 "Linked {count} symbolically. Keep the original files in {old} until the retention period has \

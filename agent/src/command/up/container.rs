@@ -91,6 +91,7 @@ pub(super) fn update_files(plan: &mut Plan) -> anyhow::Result<()> {
         .recursive(true)
         .mode(0o700)
         .create(last_import(layout, ""))?;
+    check_mount(&migration.file, &last_import(layout, "was-mounted"))?;
     let settings = last_import(layout, SETTINGS_FILE);
     if !settings.exists() {
         let first = merge::settings_of(&mut migration.source, &DocumentMut::new())?;
@@ -129,6 +130,20 @@ pub(super) fn update_files(plan: &mut Plan) -> anyhow::Result<()> {
             }
         },
     )
+}
+
+/// If the mount is missing, the image's own file appears, which would open the whole fleet.
+fn check_mount(file: &Path, marker: &Path) -> anyhow::Result<()> {
+    if is_in_volume(file) {
+        return write_file(marker, "");
+    }
+    anyhow::ensure!(
+        !marker.exists(),
+        "{} is no longer mounted; mount it again, or delete {} to use the file in the image",
+        file.display(),
+        marker.display()
+    );
+    Ok(())
 }
 
 /// Calls `update` with the text of `record` if that differs from `new`, and then saves `new`.
@@ -176,4 +191,20 @@ pub(super) async fn update_settings(plan: &mut Plan, api: &Api) -> anyhow::Resul
     .await?;
     write_file(&record, &new.to_string())?;
     print_text(format!("{why}: {}. {rollout}\n", changed.join(", ")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn file_of_the_image_cannot_replace_a_mounted_one() {
+        let directory = tempfile::tempdir().unwrap();
+        let is_accepted =
+            |file| check_mount(Path::new(file), &directory.path().join("marker")).is_ok();
+        assert_eq!(
+            ["/own.yml", "/proc/mounted.yml", "/own.yml"].map(is_accepted),
+            [true, true, false]
+        );
+    }
 }

@@ -239,10 +239,10 @@ fn check_stays_private(machine: &Machine, new_address: &str) -> anyhow::Result<(
 }
 
 fn detect_address() -> anyhow::Result<String> {
-    if host::interfaces().is_empty() {
-        return Ok("127.0.0.1".to_owned());
+    match host::default_address() {
+        Err(_) if host::interfaces().is_empty() => Ok("127.0.0.1".to_owned()),
+        address => Ok(address?.to_string()),
     }
-    Ok(host::default_address()?.to_string())
 }
 
 /// The ports for clients may be in use if `replaces_server` is set, because they come from that
