@@ -57,6 +57,16 @@ const TESTED_ELSEWHERE: &[(&str, &str, &str)] = &[
         KUBERNETES_GUIDE_TEST,
         "docs/deploy/kubernetes.md",
     ),
+    (
+        "cd recordings/@mtxfleet",
+        "tests/packaging/compose_test.py",
+        "cd recordings/.*",
+    ),
+    (
+        "find . -name '*.mp4' -type f -links 1",
+        "tests/packaging/compose_test.py",
+        "cd recordings/.*",
+    ),
     ("make k8s-test", "Makefile", "tests.kubernetes.run"),
     ("make deb", "Makefile", "image-test: deb"),
     ("make wheel", "Makefile", "release-test: setup deb wheel"),

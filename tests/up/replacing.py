@@ -107,6 +107,8 @@ class Replacing(Case):
         self.assertTrue(plays(f"rtsp://{machine.address}:8554/yard"))
 
     def test_second_migration_links_newer_recordings_and_notices_edits(self):
+        # Under `nohup`, the command would inherit an ignored SIGHUP.
+        self.addCleanup(signal.signal, signal.SIGHUP, signal.signal(signal.SIGHUP, signal.SIG_DFL))
         machine = Foreground(self, 1)
         settings = {"paths": {"yard": {"record": True}}}
         machine.up(self.mediamtx(machine.address, **settings).file)
