@@ -197,7 +197,8 @@ impl Rebalancing {
 /// Returns why no move may start now.
 fn obstacle(view: View<'_>, is_paused: bool) -> Option<&'static str> {
     let others = || view.fleet.others();
-    // The larger side of a partition cannot tell it from a crash, after which moves are needed most.
+    // To the majority, a lasting partition looks like a crash. Moves are needed most after a crash,
+    // so only the minority keeps waiting.
     let is_partitioned = others()
         .any(|it| it.liveness == Liveness::Suspect && it.is_in(NodeState::Active))
         || others().filter(|it| it.is_missed()).count() >= view.fleet.everyone_alive().count();

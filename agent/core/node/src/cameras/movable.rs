@@ -1,4 +1,4 @@
-//! Tells rebalancing which cameras can change their owner unnoticed, and which are about to anyway.
+//! Lists the cameras that can move without a disconnect, and accounts for moves in progress.
 
 use mtxfleet_drain::ObservedCamera;
 use mtxfleet_leader::rebalance::{Client, Usage};
