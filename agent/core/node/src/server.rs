@@ -176,7 +176,9 @@ impl Server {
 
     fn count(&self, role: Role, at: Mono, fleet: &Fleet) -> ServerLoad {
         let played_to = self.readers.viewers.iter().map(|viewer| &viewer.session);
-        let played_to = played_to.filter(|session| self.traffic.counts(session, at));
+        let played_to = played_to.filter(|session| {
+            !self.readers.players.contains_key(*session) || self.traffic.counts(session, at)
+        });
         let sessions = played_to.map(|session| {
             (
                 self.readers.players.get(session).copied(),

@@ -547,3 +547,23 @@ fn redis_reachability_is_reported_only_with_a_registry() {
     world.node.settings.has_registry = false;
     assert_eq!(world.node.load(world.now).redis, None);
 }
+
+#[test]
+fn hls_player_with_irregular_requests_counts_until_it_has_left() {
+    let mut world = World::serving(Role::Distribution);
+    let requests = [0, 2, 3, 7, 9, 10, 17, 19];
+    for second in 0..40 {
+        let session = SessionSample {
+            protocol: crate::server::sample::Protocol::Hls,
+            query: String::new(),
+            outbound_bytes: requests.iter().filter(|at| **at <= second).count() as u64,
+            ..worker_session("viewer")
+        };
+        world.after(1_000).sample(&[session]);
+        assert_eq!(
+            world.node.load(world.now).viewers,
+            Some(u32::from(second < 29)),
+            "at {second} s"
+        );
+    }
+}

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use mtxfleet_wire::{Bitrate, Mono};
 
+use super::players::Player;
 use super::sample::{Protocol, ServerSample, SessionSample};
 
 /// A stream that receives no bytes for this long is stalled.
@@ -14,9 +15,11 @@ use super::sample::{Protocol, ServerSample, SessionSample};
 /// stalled only after [`PAUSE_FACTOR`] times its usual gap.
 const STALLED_AFTER: Duration = Duration::from_secs(5);
 const PAUSE_FACTOR: f64 = 2.5;
-/// An HLS session that has been idle for this long no longer counts as load. Players fetch at least
-/// once per segment, and a web player that stalls opens a new session immediately.
+/// An HLS session of our web player no longer counts as load after this idle time. That player
+/// fetches several times per second, and opens a new session as soon as it stalls.
 const LEFT_AFTER: Duration = Duration::from_secs(2);
+/// Other players fetch whole segments at irregular intervals, and buffer about three of them.
+const OTHER_PLAYER_LEFT_AFTER: Duration = Duration::from_secs(10);
 /// The longest gap that is learned as a camera's usual gap between bursts. MediaMTX closes an idle
 /// source after 25 s, which is the `readTimeout` in the generated `mediamtx.yml`.
 const MAX_USUAL_PAUSE: Duration = Duration::from_secs(45);
@@ -189,13 +192,13 @@ impl Traffic {
 
     /// Whether the session still has a player, judging by its byte counter.
     pub fn plays(&self, session: &SessionSample, now: Mono) -> bool {
+        let timeout = Player::of(&session.query).map_or(OTHER_PLAYER_LEFT_AFTER, |_| STALLED_AFTER);
         self.players
             .get(&session.id)
-            .is_none_or(|player| player.flows(now))
+            .is_none_or(|player| player.flows_within(now, timeout))
     }
 
-    /// Whether an HLS session was active recently enough to count as load. Other sessions always
-    /// count.
+    /// Whether a session of our web player was active recently enough to count as load.
     ///
     /// The idle timeout is shorter than the one in `plays`, because a wrong result here affects
     /// only the reported load and disconnects no client.
@@ -451,7 +454,7 @@ mod tests {
             id: id.into(),
             state: SessionState::Read,
             path: "cam1".into(),
-            query: String::new(),
+            query: format!("player={id}"),
             remote: String::new(),
             inbound_bytes: 0,
             outbound_bytes,
