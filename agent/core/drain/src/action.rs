@@ -1,6 +1,8 @@
 //! The actions that the drain state machine asks its caller to perform.
 
-use mtxfleet_wire::{DrainRecord, LegNotice, Phase};
+use mtxfleet_wire::{
+    DrainId, DrainNotice, DrainRecord, EventKind, LegNotice, MoveCommand, NodeId, Phase, UnixMillis,
+};
 
 #[derive(Debug, Clone, PartialEq)]
 pub enum Action {
@@ -20,4 +22,25 @@ pub enum Action {
     Decline(String),
     /// All five phases have finished, and the node is out of service.
     Ended(DrainRecord),
+}
+
+impl Action {
+    /// Returns the event for the workers, if the action addresses them.
+    pub fn into_event(
+        self,
+        drain: DrainId,
+        node: NodeId,
+        deadline: UnixMillis,
+    ) -> Option<EventKind> {
+        match self {
+            Self::Notify(legs) => Some(EventKind::DrainNotice(DrainNotice {
+                drain,
+                node,
+                deadline,
+                legs,
+            })),
+            Self::Move(legs) => Some(EventKind::DrainMove(MoveCommand { drain, node, legs })),
+            _ => None,
+        }
+    }
 }

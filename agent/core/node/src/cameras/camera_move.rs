@@ -5,10 +5,7 @@
 //! move commands from this node's gossip.
 
 use mtxfleet_drain::{Action, CameraMove, IngestionSide, Observation, Successor};
-use mtxfleet_wire::{
-    Bitrate, DrainId, DrainNotice, EventKind, MoveCommand, NodeState, Role, StreamName,
-    WorkerReport,
-};
+use mtxfleet_wire::{Bitrate, DrainId, EventKind, NodeState, Role, StreamName, WorkerReport};
 
 use super::Cameras;
 use crate::View;
@@ -61,17 +58,10 @@ impl Cameras {
             let node = me.clone();
             let deadline = camera_move.deadline();
             match action {
-                Action::Notify(legs) => {
-                    out.announce(EventKind::DrainNotice(DrainNotice {
-                        drain,
-                        node,
-                        deadline,
-                        legs,
-                    }));
-                }
-                Action::Move(legs) => {
-                    out.announce(EventKind::DrainMove(MoveCommand { drain, node, legs }))
-                }
+                Action::Notify(_) | Action::Move(_) => action
+                    .into_event(drain, node, deadline)
+                    .into_iter()
+                    .for_each(|event| out.announce(event)),
                 Action::Disconnect { session } => match view.server.readers.disconnect(session) {
                     // The balancer closes this connection, because only it knows that it has another.
                     Some(Effect::Disconnect {

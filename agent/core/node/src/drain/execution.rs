@@ -2,9 +2,7 @@
 //! resulting actions into effects and events.
 
 use mtxfleet_drain::{Action, Drain, DrainSpec, Observation};
-use mtxfleet_wire::{
-    DrainCommand, DrainNotice, DrainRecord, EventKind, MoveCommand, NodeState, Role,
-};
+use mtxfleet_wire::{DrainCommand, DrainRecord, EventKind, NodeState, Role};
 
 use super::{DrainRequest, OwnDrain, log};
 use crate::View;
@@ -130,17 +128,10 @@ impl OwnDrain {
             let drain = id.clone();
             let node = view.settings.id.clone();
             match action {
-                Action::Notify(legs) => {
-                    out.announce(EventKind::DrainNotice(DrainNotice {
-                        drain,
-                        node,
-                        deadline,
-                        legs,
-                    }));
-                }
-                Action::Move(legs) => {
-                    out.announce(EventKind::DrainMove(MoveCommand { drain, node, legs }))
-                }
+                Action::Notify(_) | Action::Move(_) => action
+                    .into_event(drain, node, deadline)
+                    .into_iter()
+                    .for_each(|event| out.announce(event)),
                 Action::Disconnect { session } => {
                     out.extend(view.server.readers.disconnect(session))
                 }

@@ -2,11 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mtxfleet_drain::{Action, Observation, WorkerMove};
+use mtxfleet_drain::{Observation, WorkerMove};
 use mtxfleet_leader::rebalance::{Client, MOVE_TIMEOUT};
 use mtxfleet_wire::{
-    Amounts, Bitrate, DrainId, DrainNotice, DrainReport, EventKind, LegId, Mono, MoveCommand,
-    NodeId, NodeState,
+    Amounts, Bitrate, DrainId, DrainReport, EventKind, LegId, Mono, NodeId, NodeState,
 };
 
 use super::Movable;
@@ -115,18 +114,8 @@ impl ReaderMoves {
             ..Observation::default()
         };
         for action in workers.observe(&seen) {
-            let (drain, node) = (id.clone(), view.settings.id.clone());
-            match action {
-                Action::Notify(legs) => out.announce(EventKind::DrainNotice(DrainNotice {
-                    drain,
-                    node,
-                    deadline,
-                    legs,
-                })),
-                Action::Move(legs) => {
-                    out.announce(EventKind::DrainMove(MoveCommand { drain, node, legs }))
-                }
-                _ => {}
+            if let Some(event) = action.into_event(id.clone(), view.settings.id.clone(), deadline) {
+                out.announce(event);
             }
         }
     }
