@@ -120,7 +120,12 @@ fn apply_applications(
             verb: if exists { "change" } else { "add" },
             kind: "path",
             name: name.unwrap_or("(defaults)").to_owned(),
-            details: crate::abbreviate(&Vec::from_iter(fields.keys())),
+            details: crate::abbreviate(&Vec::from_iter(fields.iter().map(|(key, value)| {
+                match value.as_bool() {
+                    Some(false) => format!("{key}: no"),
+                    _ => key.clone(),
+                }
+            }))),
         });
     }
     Ok(())

@@ -1,21 +1,43 @@
 //! Prints the URLs of a machine that is up, and how to add the next one.
 
+use std::time::Duration;
+
 use mtxfleet_import::mediamtx::listeners::Listener;
+use mtxfleet_node::problems::kinds::NOBODY_SERVES;
 use mtxfleet_wire::{Role, StreamView, counted};
+use tokio::time::{sleep, timeout};
 
 use super::machine::NodePorts;
 use super::plan::Plan;
-use crate::command::api::Api;
+use crate::command::api::{Api, POLL_INTERVAL};
 use crate::command::init::host::url_host;
 use crate::command::urls;
 use crate::terminal::output::print_text;
 use crate::terminal::table::Table;
+
+/// The health summary keeps a problem for some seconds after it has ended.
+const HEALTH_DELAY: Duration = Duration::from_secs(6);
+
+/// Waits until `mtxfleet status` no longer describes the time before MediaMTX had started.
+async fn wait_for_health(api: &Api) -> anyhow::Result<()> {
+    while api
+        .health()
+        .await?
+        .problems
+        .iter()
+        .any(|it| it.problem == NOBODY_SERVES.id)
+    {
+        sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
 
 pub(super) async fn print(plan: &Plan, last_line: &str) -> anyhow::Result<()> {
     let Plan {
         machine, layout, ..
     } = plan;
     let api = Api::of_config(&layout.agent_toml(Role::Ingestion))?;
+    _ = timeout(HEALTH_DELAY, wait_for_health(&api)).await;
     let machines = api.fleet().await?.machines().len();
     let heading = format!(
         "{} is up. The fleet has {}.",
