@@ -218,6 +218,12 @@ async fn users_replicate_and_concurrent_changes_converge() {
         .await
         .expect("the settings converge");
     let all = history(&third).await.expect("the request succeeds");
+    // On a slow machine, the fleet has merged the two versions by now.
+    let winner = all
+        .iter()
+        .find(|it| it.version == winner && it.why.starts_with("merged"))
+        .and_then(|it| it.from.clone())
+        .unwrap_or(winner);
     assert!(made.contains(&Some(winner.clone())), "{winner} of {made:?}");
 
     for made in made.into_iter().flatten().filter(|made| *made != winner) {
@@ -231,6 +237,16 @@ async fn users_replicate_and_concurrent_changes_converge() {
     change(&first, &from, &before.text)
         .await
         .expect_err("a change based on an outdated version must be refused");
+    wait_for("the merge", TIMEOUT, async || {
+        let all = history(&first).await?;
+        ensure!(
+            all[0].why.contains("conflicts in drain.notice") || !all.iter().any(|it| it.lost),
+            "{all:?}"
+        );
+        Ok(())
+    })
+    .await
+    .expect("the conflict is recorded");
     run(&["settings", "settle"], &first).await;
     run(&["settings", "restore", from.as_str()], &third).await;
     wait_converged(&cluster)

@@ -218,8 +218,8 @@ async fn report_rollout(
             }
         }
         None => Err(Exit::Refused.with(format!(
-            "a concurrent change to the fleet settings took precedence over yours; run \
-             `mtxfleet settings restore {version}` to apply yours instead"
+            "a concurrent change to the fleet settings came first. The fleet merges your version \
+             {version} within seconds, and `mtxfleet status` then reports any conflict"
         ))),
     }
 }
@@ -241,7 +241,7 @@ async fn history(api: &Api, json: bool) -> anyhow::Result<()> {
     } in all
     {
         let why = if lost {
-            format!("{why} (LOST to a concurrent change)")
+            format!("{why} (CONFLICTS with a concurrent change)")
         } else {
             why
         };

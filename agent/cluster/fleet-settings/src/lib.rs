@@ -9,12 +9,13 @@
 //! ```text
 //!  1 --- 2 --- 3 --- 4     in effect
 //!         \
-//!          3'              made on a partitioned node: lost, and reported until an operator resolves it
+//!          3'              made on a partitioned node: lost until it is merged ([`Branch`]) or discarded
 //! ```
 //!
 //! Architecture invariant: this crate uses no sockets, clock or randomness, and does not parse the
 //! settings.
 
+mod branch;
 mod compat;
 
 use std::collections::BTreeSet;
@@ -23,6 +24,7 @@ use std::sync::Arc;
 use mtxfleet_wire::{SettingsId, SettingsReport, SettingsVersion, UnixMillis, fnv1a};
 use serde::{Deserialize, Serialize, Serializer};
 
+pub use branch::Branch;
 pub use compat::{NEWER_SECTIONS, ignored_by_older_agents, reveal};
 
 /// The number of versions that a history keeps.

@@ -213,6 +213,7 @@ impl Configuration {
         }
 
         let keeper = SettingsReplicator {
+            merger: Default::default(),
             declared,
             restored,
             waits,

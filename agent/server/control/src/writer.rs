@@ -14,7 +14,9 @@ use mediamtx_config::Document;
 use mtxfleet_api::fleet_settings::{SettingsRefusal, exchange};
 use mtxfleet_mediamtx::file::{Refusal, accepts};
 use mtxfleet_paths::{Fields, NODE_KEY, Paths, is_pattern, is_pulled, keys};
-use mtxfleet_wire::{Liveness, MemberView, NodeId, NodeState, Role, SettingsCommand, SettingsId};
+use mtxfleet_wire::{
+    Liveness, MemberView, NodeId, NodeState, Role, SettingsCommand, SettingsId, SettingsVersion,
+};
 use serde_json::Value;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
@@ -145,7 +147,16 @@ impl Control {
             if replies.iter().all(Result::is_err) && lost.is_empty() {
                 return Ok(replies);
             }
-            self.validate(edits, &paths).await?;
+            // Gossip notices a partition only after seconds, so ask the nodes before making a version.
+            let is_current = async {
+                match &current.version {
+                    Some(version) => self.spread(version).await,
+                    None => Ok(true),
+                }
+            };
+            if let ((), false) = tokio::try_join!(self.validate(edits, &paths), is_current)? {
+                continue;
+            }
 
             let names: Vec<&str> = edits
                 .iter()
@@ -158,18 +169,24 @@ impl Control {
                 why: format!("changed {}", mtxfleet_import::abbreviate(&names)),
                 settles: lost.clone(),
             };
-            let (reply, replied) = oneshot::channel();
-            self.parts
-                .host
-                .settings()
-                .changes
-                .send((command, reply))
-                .await
-                .map_err(Error::unavailable)?;
-
-            match replied.await.map_err(Error::unavailable)? {
-                Ok(made) if self.spread(&made.version).await? => return Ok(replies),
-                Ok(made) => lost.push(made.version),
+            match self.submit(command.clone()).await? {
+                Ok(made) => match self.spread(&made.version).await {
+                    Ok(true) => return Ok(replies),
+                    Ok(false) => lost.push(made.version),
+                    Err(error) => {
+                        // The refused change would otherwise take effect when the partition heals.
+                        let why = format!("took back {}", made.version);
+                        _ = self
+                            .submit(SettingsCommand {
+                                from: Some(made.version),
+                                text: current.text.to_string(),
+                                why,
+                                ..command
+                            })
+                            .await;
+                        return Err(error);
+                    }
+                },
                 Err(SettingsRefusal::Outdated(_)) => {}
                 Err(SettingsRefusal::Invalid(why)) => return Err(Error::unsupported(why)),
             }
@@ -177,6 +194,21 @@ impl Control {
         Err(Error::unavailable(
             "the fleet settings keep changing; try again",
         ))
+    }
+
+    async fn submit(
+        &self,
+        command: SettingsCommand,
+    ) -> Result<Result<SettingsVersion, SettingsRefusal>, Error> {
+        let (reply, replied) = oneshot::channel();
+        self.parts
+            .host
+            .settings()
+            .changes
+            .send((command, reply))
+            .await
+            .map_err(Error::unavailable)?;
+        replied.await.map_err(Error::unavailable)
     }
 
     /// Lets MediaMTX check the paths that the edits affect. It exits before it starts any of them.
