@@ -27,6 +27,11 @@ use super::unseen_dead_nodes::UnseenDeadNodes;
 /// ID, known from peers' gossip, is considered stopped.
 const RUN_ENDED_POLLS: u64 = 50;
 
+/// The number of polls (10 s) without a new load report after which a peer's heartbeats no longer
+/// count, so that it must answer probes. A peer that receives nothing still sends heartbeats, but it
+/// sends its reports only on request.
+const STALE_REPORT_POLLS: u64 = 100;
+
 /// The most important change that a poll found.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Change {
@@ -56,6 +61,10 @@ struct ParsedPeer {
     /// The poll in which the peer was last seen.
     seen_at: u64,
     version: (u64, u64),
+    /// The poll in which `version` last changed.
+    changed_at: u64,
+    /// The last heartbeat that counts as a sign of life.
+    heartbeat: u64,
     left: bool,
     /// For each gossip key, the version at which its value was last parsed, or 0 if the key is
     /// absent.
@@ -204,13 +213,17 @@ impl View {
         let version = (state.last_gc_version(), state.max_version());
         if known.version != version {
             known.version = version;
+            known.changed_at = self.polls;
             change = change.max(known.read(node, state, &self.counters));
         }
 
+        if known.peer.load.is_none() || self.polls - known.changed_at < STALE_REPORT_POLLS {
+            known.heartbeat = state.heartbeat().into();
+        }
         let latest = PeerHeartbeat {
             generation: id.generation_id,
             address: id.gossip_advertise_addr,
-            heartbeat: state.heartbeat().into(),
+            heartbeat: known.heartbeat,
             left: known.left,
         };
         if self.detector.observe(node, latest) {
@@ -265,6 +278,8 @@ impl ParsedPeer {
             id,
             seen_at: 0,
             version: (0, 0),
+            changed_at: 0,
+            heartbeat: 0,
             left: false,
             versions,
             peer: Peer::silent(node),
