@@ -130,3 +130,8 @@ async fn renew_replaces_every_machine_without_losing_frames() {
         results.workers
     );
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn worker_gets_notices_after_all_of_its_first_nodes_are_replaced() -> anyhow::Result<()> {
+    crate::fleet::merge::up::run("stable_agents").await
+}
