@@ -15,6 +15,7 @@ use crate::command::api::{Listing, NodeArgs};
 use crate::command::exit::{self, ExitError};
 use crate::command::hooks;
 use crate::command::machine::shutdown;
+use crate::command::machine::unit::Unit;
 use crate::command::up;
 use crate::command::{
     agent, apply, auth_fallback, availability, backup, balancer, camera, check_config, clip,
@@ -37,6 +38,16 @@ pub(crate) enum Command {
     BeforeShutdown(shutdown::BeforeShutdown),
     /// Return to service what `before-shutdown` drained.
     AfterBoot(shutdown::AfterBoot),
+    /// Move the clients that depend on a systemd unit, because it is about to stop.
+    BeforeStop {
+        /// The name of the unit.
+        unit: Unit,
+    },
+    /// Return to service what `before-stop` drained.
+    AfterStart {
+        /// The name of the unit.
+        unit: Unit,
+    },
     /// Exit with 0 if a balancer is ready. keepalived uses this as its health check.
     BalancerReady {
         /// The balancer's --health-bind address.
@@ -192,6 +203,8 @@ async fn run(command: Command) -> anyhow::Result<()> {
         Command::Up(up) => up.run().await,
         Command::BeforeShutdown(command) => command.run().await,
         Command::AfterBoot(command) => command.run().await,
+        Command::BeforeStop { unit } => unit.before_stop().await,
+        Command::AfterStart { unit } => unit.after_start().await,
         Command::BalancerReady { address } => balancer::check_ready(address).await,
         Command::SocketMover(mover) => mover.run().await,
         Command::Hook(hook) => hook.run().await,

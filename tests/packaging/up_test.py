@@ -71,8 +71,9 @@ class Up(unittest.TestCase):
     def start(self, name, *command):
         return self.stack.enter_context(beside(*command, log=self.directory / name))
 
-    def boot(self, number, files=None, package=None):
-        machine = Booted(booted.base(Path(os.environ.get("MACHINES", "target/machines")).resolve()), number, files)
+    def boot(self, number, files=None, package=None, release="bookworm"):
+        systems = Path(os.environ.get("MACHINES", "target/machines")).resolve()
+        machine = Booted(booted.base(systems, release), number, files)
         self.stack.callback(machine.end)
         self.stack.callback(self.save_journal, machine)
         machine.put("/usr/local/bin/mediamtx", Path(os.environ["MEDIAMTX_BIN"]))
@@ -114,7 +115,7 @@ class Up(unittest.TestCase):
         return machine
 
     def test_three_commands_and_three_reboots(self):
-        fleet = [self.boot(1, OLD_SERVER), self.boot(2), self.boot(3)]
+        fleet = [self.boot(number, files, release="trixie") for number, files in enumerate((OLD_SERVER, None, None), 1)]
         viewers = {fleet[0]: self.watch("m1", url(fleet[0].address))}
         first_command = f"mtxfleet up /etc/mediamtx/mediamtx.yml --address {FLOATING} --yes"
         print(fleet[0].run(first_command, within=120))
@@ -156,6 +157,34 @@ class Up(unittest.TestCase):
         self.holder(fleet).stop()
         floating.wait_for_more(5 * FRAME_RATE)
         self.assertLessEqual(switch, 5)
+
+    def test_units_restart_and_address_changes(self):
+        first, second = fleet = [self.boot(1, OLD_SERVER), self.boot(2)]
+        first.run(f"mtxfleet up /etc/mediamtx/mediamtx.yml --address {FLOATING} --yes", within=120)
+        second.run("mtxfleet up --join -", first.run("mtxfleet invite"), within=120)
+        self.assertIsNone(second.tries("systemctl is-active haproxy"))
+        viewer = self.watch("floating", url(FLOATING))
+
+        first.run("cd /usr/lib/*-linux-gnu && cp libssl.so.3 new && mv new libssl.so.3")
+        for machine, units in (
+            (first, "mtxfleet-lb"),
+            (first, "mediamtx"),
+            (second, "mediamtx mediamtx@distribution"),
+            (first, "mtxfleet-address"),
+            (second, "mtxfleet mtxfleet@distribution mtxfleet-lb mtxfleet-address mtxfleet-socket-mover"),
+        ):
+            self.wait_in_service(fleet)
+            machine.run(f"systemctl restart {units}", within=120)
+            self.assertEqual(self.gaps(viewer), [], units)
+            outdated = "for pid in $(pidof haproxy); do grep -l 'libssl.*deleted' /proc/$pid/maps; done; true"
+            wait_for("HAProxy to load the new library", lambda command=outdated: not first.run(command))
+
+        # The first machine has no seeds, and is the only seed of the second.
+        first.turn_off()
+        network.configure(first.link.namespace, "address flush dev eth0", "address add 10.77.0.51/24 dev eth0")
+        first.boot()
+        self.wait_in_service(fleet)
+        self.assertEqual(self.gaps(viewer), [])
 
     def start_steady_clients(self, machine):
         """Starts cameras and recorders at the floating address that would never reconnect."""

@@ -92,11 +92,6 @@ const TESTED_ELSEWHERE: &[(&str, &str, &str)] = &[
         "tests/packaging/image_test.py",
         "dpkg --install /root/mtxfleet.deb",
     ),
-    (
-        "apt install keepalived",
-        "tests/lab/booted.py",
-        "keepalived",
-    ),
     ("mtxfleet up ", "tests/packaging/up_test.py", "--address"),
     (
         "ssh m1 mtxfleet invite",

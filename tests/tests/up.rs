@@ -56,7 +56,12 @@ async fn joining_machine_relieves_an_overloaded_one() -> anyhow::Result<()> {
     run("rebalancing").await
 }
 
-/// Runs a script that is built on `access_site.py`.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn address_and_settings_survive_outages() -> anyhow::Result<()> {
+    run_with_subnets("real_networks", &["Outages"]).await
+}
+
+/// Runs a script that creates its own networks.
 pub async fn run_with_subnets(script: &str, arguments: &[&str]) -> anyhow::Result<()> {
     let _turn = cluster::turn().await;
     run_in_network(

@@ -8,6 +8,10 @@ from tests.lab.network import MASK, SUBNET, authority, switch
 from tests.lab.waiting import wait_for
 
 
+def add_rule(host, rule):
+    host.run(f"nft 'table inet test {{ chain in {{ type filter hook input priority 0; {rule}; }}; }}'")
+
+
 def count_active_machines(machine):
     return len(re.findall(r"m\d +all +active +v1\.", machine.mtxfleet("status")))
 

@@ -13,14 +13,10 @@ from tests.lab.network import authority, isolate
 from tests.lab.numbered import Camera, EventCamera, EventViewer, Viewer, harm, wait_for_frames
 from tests.lab.programs import shell
 from tests.lab.waiting import wait_for
-from tests.up.floating import NetworkCase
+from tests.up.floating import NetworkCase, add_rule
 
 NET_ADMIN = 1 << 12
 WITHOUT_NET_ADMIN = ("setpriv", "--bounding-set=-net_admin")
-
-
-def add_rule(host, rule):
-    host.run(f"nft 'table inet test {{ chain in {{ type filter hook input priority 0; {rule}; }}; }}'")
 
 
 def send(pids, number):

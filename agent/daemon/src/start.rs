@@ -16,6 +16,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use mtxfleet_config::Config;
+use mtxfleet_node::roster::SavedRoster;
 use mtxfleet_node::{Node, Now};
 use mtxfleet_state_dir::availability_file::AvailabilityFile;
 use mtxfleet_state_dir::state_file;
@@ -88,15 +89,18 @@ async fn serve(
     let (drain, drained) = wiring.file("drain.json")?;
     let (terms, known_terms) = wiring.file("terms.json")?;
     let (controls, saved_controls) = wiring.file("controls.json")?;
+    let (roster, saved_roster) = wiring.file(SavedRoster::FILE)?;
+    let saved_roster: SavedRoster = saved_roster.unwrap_or_default();
     let files = Files {
         drain,
         terms,
         controls,
+        roster,
         availability: AvailabilityFile::new(&wiring.state),
     };
 
     let configuration = Configuration::open(&wiring)?;
-    let fleet = Fleet::start(&mut wiring, configuration.report()).await?;
+    let fleet = Fleet::start(&mut wiring, configuration.report(), saved_roster.seeds()).await?;
     deployments::start(&mut wiring)?;
     let server = Server::start(&mut wiring)?;
     let (api, http, auth) = Api::start(
@@ -132,7 +136,9 @@ async fn serve(
         saved_controls.unwrap_or_default(),
     );
     let (node, first) = Node::start(settings, drained, now);
-    let node = node.with_availability(files.availability.load(), now);
+    let node = node
+        .with_availability(files.availability.load(), now)
+        .with_roster(saved_roster);
     let gossip = fleet.gossip.counters();
     let moves = diagnostics.address_changed();
     let edges = Adapters {

@@ -41,6 +41,9 @@ pub struct Node {
     /// The contents of the file that `mediamtx.own_settings` names.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub own_settings: Option<String>,
+    /// The ports, floating address and certificate of a machine that `mtxfleet up` has set up.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub machine: Option<serde_json::Value>,
 }
 
 /// Only for writing. To read a flattened field, serde would keep all unknown fields in memory.

@@ -161,6 +161,21 @@ impl Api {
         self.get("/v1/health").await
     }
 
+    /// Gives the health summary the few seconds that it needs to drop a problem that has ended.
+    pub async fn wait_until_solved(&self, is_affected: impl Fn(&mtxfleet_wire::Problem) -> bool) {
+        const MAX_DELAY: Duration = Duration::from_secs(6);
+        let solved = async {
+            while self
+                .health()
+                .await
+                .is_ok_and(|health| health.problems.iter().any(&is_affected))
+            {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        };
+        _ = tokio::time::timeout(MAX_DELAY, solved).await;
+    }
+
     /// Returns the known balancers, or an empty list if the request fails.
     pub async fn balancers(&self) -> Vec<mtxfleet_wire::BalancerRecord> {
         self.get::<WorkersView>("/v1/workers")

@@ -18,6 +18,7 @@ use super::init::{local, portable_config};
 use super::input;
 use super::output::print_text;
 use super::settings_change::document;
+use super::up::profile::Profile;
 
 #[derive(Debug, clap::Args)]
 pub struct BackupArgs {
@@ -112,6 +113,9 @@ fn read_node(
     let Some((path, config)) = local::node_of(given, fleet)? else {
         return Ok(None);
     };
+    let machine = Profile::of(&path.with_file_name(""))?
+        .map(serde_json::to_value)
+        .transpose()?;
     as_owner_of(&path, || {
         match config.cameras.as_ref().map(|cameras| &cameras.inventory) {
             Some(InventorySource::File(file)) => {
@@ -133,6 +137,7 @@ fn read_node(
         Ok(Some(Node {
             config: portable_config(&path)?,
             own_settings,
+            machine,
         }))
     })
 }

@@ -12,7 +12,7 @@ use super::output::print_result;
 /// that is down learns of the change from its peers when it starts.
 #[derive(Debug, clap::Args)]
 pub struct Forget {
-    /// The camera, node or load balancer, as named by `mtxfleet status`.
+    /// The camera, machine, node or load balancer, as named by `mtxfleet status`.
     // Stream names cannot contain colons, so a balancer that is identified by an IPv6 address uses
     // `~` in their place.
     #[arg(value_parser = |name: &str| name.replace(':', "~").parse::<StreamName>())]
@@ -30,7 +30,8 @@ impl Forget {
         let ask = async |agent: Api| agent.post::<Forgotten>("/v1/forget", &request).await;
         let mut answered = Vec::new();
         let mut failed = Vec::new();
-        for (node, answer) in Api::new(&self.access)?.call_all(ask).await? {
+        let api = Api::new(&self.access)?;
+        for (node, answer) in api.call_all(ask).await? {
             match answer {
                 Ok(answer) => answered.push(answer),
                 // The camera is still online, so every agent would refuse.
@@ -41,6 +42,14 @@ impl Forget {
 
         let name = &request.stream;
         let knew = answered.iter().filter(|agent| agent.was_known).count();
+        if knew > 0 {
+            api.wait_until_solved(|it| {
+                it.concerns
+                    .iter()
+                    .any(|subject| subject.name == name.as_str())
+            })
+            .await;
+        }
         let done = format!(
             "{name} was forgotten by {}\n",
             mtxfleet_wire::counted(knew, "agent")
@@ -58,7 +67,7 @@ impl Forget {
         );
         ensure!(
             knew > 0,
-            "no agent knows a camera, node or load balancer named {name}; run `mtxfleet status` to \
+            "no camera, machine or load balancer named {name} is missing; run `mtxfleet status` to \
              see the names that are reported as missing"
         );
 

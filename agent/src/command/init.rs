@@ -28,7 +28,7 @@ use super::input;
 use super::output::print_text;
 use super::render::render_mediamtx;
 
-mod backup;
+pub(super) mod backup;
 mod config_dir;
 pub(super) mod host;
 pub(super) mod initial_settings;
@@ -214,7 +214,8 @@ impl Init {
         );
 
         let secrets = secrets(&mut settings, &dir, is_new_fleet)?;
-        if is_new_fleet && !open && restored.is_none() {
+        let is_restored = restored.is_some() || initial.as_ref().is_some_and(|it| it.is_restored);
+        if is_new_fleet && !open && !is_restored {
             // Set the key in `agent.toml`, so that invited nodes get it before they receive the
             // fleet settings. Their MediaMTX then starts in strict mode.
             settings.set_default("cluster.starts_strict", true)?;

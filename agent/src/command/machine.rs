@@ -5,6 +5,7 @@
 //! goes first, because each of its cameras needs a second ingestion node for that.
 
 pub mod shutdown;
+pub mod unit;
 
 use std::time::Duration;
 

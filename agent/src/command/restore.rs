@@ -189,7 +189,14 @@ fn entries(settings: &toml::Table) -> BTreeMap<(&'static str, String), Vec<&Valu
 
 fn notes(backup: &Backup, current: &SettingsView) -> String {
     let mut notes = String::new();
-    if backup.node.is_some() {
+    if backup
+        .node
+        .as_ref()
+        .is_some_and(|node| node.machine.is_some())
+    {
+        notes += "The backup also has the cluster key, the ports and any certificate, which this command does not \
+             restore. To start a new fleet with those, run `mtxfleet up --restore FILE`.\n";
+    } else if backup.node.is_some() {
         notes += "The backup also has the cluster key and other settings from agent.toml, which this command does not \
              restore. To set up the first node of a new fleet with those settings, run `mtxfleet init --from FILE`.\n";
     }

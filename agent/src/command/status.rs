@@ -6,6 +6,7 @@ mod machines;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use mtxfleet_node::problems::kinds::MACHINE_MISSING;
 use mtxfleet_wire::{
     BalancerClients, BalancerState, BalancerView, FleetView, HealthView, Liveness, LoadReport,
     MemberView, ServerHealth, Severity,
@@ -83,6 +84,11 @@ async fn fetch_status(api: &Api, by_node: bool) -> anyhow::Result<String> {
         api.balancers(),
         api.balancer_states()
     );
+    let problems = health.iter().flat_map(|health| &health.problems);
+    let missing = problems
+        .filter(|it| it.problem == MACHINE_MISSING.id)
+        .flat_map(|it| &it.concerns);
+    let missing = Vec::from_iter(missing.map(|subject| subject.name.clone()));
     let summary = health.map_or_else(
         |error| format!("health summary unavailable: {error:#}\n\n"),
         |health| health::render(&health) + "\n",
@@ -94,8 +100,30 @@ async fn fetch_status(api: &Api, by_node: bool) -> anyhow::Result<String> {
     Ok(summary
         + &match by_node {
             true => render(&fleet) + &balancer_table(&clients, &states),
-            false => machines::render(&fleet, &clients, &states),
-        })
+            false => machines::render(&fleet, &clients, &states, &missing),
+        }
+        + &floating_addresses(&states))
+}
+
+fn floating_addresses(balancers: &[BalancerView]) -> String {
+    let mut text = String::new();
+    for (address, holders) in BalancerView::holders(balancers) {
+        let holders = if holders.is_empty() {
+            "no machine".to_owned()
+        } else {
+            holders.join(" and ")
+        };
+        text += &format!("The floating address {address} is on {holders}.");
+        let others = balancers
+            .iter()
+            .filter(|view| view.responding && !view.is_at(address));
+        let others = Vec::from_iter(others.map(|view| view.status.balancer.as_str()));
+        if !others.is_empty() {
+            text += &format!(" It is not set up on {}.", others.join(", "));
+        }
+        text += "\n";
+    }
+    text
 }
 
 fn balancer_state(view: &BalancerView) -> &'static str {

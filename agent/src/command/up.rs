@@ -23,9 +23,11 @@ mod nodes;
 mod open_ports;
 mod plan;
 mod previous;
+pub(super) mod profile;
 mod services;
 mod summary;
 pub(super) mod surroundings;
+mod undo;
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -38,9 +40,10 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::Instant;
 
 use self::foreground::Foreground;
-use self::layout::{Layout, NewFiles};
+use self::layout::Layout;
 use self::plan::Plan;
 use self::services::Services;
+use self::undo::{NewFiles, OldFiles};
 use super::api::{Api, POLL_INTERVAL};
 use super::apply::Apply;
 use super::balancer;
@@ -61,6 +64,9 @@ pub struct Up {
     /// Join a fleet with the output of `mtxfleet invite`. Use `-` for standard input.
     #[arg(long, value_name = "FILE", conflicts_with = "file")]
     join: Option<PathBuf>,
+    /// Start a lost fleet again from the output of `mtxfleet backup`.
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["file", "join", "container"])]
+    restore: Option<PathBuf>,
     /// Address at which other machines reach this one. With a loopback address, nothing listens on
     /// the network [default: detected].
     #[arg(long, value_name = "HOST")]
@@ -72,6 +78,12 @@ pub struct Up {
     /// that join inherit it.
     #[arg(long, value_name = "IP")]
     address: Option<IpAddr>,
+    /// VRRP router ID of the floating address, from 1 to 255 [default: one that is not in use].
+    #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u8).range(1..))]
+    router_id: Option<u8>,
+    /// Do nothing unless the machine has a new address in its former subnet. This runs at boot.
+    #[arg(long, exclusive = true)]
+    if_moved: bool,
     /// Run until Ctrl-C instead of enabling services. This is the default without the package,
     /// systemd or root.
     #[arg(long)]
@@ -116,6 +128,10 @@ trait Supervisor {
     /// Fails if a process has exited.
     fn check(&mut self) -> anyhow::Result<()>;
     async fn stop(&mut self);
+    /// Makes the running processes use the files that were restored after a failure.
+    async fn revert(&mut self, _plan: &Plan) -> anyhow::Result<()> {
+        Ok(())
+    }
     /// Says where the logs are.
     fn logs(&self) -> String;
 }
@@ -135,6 +151,12 @@ impl Up {
         } else {
             Layout::in_directory(self.directory.as_deref(), self.container)?
         };
+        if self.if_moved {
+            self.advertise = new_address::find(&layout).await?;
+            if self.advertise.is_none() {
+                return Ok(());
+            }
+        }
         let Some(_lock) = layout.lock()? else {
             ensure!(
                 !has_services,
@@ -149,6 +171,7 @@ impl Up {
         let mut plan = Plan::make(&self, layout).await?;
         if has_services {
             bring_up(&mut plan, &mut Services::new(self.drain_within)).await?;
+            services::disable_unused_haproxy().await;
             return summary::print(
                 &plan,
                 "The services start at boot, and a reboot drains this machine first.",
@@ -195,6 +218,7 @@ pub(super) fn floating_address(directory: &std::path::Path) -> anyhow::Result<Op
 /// Starts the machine. After a failure, it leaves the machine as it was.
 async fn bring_up(plan: &mut Plan, supervisor: &mut impl Supervisor) -> anyhow::Result<()> {
     let new_files = NewFiles::watch(&plan.layout);
+    let old_files = OldFiles::read(&plan.layout)?;
     let result = tokio::select! {
     biased;
     result = interrupted() => result.and(Err(anyhow!("interrupted"))),
@@ -211,12 +235,23 @@ async fn bring_up(plan: &mut Plan, supervisor: &mut impl Supervisor) -> anyhow::
     if plan.is_new || previous.is_some() || !plan.layout.has_services {
         supervisor.stop().await;
     }
-    let resumed = match previous {
+    let mut resumed = match previous {
         Some(previous) => format!("\n{}", previous.resume().await),
         None => String::new(),
     };
     if plan.is_new {
         new_files.remove();
+    } else if !plan.layout.is_container {
+        // A container keeps what it has imported, because its next start has the same input.
+        let reverting = async {
+            if old_files.restore()? && previous.is_none() {
+                supervisor.revert(plan).await?;
+            }
+            anyhow::Ok(())
+        };
+        if let Err(error) = reverting.await {
+            resumed += &format!("\nThe previous configuration is not running either: {error:#}");
+        }
     }
     Err(anyhow!("{error:#}\n{}{resumed}", supervisor.logs()))
 }
@@ -233,7 +268,7 @@ async fn start(plan: &mut Plan, supervisor: &mut impl Supervisor) -> anyhow::Res
     let needs_apply = joining::trust_balancer(plan, &api).await?;
     wait_until(supervisor, async || are_configured(plan)).await?;
     balancer_file::write(plan)?;
-    floating::write_config(plan)?;
+    floating::write_config(plan).await?;
 
     if let Some(previous) = &mut plan.previous {
         tokio::time::sleep_until(started + SETTLING_TIME).await;

@@ -49,9 +49,11 @@ const GROUPS: [(&str, &[&str]); 5] = [
 ];
 
 /// The commands that units, images and scripts run. Only the reference lists them.
-const HELPERS: [&str; 18] = [
+const HELPERS: [&str; 20] = [
     "before-shutdown",
     "after-boot",
+    "before-stop",
+    "after-start",
     "balancer-ready",
     "socket-mover",
     "agent",

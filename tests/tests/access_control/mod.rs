@@ -395,7 +395,7 @@ mod soak {
                 let summary = serde_json::to_string(&cluster.nodes[1].agent.health().await?)?;
                 ensure!(
                     summary.contains("login_refused")
-                        && summary.contains("is trying to publish to ingest-1"),
+                        && summary.contains("is trying to connect to ingest-1"),
                     "{summary}"
                 );
                 Ok(summary)

@@ -5,7 +5,8 @@
 //! waits without a deadline for recordings to be archived.
 //!
 //! Clients that connected anyway, for example through a cached address, are disconnected. The phase
-//! also waits briefly for loss reports from workers that were disconnected while moving.
+//! also waits briefly for loss reports from balancers, and from workers that were disconnected while
+//! moving.
 
 use std::time::Duration;
 
@@ -81,7 +82,11 @@ fn pending_loss_reports(drain: &Drain, seen: &Observation) -> Vec<Blocker> {
     }
     let awaited = drain.legs.values().filter(|leg| {
         let was_moving = leg.acknowledged && leg.asked && leg.failed.is_none();
-        leg.end == LegEnd::Disconnected && was_moving && leg.counters.is_none()
+        // A balancer reports at the next frame, which can be after an idle node's last phases.
+        let has_moved = matches!(leg.end, LegEnd::Moved(_))
+            && leg.acknowledged
+            && leg.worker.balancer().is_some();
+        (leg.end == LegEnd::Disconnected && was_moving || has_moved) && leg.counters.is_none()
     });
     awaited
         .map(|leg| Blocker::LossReportPending {

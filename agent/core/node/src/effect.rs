@@ -25,6 +25,8 @@ pub enum Effect {
     Publish(OwnReport),
     /// Write the operator controls to disk, so that they survive an agent restart.
     PersistControls(SavedControls),
+    /// Write the permanent nodes to disk.
+    PersistRoster(crate::roster::SavedRoster),
     /// Write this node's records to Redis. This includes the records that mark dead peers as
     /// offline, if this node is responsible for them.
     Project(Box<Projection>),

@@ -96,7 +96,11 @@ impl Health {
     }
 
     pub fn checked(&mut self, now: Mono, seen: &Checked) {
-        if let Some(own) = seen.own {
+        // A machine may drop its address while the cable is out, and MediaMTX is not to blame.
+        if let Some(own) = seen
+            .own
+            .filter(|answers| *answers || !self.probing.lacks_address)
+        {
             self.faults.checked(now, own);
         }
         for (peer, answers) in &seen.peers {

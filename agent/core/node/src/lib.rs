@@ -32,6 +32,7 @@ mod outbox;
 pub mod problems;
 pub mod publishing;
 pub mod rebalancing;
+pub mod roster;
 pub mod saved;
 pub mod server;
 pub mod settings;
@@ -61,6 +62,7 @@ pub use now::Now;
 use outbox::Outbox;
 use problems::ProblemTracker;
 use publishing::{Parts, Publishing};
+use roster::{Roster, SavedRoster};
 use saved::Saved;
 use server::Server;
 pub use settings::NodeSettings;
@@ -74,6 +76,7 @@ pub struct Node {
     started: Mono,
     /// All known nodes, including this node's own gossip record.
     fleet: Fleet,
+    roster: Roster,
     server: Server,
     reaches_registry: bool,
     drain: OwnDrain,
@@ -117,6 +120,7 @@ impl Node {
         let mut node = Self {
             started: now.mono,
             fleet: Fleet::new(settings.id.clone(), settings.dead_after),
+            roster: Roster::default(),
             server: Server::new(now.mono),
             reaches_registry: false,
             drain: OwnDrain::default(),
@@ -148,6 +152,13 @@ impl Node {
     #[must_use]
     pub fn with_availability(mut self, record: Option<Record>, now: Now) -> Self {
         self.health.availability = Availabilities::new(record, now.wall);
+        self
+    }
+
+    /// Expects the permanent nodes that were known before the agent restarted.
+    #[must_use]
+    pub fn with_roster(mut self, saved: SavedRoster) -> Self {
+        self.roster = Roster::new(saved);
         self
     }
 
@@ -379,6 +390,13 @@ impl Node {
             }
             Event::ProtectRequested { protected } => self.sizing.controls.protect(protected),
             Event::ForgetRequested { stream } => {
+                self.roster.forget(&self.fleet, stream.as_str());
+                let peers = self
+                    .fleet
+                    .others()
+                    .map(|member| member.peer.clone())
+                    .collect();
+                changes = self.update_peers(now, peers);
                 self.health.availability.forget(&stream);
                 self.publishing.balancers.forget(now.mono, stream.as_str());
                 self.out.push(Effect::SaveAvailability);
@@ -414,7 +432,10 @@ impl Node {
         self.settings = settings.with_identity_of(&self.settings);
     }
 
-    fn update_peers(&mut self, now: Now, peers: Vec<Peer>) -> Vec<Change> {
+    fn update_peers(&mut self, now: Now, mut peers: Vec<Peer>) -> Vec<Change> {
+        self.roster.update(&self.fleet, &mut peers);
+        self.out
+            .extend(self.roster.take_unsaved().map(Effect::PersistRoster));
         let changes = self.fleet.update(now.mono, peers);
         self.health.probing.update_peers(now.mono, &self.fleet);
         self.sizing.update_terms(now.mono, &self.fleet);
@@ -724,6 +745,7 @@ impl Node {
             parts,
             &self.publishing.balancers,
             archive_fails,
+            self.roster.problems(now.mono, &self.fleet),
         );
         self.problems.update(view!(self, now), parts, &mut self.out);
     }

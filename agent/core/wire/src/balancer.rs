@@ -1,6 +1,9 @@
 //! The state that `mtxfleet balancer` reports to agents, and the drain requests that agents pass
 //! back to it.
 
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+
 use serde::{Deserialize, Serialize};
 
 /// Whether a balancer accepts clients.
@@ -84,6 +87,67 @@ pub struct BalancerStatus {
     /// other machines.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub relocation: Option<RelocationReport>,
+    /// The balancer's part in the floating address, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub floating: Option<FloatingReport>,
+    /// A description of each port for clients. Empty in earlier releases.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub offers: Vec<String>,
+    /// A checksum of the TLS certificate, if there is one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub certificate: Option<String>,
+}
+
+/// What a machine does with the floating address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct FloatingReport {
+    /// The floating address.
+    pub address: IpAddr,
+    /// Whether this machine has the address now.
+    pub is_held: bool,
+    /// Whether a service that the machine needs to take over the address is stopped.
+    pub is_stopped: bool,
+}
+
+impl BalancerView {
+    /// Whether the balancer's clients use this host.
+    pub fn is_at(&self, address: IpAddr) -> bool {
+        let urls = &self.status.urls;
+        let mut hosts = urls
+            .publish
+            .iter()
+            .chain(&urls.watch)
+            .filter_map(|url| url.split('/').nth(2)?.parse::<SocketAddr>().ok());
+        hosts.any(|host| host.ip() == address)
+    }
+
+    /// In earlier releases, only the holder predicts a relocation.
+    pub fn holds(&self, address: IpAddr) -> bool {
+        let status = &self.status;
+        self.responding
+            && match status.floating {
+                Some(floating) => floating.address == address && floating.is_held,
+                None => {
+                    self.is_at(address) && status.relocation.is_some() && status.accepts_connections
+                }
+            }
+    }
+
+    /// Returns each floating address with the balancers that have it. There should be exactly one.
+    pub fn holders(all: &[Self]) -> BTreeMap<IpAddr, Vec<&str>> {
+        let responding = all.iter().filter(|view| view.responding);
+        let addresses = responding.filter_map(|view| Some(view.status.floating?.address));
+        let holders = |address| {
+            all.iter()
+                .filter(|view| view.holds(address))
+                .map(|view| view.status.balancer.as_str())
+                .collect()
+        };
+        addresses
+            .map(|address| (address, holders(address)))
+            .collect()
+    }
 }
 
 /// The clients that follow the floating address to another machine, and those that do not.

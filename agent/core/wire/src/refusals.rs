@@ -13,6 +13,8 @@ const RETENTION: Duration = Duration::from_secs(300);
 /// A client is reported after this many authentication failures. A single failure may be a typo,
 /// and RTSP clients always send their first request without credentials.
 const MIN_FAILURES: u32 = 4;
+/// A viewer must also keep failing for this long, because a person may mistype several times.
+const MIN_VIEWER_PERIOD: Duration = Duration::from_secs(60);
 const MAX_TRACKED: usize = 1000;
 const MAX_REPORTED: usize = 50;
 /// The maximum length, in characters, of a stream or user name supplied by an unauthenticated
@@ -46,6 +48,7 @@ pub struct Refusals(BTreeMap<(String, bool, String), Refused>);
 
 #[derive(Debug, Default)]
 struct Refused {
+    first: Mono,
     at: Mono,
     times: u32,
     /// The user name and the reason for the last failure, or `None` if the client never sent
@@ -75,7 +78,10 @@ impl Refusals {
         self.0
             .retain(|_, refused| now.since(refused.at) < RETENTION);
         if self.0.len() < MAX_TRACKED || self.0.contains_key(&key) {
-            let refused = self.0.entry(key).or_default();
+            let refused = self.0.entry(key).or_insert(Refused {
+                first: now,
+                ..Refused::default()
+            });
             (refused.at, refused.times) = (now, refused.times.saturating_add(1));
             if !attempt.user.is_empty() {
                 refused.how = Some(format!("as {}, {wrong}", short(attempt.user)));
@@ -84,8 +90,9 @@ impl Refusals {
     }
 
     pub fn repeated(&self, now: Mono) -> Vec<Refusal> {
-        let repeated = self.0.iter().filter(|(_, refused)| {
-            now.since(refused.at) < RETENTION && refused.times >= MIN_FAILURES
+        let repeated = self.0.iter().filter(|((_, publishes, _), refused)| {
+            let has_lasted = *publishes || refused.at.since(refused.first) >= MIN_VIEWER_PERIOD;
+            has_lasted && now.since(refused.at) < RETENTION && refused.times >= MIN_FAILURES
         });
         let reported = repeated.take(MAX_REPORTED).map(
             |((address, publishes, stream), Refused { how, .. })| {
@@ -105,6 +112,25 @@ impl Refusals {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn viewer_is_reported_only_if_it_keeps_trying() {
+        let mut refusals = Refusals::default();
+        for second in 0..70 {
+            let now = Mono(Duration::from_secs(second));
+            refusals.record(
+                now,
+                Attempt {
+                    address: "10.1.1.20",
+                    publishes: false,
+                    stream: "gate",
+                    user: "desk",
+                },
+                Some("wrong"),
+            );
+            assert_eq!(refusals.repeated(now).is_empty(), second < 60);
+        }
+    }
 
     #[test]
     fn repeated_failures_are_reported_until_success_or_expiry() {

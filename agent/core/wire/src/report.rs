@@ -127,6 +127,14 @@ pub struct NodeFacts {
     /// Whether the agent serves MediaMTX's control API for the fleet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_control_api: bool,
+    /// Whether the fleet expects this node to return after it has stopped. Autoscaled nodes are not
+    /// permanent.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub permanent: bool,
+    /// Each `host:port` at which a router forwards WebRTC media to this node. Absent without WebRTC,
+    /// and in earlier releases.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub webrtc_public: Option<Vec<String>>,
     /// The port on which an ingestion node accepts WHIP publishers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub whip_port: Option<u16>,
@@ -270,6 +278,9 @@ pub struct LoadReport {
     /// if a second node also suspects it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub suspects: Vec<NodeId>,
+    /// The last few nodes that an operator has forgotten, each with the last start of its agent.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub forgotten: BTreeMap<NodeId, UnixMillis>,
     /// The results of the node's own health checks. Absent if the agent does not run them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub health: Option<HealthReport>,
@@ -467,6 +478,8 @@ impl NodeFacts {
             image: None,
             knows_agents: true,
             has_control_api: false,
+            permanent: false,
+            webrtc_public: None,
             whip_port: None,
             tls: NodeTls {
                 agent: None,

@@ -2,13 +2,14 @@
 //! rejected gossip peers and an advertised address that is no longer valid.
 
 use std::io;
-use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use mtxfleet_gossip::{GossipCounters, RejectReason};
 use mtxfleet_node::problems::kinds;
 use mtxfleet_sys::last_error::Finder;
+use mtxfleet_sys::network::has_address;
 use mtxfleet_wire::{NodeId, ProblemReport};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -67,7 +68,7 @@ impl Diagnostics {
             startup_problems,
             moved_to,
             advertised,
-            was_local: is_local(advertised.ip()),
+            was_local: has_address(advertised.ip()),
             finders,
         }
     }
@@ -81,7 +82,7 @@ impl Diagnostics {
         async move {
             loop {
                 let now = *moved_to.borrow_and_update();
-                if let Some(now) = now.filter(|now| is_local(*now) && !is_local(advertised)) {
+                if let Some(now) = now.filter(|now| has_address(*now) && !has_address(advertised)) {
                     return now;
                 }
                 if moved_to.changed().await.is_err() {
@@ -102,7 +103,7 @@ impl Diagnostics {
                 old_address = self.advertised.ip()
             );
             found.push(kinds::ADDRESS_CHANGED.found(&self.node, why));
-        } else if self.was_local && !is_local(self.advertised.ip()) {
+        } else if self.was_local && !has_address(self.advertised.ip()) {
             let why = format!(
                 "this machine no longer has the address {advertised}; correct node.advertise",
                 advertised = self.advertised.ip()
@@ -129,10 +130,6 @@ impl Diagnostics {
 
         found
     }
-}
-
-fn is_local(address: IpAddr) -> bool {
-    UdpSocket::bind((address, 0)).is_ok()
 }
 
 /// Resolves `name` (`host:port`) with the system resolver.

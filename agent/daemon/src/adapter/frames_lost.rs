@@ -40,7 +40,12 @@ pub fn watch(
         let mut frames_lost = FramesLost::default();
         let mut unreporting = UnreportingWorkers::default();
         while !found.is_closed() {
+            let slept = Instant::now();
             tokio::time::sleep(READ_INTERVAL).await;
+            // This process received no reports while it was frozen.
+            if slept.elapsed() > 2 * READ_INTERVAL {
+                unreporting = UnreportingWorkers::default();
+            }
             let fleet = Arc::clone(&snapshots.borrow());
             if !is_monitor(&fleet) {
                 frames_lost = FramesLost::default();
@@ -105,7 +110,7 @@ struct FramesLost(BTreeMap<String, LossCount>);
 #[derive(Debug)]
 struct LossCount {
     subject: String,
-
+    kind: &'static kinds::Kind,
     /// The worker's latest totals of lost packets and missed frames.
     counted: (u64, u64),
     /// The recently lost packets and frames, and the time of the latest loss.
@@ -122,6 +127,10 @@ impl FramesLost {
             let counted = (record.counters.lost_packets, record.counters.missed_frames);
             let mut known = before.remove(&name).unwrap_or_else(|| LossCount {
                 subject: record.worker.reading(&record.stream),
+                kind: record
+                    .worker
+                    .balancer()
+                    .map_or(&kinds::FRAMES_LOST, |_| &kinds::VIEWERS_LOST_FRAMES),
                 counted,
                 recent: None,
             });
@@ -153,7 +162,7 @@ impl FramesLost {
                 .take_if(|(_, last)| now.duration_since(*last) >= REPORT_DURATION);
             let ((packets, frames), _) = known.recent?;
             let why = format!("recently lost {}", summary::describe_loss(frames, packets));
-            Some(kinds::FRAMES_LOST.found(&known.subject, why))
+            Some(known.kind.found(&known.subject, why))
         };
 
         self.0.values_mut().filter_map(to_problem).collect()
@@ -191,7 +200,10 @@ impl UnreportingWorkers {
             let legs = streams
                 .iter()
                 .flat_map(|stream| stream.legs.iter().map(move |leg| (&stream.name, leg)));
-            for (stream, leg) in legs.filter(|(_, leg)| leg.leg.has_record()) {
+            // A balancer that stops reporting has problems of its own.
+            for (stream, leg) in
+                legs.filter(|(_, leg)| leg.leg.has_record() && leg.worker.balancer().is_none())
+            {
                 let name = worker_field(&leg.worker, stream);
                 // The timestamp comes from the worker's clock, which may be wrong, so only a change
                 // matters.
@@ -210,10 +222,9 @@ impl UnreportingWorkers {
                         "it reads {stream} on {node}, but its status reports reach neither \
                          Redis nor any agent"
                     );
-                    found.entry(&leg.worker).or_insert_with(|| {
-                        kinds::WORKER_DEAF
-                            .found(leg.worker.balancer().unwrap_or(leg.worker.as_str()), why)
-                    });
+                    found
+                        .entry(&leg.worker)
+                        .or_insert_with(|| kinds::WORKER_DEAF.found(&leg.worker, why));
                 }
 
                 self.0.insert(name, (last, since));
@@ -283,6 +294,22 @@ mod tests {
         assert_eq!(check(900, 9, 50), [] as [&str; 0]);
         assert_eq!(check(905, 0, 0), [] as [&str; 0], "the worker restarted");
         assert_eq!(check(910, 0, 3), ["recently lost 3 frames"]);
+    }
+
+    #[test]
+    fn losses_of_a_balancer_are_not_those_of_a_worker() {
+        let mut frames_lost = FramesLost::default();
+        let worker = WorkerId::new("m1-7~balancer.cam1").expect("valid");
+        let [_, found] = [0, 5].map(|lost| {
+            frames_lost.check(
+                Instant::now(),
+                &[WorkerRecord {
+                    worker: worker.clone(),
+                    ..record(lost, 0)
+                }],
+            )
+        });
+        assert_eq!(found[0].problem, kinds::VIEWERS_LOST_FRAMES.id);
     }
 
     #[test]

@@ -11,6 +11,7 @@ pub mod diagnostics;
 pub mod forwarder;
 pub mod frames_lost;
 pub mod inventory;
+pub mod machines;
 pub mod open_access;
 pub mod relay_process;
 pub mod revocation;

@@ -13,6 +13,7 @@ use mtxfleet_gossip::Gossip;
 use mtxfleet_mediamtx::{MediaMtx, Pulls, RemovedPaths, Warmer};
 use mtxfleet_node::event::{Checked, Event, Peer};
 use mtxfleet_node::load_balancer::LoadBalancer;
+use mtxfleet_node::roster::SavedRoster;
 use mtxfleet_node::saved::{Saved, SavedControls};
 use mtxfleet_registry::{RegistryEvent, RegistryHandle};
 use mtxfleet_resolver::Resolver;
@@ -88,5 +89,6 @@ pub struct Files {
     pub drain: StateFile<Saved>,
     pub terms: StateFile<Terms>,
     pub controls: StateFile<SavedControls>,
+    pub roster: StateFile<SavedRoster>,
     pub availability: AvailabilityFile,
 }

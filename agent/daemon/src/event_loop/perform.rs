@@ -72,6 +72,11 @@ impl EventLoop {
                          protect` has set; check the free space in node.state_dir");
                 }
             }
+            Effect::PersistRoster(saved) => {
+                if let Err(error) = files.roster.save(Some(saved)).await {
+                    tracing::error!(%error, "cannot save the list of machines; check the free space in node.state_dir");
+                }
+            }
             Effect::Project(projection) => {
                 fleet
                     .registry

@@ -137,6 +137,7 @@ async fn test_event_loop(dir: &Path) -> (EventLoop, Vec<Effect>) {
         drain: StateFile::open(&state_dir, "drain.json").expect("opened"),
         terms: StateFile::open(&state_dir, "terms.json").expect("opened"),
         controls: StateFile::open(&state_dir, "controls.json").expect("opened"),
+        roster: StateFile::open(&state_dir, "roster.json").expect("opened"),
         availability: AvailabilityFile::new(&state_dir),
     };
     let snapshot = watch::channel(Arc::new(starting)).0;

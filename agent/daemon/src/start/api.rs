@@ -18,7 +18,7 @@ use crate::adapter::forwarder::Forwarder;
 use crate::adapter::revocation::{self, Revoker};
 use crate::adapter::systemd::Systemd;
 use crate::adapter::webhook::Webhooks;
-use crate::adapter::{frames_lost, open_access, unauthenticated};
+use crate::adapter::{frames_lost, machines, open_access, unauthenticated};
 use crate::auth;
 use crate::auth::AuthService;
 use crate::event_loop::adapters::{Api, Fleet, Server};
@@ -106,6 +106,16 @@ impl Api {
         };
         let server = server.await.with_context(listen_error)?;
 
+        if let Some(address) = config.http.floating_listen {
+            // The node is more important than a second address for its status page.
+            _ = server.host.serve_floating(address).inspect_err(
+                |error| tracing::error!(%address, %error, "cannot serve http.floating_listen"),
+            );
+        }
+        let host = server.host.clone();
+        wiring.finders.push(Box::new(move || {
+            machines::problems(&host.now().fleet.members, &host.balancers())
+        }));
         wiring.on_reload(auth::reload_hook(&server, &agent_login));
         super::control::start(wiring, &server, configuration, fleet, agent_login.clone())?;
         wiring.add_problem_source(frames_lost::watch(

@@ -24,13 +24,15 @@ impl Fleet {
     pub(super) async fn start(
         wiring: &mut Wiring,
         settings: SettingsReport,
+        known_nodes: impl Iterator<Item = String>,
     ) -> anyhow::Result<Self> {
         let config = Arc::clone(&wiring.config);
         let node = &config.node;
         let cluster = &config.cluster;
         let generation = state_file::next_generation(&wiring.state, wiring.started);
-        let (gossip, peers) = config
-            .gossip
+        let mut gossip = config.gossip.clone();
+        gossip.seeds.extend(known_nodes);
+        let (gossip, peers) = gossip
             .start(
                 cluster.name.clone(),
                 node.id.clone(),

@@ -13,7 +13,9 @@ use mtxfleet_node::stable_names::host;
 use mtxfleet_tls::Identity;
 use mtxfleet_wire::{NodeFacts, NodeTls, Role, RunId, SCHEMA, Terms, UnixMillis};
 
+use crate::adapter::machines::forwarded_webrtc;
 use crate::adapter::server_file::compose;
+use crate::adapter::systemd::Systemd;
 
 pub(super) fn facts(
     config: &Config,
@@ -44,6 +46,8 @@ pub(super) fn facts(
             .cloned(),
         knows_agents: true,
         has_control_api: true,
+        permanent: is_permanent(config, path),
+        webrtc_public: forwarded_webrtc(config),
         whip_port: config
             .mediamtx
             .rendered
@@ -55,6 +59,18 @@ pub(super) fn facts(
         config: config_file(path),
         tls: tls(config),
     }
+}
+
+/// A cloud instance may be in an autoscaling group even without a cloud driver, unless `mtxfleet up`
+/// has set it up.
+fn is_permanent(config: &Config, path: &Path) -> bool {
+    let is_from_up = path
+        .ancestors()
+        .skip(1)
+        .take(2)
+        .any(|directory| directory.join("machine.json").exists());
+    let is_own_server = config.node.instance.is_none() && Systemd::from_env().is_some();
+    config.cloud.is_none() && (is_from_up || is_own_server)
 }
 
 /// Returns the agent's TLS facts. The node later adds the TLS listeners that it observes on

@@ -72,10 +72,7 @@ impl Destination {
     ///
     /// # Errors
     /// Fails if that balancer is unreachable or has another key.
-    pub async fn connect(
-        &self,
-        client: Option<(Ends, HandoverKind)>,
-    ) -> io::Result<HandoverConnection> {
+    pub async fn send(&self, message: &(impl Serialize + Sync)) -> io::Result<HandoverConnection> {
         let pinned = Encryption::Pinned(Rtsps {
             port: self.balancer.port(),
             fingerprint: Identity::of(&self.key).fingerprint(),
@@ -84,17 +81,21 @@ impl Destination {
         socket.write_all(&self.key).await?;
 
         let mut connection = HandoverConnection::remote(socket);
-        connection
-            .send_json(
-                &Hello {
-                    address: self.address,
-                    relocation: self.relocation,
-                    client,
-                },
-                &[],
-            )
-            .await?;
+        connection.send_json(message, &[]).await?;
         Ok(connection)
+    }
+
+    /// Starts the relocation, or the move of one client. It fails like [`Self::send`].
+    pub async fn connect(
+        &self,
+        client: Option<(Ends, HandoverKind)>,
+    ) -> io::Result<HandoverConnection> {
+        self.send(&Hello {
+            address: self.address,
+            relocation: self.relocation,
+            client,
+        })
+        .await
     }
 }
 

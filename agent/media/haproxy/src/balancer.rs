@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use mediamtx_config::Haproxy;
 use mtxfleet_proxy::agents::Agents;
+use mtxfleet_proxy::certificate;
 use mtxfleet_proxy::control_files::{DrainFile, Presence};
 use mtxfleet_proxy::drain::DrainSettings;
 use mtxfleet_proxy::fleet::{Fleet, SAVED_FILE, server_name};
@@ -19,7 +20,6 @@ use mtxfleet_wire::{Mono, NodeId};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use crate::certificate;
 use crate::files::replace;
 use crate::live::{self, Server};
 use crate::program::{Program, Running};
@@ -129,6 +129,7 @@ pub struct Balancer {
     started: Instant,
     /// Whether HAProxy has been seen running since this process started.
     has_run: bool,
+    has_checked_libraries: bool,
     reloaded: Option<Instant>,
     /// The error from the last poll, so that a persistent error is logged only once.
     last_error: String,
@@ -161,6 +162,12 @@ impl Balancer {
         std::fs::create_dir_all(&dir).map_err(failed)?;
         let dir = dir.canonicalize().map_err(failed)?;
         let certificate = certificate_of(&frontends).map_err(Error::Certificate)?;
+        // A supervisor that kept retrying would count as running, and hide the error from the fleet.
+        frontends
+            .tls
+            .iter()
+            .try_for_each(|tls| certificate::check(&tls.certificate))
+            .map_err(Error::Certificate)?;
         let running = Presence::Supervisor.announce(&dir).map_err(failed)?;
         if DrainFile::read(&dir).is_some_and(|drain| drain.until_restart) {
             DrainFile::remove(&dir).map_err(failed)?;
@@ -182,6 +189,7 @@ impl Balancer {
             rtmp_port: frontends.rtmp_port,
             distribution_rtmp_port: frontends.rtmp_port_of(Role::Distribution),
             urls: frontends.urls(),
+            offers: frontends.offers(),
             udp_port: frontends.udp_port,
             srt: frontends.srt,
             max_connections: frontends.max_connections,
@@ -218,6 +226,7 @@ impl Balancer {
             ),
             started: Instant::now(),
             has_run: false,
+            has_checked_libraries: false,
             reloaded: None,
             last_error: String::new(),
             _running: running,
@@ -406,8 +415,12 @@ impl Balancer {
     async fn update_haproxy(&mut self, now: Mono, running: &Running) -> io::Result<()> {
         let fleet = &self.known.fleet;
         let wanted = self.settings().live_servers();
-        let must_reload =
-            running.description != self.description || live::must_reload(&running.servers, &wanted);
+        // A restart of the balancer is expected to apply security updates.
+        let is_outdated = !std::mem::replace(&mut self.has_checked_libraries, true)
+            && running.has_replaced_library();
+        let must_reload = is_outdated
+            || running.description != self.description
+            || live::must_reload(&running.servers, &wanted);
         let commands = self
             .known
             .following

@@ -27,8 +27,6 @@ mod balancer;
 
 mod settings;
 
-mod certificate;
-
 mod live;
 
 mod reconcile;

@@ -41,6 +41,15 @@ pub struct Running {
     /// (`Haproxy::hashes_ids`).
     pub hashes_ids: bool,
     pub servers: Vec<Server>,
+    pid: String,
+}
+
+impl Running {
+    pub fn has_replaced_library(&self) -> bool {
+        mtxfleet_sys::program::libraries(&self.pid)
+            .iter()
+            .any(|file| !file.exists())
+    }
 }
 
 impl Program {
@@ -102,6 +111,7 @@ impl Program {
             description,
             hashes_ids,
             servers,
+            pid: field("Pid: ").to_owned(),
         }))
     }
 

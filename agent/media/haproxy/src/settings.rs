@@ -110,6 +110,31 @@ impl Frontends {
             .unwrap_or(self.rtmp_port)
     }
 
+    /// Describes each port for clients, so that agents can compare the balancers.
+    pub fn offers(&self) -> Vec<String> {
+        let tls = self.tls.as_ref();
+        let binds = [
+            ("RTSP", self.ingestion),
+            ("RTSP", self.distribution),
+            ("RTSPS", tls.and_then(|tls| tls.ingestion)),
+            ("RTSPS", tls.and_then(|tls| tls.distribution)),
+            ("RTMP", self.ingestion_rtmp),
+            ("RTMP", self.distribution_rtmp),
+            ("SRT", self.srt.map(|srt| srt.listen)),
+            ("HLS", self.hls.map(|(bind, _)| bind)),
+            ("WebRTC", self.whep.map(|(bind, _)| bind)),
+            ("agent", self.agents),
+        ];
+        let ports = binds
+            .into_iter()
+            .map(|(name, bind)| (name, bind.map(|bind| bind.port())));
+        let ports = ports.chain([("RTP", self.udp_port)]);
+        let mut offers =
+            Vec::from_iter(ports.filter_map(|(name, port)| Some(format!("{name} port {}", port?))));
+        offers.dedup();
+        offers
+    }
+
     /// Returns the URLs that commands print for this balancer.
     pub fn urls(&self) -> BalancerUrls {
         let url = |scheme: &str, bind: Option<SocketAddr>| {

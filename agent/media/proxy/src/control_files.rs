@@ -23,6 +23,9 @@ pub struct DrainFile {
     /// Whether the drain lasts only until `mtxfleet balancer` starts again, which then removes the
     /// drain file. Set by `--drain-on-stop`.
     pub until_restart: bool,
+    /// Whether only the floating address should leave, and only if connections can follow it. The
+    /// proxy then removes the drain file.
+    pub only_address: bool,
 }
 
 impl DrainFile {
@@ -82,8 +85,8 @@ pub(crate) fn set_drained(dir: &Path, is_drained: bool) {
     );
 }
 
-/// Contains 1 while connections move to this balancer. keepalived then raises its priority, so that
-/// this machine takes the floating address.
+/// Contains 1 while the clients of the floating address are on this balancer or are moving to it.
+/// keepalived then raises its priority, so that this machine takes or keeps the address.
 pub const PREFERRED_FILE: &str = "preferred";
 
 /// Errors are ignored, because the relocation then reports that the address did not arrive.

@@ -23,7 +23,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::control_files::{DrainFile, Presence, is_announcing, set_announcing, set_drained};
-use crate::relocation::{self, Relocation};
+use crate::relocation::Relocation;
 
 /// How often the drain file and the other processes are checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -82,11 +82,13 @@ impl Drain {
     pub(crate) fn new(dir: &Path, settings: DrainSettings) -> Self {
         // A new process resumes the step that was interrupted. The load balancer in front may not
         // have noticed the drain yet, and ports that the drain has closed must stay closed.
-        let stage = watch::Sender::new(match DrainFile::read(dir) {
-            None => Stage::Serving,
-            Some(_) if is_announcing(dir) => Stage::Announced,
-            Some(_) => Stage::Closed,
-        });
+        let stage = watch::Sender::new(
+            match DrainFile::read(dir).filter(|file| !file.only_address) {
+                None => Stage::Serving,
+                Some(_) if is_announcing(dir) => Stage::Announced,
+                Some(_) => Stage::Closed,
+            },
+        );
         let (is_retired, disconnected, haproxy_sessions) = Default::default();
         Self {
             dir: dir.to_owned(),
@@ -136,6 +138,13 @@ impl Drain {
             };
 
             tracing::info!(reason = file.reason, within = ?file.within, "draining the balancer");
+            if let Some(relocation) = relocation.filter(|_| closes.is_none()) {
+                relocation.finish_receiving(self).await;
+            }
+            if file.only_address {
+                self.hand_over_address(&file, clients, relocation).await;
+                continue;
+            }
             let has_floating_address = self.has_floating_address();
             if has_floating_address
                 && closes.is_none()
@@ -172,13 +181,37 @@ impl Drain {
         }
     }
 
+    async fn hand_over_address(
+        &self,
+        file: &DrainFile,
+        clients: &impl Clients,
+        relocation: Option<&Relocation>,
+    ) {
+        if !self.is_retired.load(Relaxed) {
+            if let Some(relocation) = relocation
+                && relocation
+                    .predict()
+                    .await
+                    .is_ok_and(|report| report.moved > 0)
+                && self.has_floating_address()
+            {
+                relocation.send(self, clients.connections()).await;
+            }
+            // An operator may have started a real drain in the meantime.
+            if DrainFile::read(&self.dir).as_ref() == Some(file) {
+                _ = DrainFile::remove(&self.dir);
+            }
+        }
+        self.wait_for_change(Some(file)).await;
+    }
+
     /// Whether this machine has the floating address. The clients that cannot follow it are then
     /// all disconnected immediately. They cannot reconnect until the address has moved, and
     /// afterwards this machine could no longer close their connections.
     fn has_floating_address(&self) -> bool {
         self.settings
             .floating_address
-            .is_some_and(relocation::has_address)
+            .is_some_and(mtxfleet_sys::network::has_address)
     }
 
     async fn wait_for_change(&self, known: Option<&DrainFile>) {

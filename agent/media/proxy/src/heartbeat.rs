@@ -11,10 +11,12 @@ use mtxfleet_connections::AgentClient;
 use mtxfleet_connections::node::Node;
 use mtxfleet_connections::{SessionInfo, Sessions};
 use mtxfleet_sys::clock::Clock;
-use mtxfleet_wire::{BalancerReply, BalancerRequest, BalancerStatus};
+use mtxfleet_sys::network::has_address;
+use mtxfleet_wire::{BalancerReply, BalancerRequest, BalancerStatus, FloatingReport};
 use mtxfleet_wire::{CLIENT_LIST_PATH, ClientList, ListedClient, UnixMillis, fnv1a};
 use tokio::time::timeout;
 
+use crate::certificate;
 use crate::connections::Connections;
 use crate::control_files::DrainFile;
 use crate::drain::{Drain, Stage};
@@ -87,6 +89,17 @@ impl<'a> Heartbeat<'a> {
     pub(crate) async fn report(&self) -> Option<BalancerRequest> {
         let state = self.drain.state();
         self.nodes.set_balancer_state(Some(state));
+        let is_stopped = match self.relocation {
+            Some(relocation) => relocation.is_stopped().await,
+            None => false,
+        };
+        let checksum = |file: &String| {
+            fnv1a(
+                certificate::read(file.as_ref())
+                    .unwrap_or_default()
+                    .as_bytes(),
+            )
+        };
         let status = BalancerStatus {
             balancer: self.settings.name.clone(),
             state,
@@ -98,6 +111,21 @@ impl<'a> Heartbeat<'a> {
             disconnected: self.drain.disconnected.load(Relaxed) as u32,
             last_request: self.last_request.clone(),
             urls: self.settings.urls.clone(),
+            offers: self.settings.offers.clone(),
+            certificate: self
+                .settings
+                .certificate
+                .as_ref()
+                .map(|file| format!("{:08x}", checksum(file) as u32)),
+            floating: self
+                .settings
+                .drain
+                .floating_address
+                .map(|address| FloatingReport {
+                    address,
+                    is_held: has_address(address),
+                    is_stopped,
+                }),
             relocation: self
                 .relocation
                 .and_then(|relocation| relocation.report.borrow().clone()),
@@ -198,7 +226,7 @@ impl<'a> Heartbeat<'a> {
         DrainFile {
             reason: request.reason.clone(),
             within,
-            until_restart: false,
+            ..DrainFile::default()
         }
         .write(dir)
     }

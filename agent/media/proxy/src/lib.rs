@@ -59,6 +59,7 @@ pub mod control_files;
 
 mod listeners;
 
+pub mod certificate;
 mod connections;
 
 mod health;

@@ -73,6 +73,8 @@ pub struct RtspSettings {
     pub rtmp_port: u16,
     pub distribution_rtmp_port: u16,
     pub urls: BalancerUrls,
+    /// Describes each port for clients.
+    pub offers: Vec<String>,
     /// The RTP port for RTSP clients that use UDP.
     pub udp_port: Option<u16>,
     pub srt: Option<crate::srt::SrtPorts>,
@@ -93,11 +95,20 @@ pub struct RtspSettings {
 }
 
 impl RtspSettings {
-    /// Identifies the running executable by inode, size and modification time. This works even
-    /// after the file has been replaced on disk.
+    /// Identifies the running executable and its libraries, so that an update of either is noticed.
+    /// This works even after the executable has been replaced on disk.
     pub fn executable_id() -> io::Result<String> {
         let file = std::fs::metadata("/proc/self/exe")?;
-        Ok(format!("{}-{}-{}", file.ino(), file.len(), file.mtime()))
+        let libraries = mtxfleet_sys::program::libraries("self");
+        let times = libraries
+            .iter()
+            .filter_map(|library| Some(library.metadata().ok()?.mtime()));
+        Ok(format!(
+            "{}-{}-{}",
+            file.ino(),
+            file.len(),
+            times.fold(file.mtime(), i64::wrapping_add)
+        ))
     }
 
     pub(super) fn addresses(&self) -> impl Iterator<Item = SocketAddr> {
@@ -231,6 +242,7 @@ pub async fn finish_stop(dir: &Path, drain_within: Option<Duration>) -> io::Resu
             reason,
             within: None,
             until_restart: true,
+            only_address: false,
         });
         DrainFile {
             within: Some(limit - EXIT_TIME.min(limit / 4)),

@@ -15,20 +15,23 @@
 //! keeps a copy of it that expires automatically. After a failure, the side that has the sockets
 //! closes them.
 
+mod holder;
 mod receiver;
+mod resets;
 mod sender;
 mod silent_ports;
 
 use std::collections::BTreeSet;
 use std::io;
-use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use mtxfleet_connections::Sessions;
 use mtxfleet_connections::departure::{Departures, Ends};
 use mtxfleet_socket_mover::Mover;
+use mtxfleet_sys::network::has_address;
 use mtxfleet_wire::{RelocationReport, UnprotectedClients};
 pub(crate) use receiver::Receiver;
 use serde::{Deserialize, Serialize};
@@ -36,6 +39,7 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
+use self::holder::Holder;
 use crate::drain::{Drain, Stage};
 use crate::nodes::Nodes;
 
@@ -59,16 +63,17 @@ pub struct RelocationSettings {
 /// batches.
 type Manifest = Vec<(Ends, usize)>;
 
-pub(crate) fn has_address(address: IpAddr) -> bool {
-    UdpSocket::bind((address, 0)).is_ok()
-}
-
 /// What the sender and the receiver share.
 pub(crate) struct Relocation {
     pub settings: RelocationSettings,
     pub address: IpAddr,
     /// The TCP ports to which clients connect, including those of HAProxy.
     pub ports: Vec<u16>,
+    /// The ports whose clients may only receive, and would not notice a lost connection.
+    pub media_ports: Vec<u16>,
+    pub holder: Mutex<Holder>,
+    /// Locked while clients move to this balancer, which must not start to drain then.
+    pub receiving: tokio::sync::Mutex<()>,
     pub nodes: Arc<Nodes>,
     pub agents_url: String,
     pub departures: Arc<Departures>,
@@ -94,7 +99,21 @@ impl Relocation {
         }
     }
 
-    async fn predict(&self) -> io::Result<RelocationReport> {
+    /// Returns once no client is moving to this balancer. The drain file must exist, because it
+    /// keeps further relocations from starting.
+    pub(crate) async fn finish_receiving(&self, drain: &Drain) {
+        if self.receiving.try_lock().is_err() {
+            drain.stage.send_replace(Stage::Relocating);
+            drop(self.receiving.lock().await);
+        }
+    }
+
+    /// The socket mover runs only while keepalived does.
+    pub(crate) async fn is_stopped(&self) -> bool {
+        self.mover().await.is_err()
+    }
+
+    pub(crate) async fn predict(&self) -> io::Result<RelocationReport> {
         self.mover().await?.check().await?;
         for balancer in self.other_balancers() {
             if let Ok(Ok(_)) = timeout(PREDICTION_INTERVAL, TcpStream::connect(balancer)).await {

@@ -369,6 +369,13 @@ impl Server {
             settings: own,
             address,
             ports: settings.client_ports(),
+            media_ports: settings
+                .binds
+                .iter()
+                .map(|bind| bind.address.port())
+                .collect(),
+            holder: Default::default(),
+            receiving: Default::default(),
             nodes: Arc::clone(&self.gate.nodes),
             agents_url: agents_url.to_owned(),
             departures: Arc::clone(&self.gate.successor.departures),
@@ -399,12 +406,14 @@ impl Server {
             },
             Box::new(take_over),
         );
+        let watching = Arc::clone(&relocation).watch_address(Arc::clone(drain));
+        let running = futures::future::join(watching, receiver.serve(listener));
         tokio::spawn(
             self.gate
                 .successor
                 .started
                 .clone()
-                .run_until_cancelled_owned(receiver.serve(listener)),
+                .run_until_cancelled_owned(running),
         );
         tokio::spawn(Arc::clone(&relocation).keep_predicting(Arc::clone(drain)));
         Ok(Some(relocation))

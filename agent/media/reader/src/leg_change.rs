@@ -216,6 +216,8 @@ pub(crate) struct LegChange {
     /// Set when a drain has announced that this leg's camera will be disconnected and will publish
     /// to another node.
     camera_leaves: Option<(DrainId, LegId)>,
+    /// The last drain notice. That drain expects a report even if the leg moves without its command.
+    acknowledged: Option<(DrainId, LegId)>,
     memory: Memory,
     ever_live: bool,
     actions: Vec<Action>,
@@ -257,6 +259,7 @@ impl LegChange {
             detour: Detour::default(),
             prefers_owner: false,
             camera_leaves: None,
+            acknowledged: None,
             memory: Memory::default(),
             ever_live: false,
             actions: Vec::new(),
@@ -380,6 +383,7 @@ impl LegChange {
                         .memory
                         .first_of(&notice.drain, &named.leg, Kind::Notice)
                     {
+                        self.acknowledged = Some((notice.drain.clone(), named.leg.clone()));
                         self.actions.push(Action::Acknowledge {
                             drain: notice.drain.clone(),
                             leg: named.leg,
@@ -542,6 +546,9 @@ impl LegChange {
         let old = self.current.replace(attempt.leg.clone());
         self.reads_at = Some(attempt.target.clone());
         let nothing_delivered = old.is_none();
+        let acknowledged = self
+            .acknowledged
+            .take_if(|(drain, leg)| old.as_ref() == Some(leg) && !self.memory.is_over(drain));
         if let Some(old) = old {
             self.actions.push(Action::Close { leg: old });
         }
@@ -587,6 +594,13 @@ impl LegChange {
                 drain,
                 leg,
                 new_leg: attempt.leg.clone(),
+            });
+        } else if let Some((drain, leg)) = acknowledged {
+            self.actions.push(Action::Moved {
+                drain,
+                leg,
+                new_leg: attempt.leg.clone(),
+                to: attempt.target.node().cloned(),
             });
         } else if was_lost {
             self.actions.push(Action::Replaced);

@@ -14,7 +14,7 @@ use hyper_util::service::TowerToHyperService;
 use mtxfleet_auth::ApiAccess;
 use mtxfleet_recordings::Recordings;
 use mtxfleet_wire::{BalancerView, StreamName};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpSocket};
 use tokio::time::Instant;
 use tokio_rustls::TlsAcceptor;
 
@@ -23,6 +23,7 @@ use crate::fleet_settings::SettingsHandle;
 use crate::routes::{App, AppState};
 use crate::serve::{self, Counts, Limits, Remote};
 
+const BACKLOG: u32 = 128;
 const PREFIXES: [&str; 2] = ["/v3/", "/v1/control/"];
 
 #[derive(Debug, Default)]
@@ -100,6 +101,31 @@ impl Host {
             self.limits,
         )
         .await;
+    }
+
+    /// Serves the agent's API at an address that this machine has only at times.
+    ///
+    /// # Errors
+    /// Fails if the port is in use.
+    pub fn serve_floating(&self, address: std::net::SocketAddr) -> std::io::Result<()> {
+        let socket = if address.is_ipv4() {
+            TcpSocket::new_v4()
+        } else {
+            TcpSocket::new_v6()
+        }?;
+        socket.set_reuseaddr(true)?;
+        // Linux applies this option to IPv6 too.
+        socket2::SockRef::from(&socket).set_freebind_v4(true)?;
+        socket.bind(address)?;
+        tokio::spawn(self.clone().serve(
+            socket.listen(BACKLOG)?,
+            crate::routes::router(Arc::clone(&self.app)),
+        ));
+        Ok(())
+    }
+
+    pub fn balancers(&self) -> Vec<BalancerView> {
+        self.app.balancers.list()
     }
 
     pub fn now(&self) -> Arc<Snapshot> {

@@ -339,6 +339,7 @@ async fn page_updates(
             "invalid query: the parameters are `since`, from the previous response, and `all=1`",
         )
     })?;
+    app.live.set_balancers(app.balancers.list());
     app.live
         .answer(app.snapshot.clone(), Some(&app.workers), &params)
         .await

@@ -13,6 +13,7 @@ use super::CertificateFiles;
 #[derive(Debug, Clone)]
 pub struct HttpSection {
     pub listen: SocketAddr,
+    pub floating_listen: Option<SocketAddr>,
     pub tls: Option<(SocketAddr, CertificateFiles)>,
     pub advertise: Url,
     pub tokens: Vec<Secret>,
@@ -30,6 +31,8 @@ pub fn http(section: &Section<'_>, node: Option<&str>) -> Option<HttpSection> {
              loopback address.",
         )
         .text("127.0.0.1:8780", socket);
+    let floating_listen = section.key("floating_listen", "An additional address for the API and the status page, which works while this machine has \
+             the floating address. `mtxfleet up` sets it.").optional("10.0.0.3:8780", socket);
     let default = "`http://`, `node.advertise` and the port of `listen`";
     let advertise = section
         .key(
@@ -106,6 +109,7 @@ pub fn http(section: &Section<'_>, node: Option<&str>) -> Option<HttpSection> {
 
     section.is_valid().then_some(HttpSection {
         listen,
+        floating_listen,
         tls,
         advertise,
         tokens,

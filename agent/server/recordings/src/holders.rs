@@ -184,13 +184,15 @@ impl Holders {
             .collect()
     }
 
-    /// Returns whether the node was remembered.
+    /// Returns whether the node was absent or had lost recordings.
     pub fn forget(&self, name: &str) -> bool {
-        let mut state = lock(&self.0);
-        let holder = state
-            .nodes
-            .iter_mut()
-            .find(|(node, _)| node.as_str() == name);
+        let State {
+            nodes, liveness, ..
+        } = &mut *lock(&self.0);
+        let holder = nodes.iter_mut().find(|(node, holder)| {
+            let is_alive = matches!(liveness.get(*node), Some((Liveness::Alive, _)));
+            node.as_str() == name && !(is_alive && holder.losses.is_empty())
+        });
         holder.map(|(_, holder)| *holder = Holder::EMPTY).is_some()
     }
 

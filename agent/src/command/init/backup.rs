@@ -53,7 +53,7 @@ pub fn portable_config(agent_toml: &Path) -> anyhow::Result<String> {
 ///
 /// MediaMTX settings are specific to a role. They are therefore removed from `backup` if the new
 /// node's role differs from that of the node that made the backup.
-pub(super) fn keys(backup: &mut Backup, role: Option<&str>) -> anyhow::Result<InitKeys> {
+pub(crate) fn keys(backup: &mut Backup, role: Option<&str>) -> anyhow::Result<InitKeys> {
     let Some(node) = &mut backup.node else {
         let mut keys = InitKeys::default();
         keys.set("cluster.name", backup.fleet.as_str())?;

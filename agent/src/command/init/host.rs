@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, ToSocketAddrs as _, UdpSocket};
 use std::path::Path;
 
 use anyhow::bail;
+pub(crate) use mtxfleet_sys::network::has_address;
 use mtxfleet_wire::InstanceId;
 
 /// The unit from the Debian package that restarts MediaMTX at the agent's request.
@@ -104,7 +105,7 @@ pub(crate) fn listen_at(advertise: &str) -> IpAddr {
             .map(|a| a.ip())
     });
     match address {
-        Some(ip) if advertise.parse::<IpAddr>().is_ok() && UdpSocket::bind((ip, 0)).is_ok() => ip,
+        Some(ip) if advertise.parse::<IpAddr>().is_ok() && has_address(ip) => ip,
         Some(IpAddr::V6(_)) => Ipv6Addr::UNSPECIFIED.into(),
         _ => Ipv4Addr::UNSPECIFIED.into(),
     }
@@ -144,10 +145,6 @@ pub(crate) fn subnets() -> impl Iterator<Item = (IpAddr, mediamtx_config::Networ
     interfaces()
         .into_iter()
         .filter_map(|(_, network)| Some((network.addr, network.to_string().parse().ok()?)))
-}
-
-pub(crate) fn has_address(ip: IpAddr) -> bool {
-    UdpSocket::bind((ip, 0)).is_ok()
 }
 
 /// Puts an IPv6 address in brackets.

@@ -28,7 +28,7 @@ pub(crate) struct InitialSettings {
     /// earlier run printed them.
     pub credentials: Vec<(&'static str, String)>,
     open: bool,
-    is_restored: bool,
+    pub is_restored: bool,
 }
 
 impl InitialSettings {

@@ -14,6 +14,7 @@ use crate::command::api::live_members;
 use crate::command::api::{AgentAccess, Api};
 use crate::command::output::print_text;
 use crate::command::up::joining;
+use crate::command::up::profile::Profile;
 
 /// Sections that are identical on every node. `cameras` applies only to ingestion nodes.
 const SHARED: [&str; 12] = [
@@ -59,6 +60,7 @@ impl Invite {
     /// Fails if the configuration is unreadable or invalid.
     pub async fn run(self) -> anyhow::Result<()> {
         let file = self.config.unwrap_or_else(local::config_path);
+        let profile = Profile::of(&file.with_file_name(""))?.unwrap_or_default();
         mtxfleet_daemon::account::become_owner_of(&file)?;
         let (mut invitation, config) = invitation(&file)?;
         let mut agents = vec![config.http.advertise.to_string()];
@@ -81,12 +83,7 @@ impl Invite {
                     .take(MAX_EXTRA_SEEDS),
             );
         }
-        print_text(format!(
-            "# Pass this file to `mtxfleet up --join` or `mtxfleet init --from` to join the \
-             fleet. It contains the fleet's secrets.\n{}{}",
-            joining::header(&file.with_file_name(""), agents)?,
-            invitation.write()?
-        ))
+        print_text(joining::render(profile, agents, &invitation.write()?)?)
     }
 }
 

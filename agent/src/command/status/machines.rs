@@ -17,12 +17,14 @@ struct Machine<'a> {
     balancer: Option<&'static str>,
     /// The cameras and RTSP viewers that are connected to the balancer.
     clients: Option<u32>,
+    is_missing: bool,
 }
 
 pub(super) fn render(
     fleet: &FleetView,
     clients: &BalancerClients<'_>,
     balancers: &[BalancerView],
+    missing: &[String],
 ) -> String {
     let mut machines: BTreeMap<&str, Machine<'_>> = fleet
         .machines()
@@ -50,6 +52,10 @@ pub(super) fn render(
             .entry(machine::of_balancer(fleet, &view.status.balancer))
             .or_default()
             .balancer = Some(balancer_state(view));
+    }
+
+    for name in missing {
+        machines.entry(name).or_default().is_missing = true;
     }
 
     let rows = Vec::from_iter(machines);
@@ -145,7 +151,7 @@ impl Machine<'_> {
         if roles == ["ingestion", "distribution", "balancer"] {
             "all".to_owned()
         } else {
-            roles.join(", ")
+            or_dash((!roles.is_empty()).then(|| roles.join(", ")))
         }
     }
 
@@ -153,6 +159,7 @@ impl Machine<'_> {
     fn state(&self) -> String {
         let parts = self.parts();
         match parts.first() {
+            _ if self.is_missing => "missing".to_owned(),
             Some((_, first)) if parts.iter().all(|(_, state)| state == first) => first.clone(),
             _ => parts
                 .iter()

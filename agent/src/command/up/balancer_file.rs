@@ -7,7 +7,9 @@ use anyhow::Context as _;
 
 use super::ROLES;
 use super::layout::Layout;
-use super::machine::{HEALTH_PORT, NODE_HLS_PORT, NODE_WEBRTC_PORT, NodePorts, RELOCATION_PORT};
+use super::machine::{
+    HEALTH_PORT, Machine, NODE_HLS_PORT, NODE_WEBRTC_PORT, NodePorts, RELOCATION_PORT,
+};
 use super::nodes::{self, read_file, write_file};
 use super::plan::Plan;
 use crate::command::init::local::local_address;
@@ -22,7 +24,15 @@ pub(super) struct Options(pub Vec<(String, String)>);
 impl Options {
     /// Returns the options with which a new machine starts.
     pub(super) fn of(plan: &Plan) -> Self {
-        let machine = &plan.machine;
+        let mut options = Self::of_machine(&plan.machine);
+        // A container cannot see which ports are published, so each must offer only what it did.
+        if plan.layout.is_container && plan.migration.is_some() {
+            options.set("--no-camera-pages", "");
+        }
+        options
+    }
+
+    pub(super) fn of_machine(machine: &Machine) -> Self {
         let public = &machine.listeners;
         let [ingestion, distribution] = ROLES.map(NodePorts::of);
         let agents = [ingestion.agent, distribution.agent]
@@ -57,10 +67,6 @@ impl Options {
             options.set("--whep-bind", machine.public(webrtc));
             options.set("--whep-port", NODE_WEBRTC_PORT);
         }
-        // A container cannot see which ports are published, so each must offer only what it did.
-        if plan.layout.is_container && plan.migration.is_some() {
-            options.set("--no-camera-pages", "");
-        }
         options
     }
 
@@ -86,7 +92,14 @@ impl Options {
         Ok(Self(options))
     }
 
-    fn set(&mut self, name: &str, value: impl ToString) {
+    pub(super) fn get(&self, name: &str) -> Option<&str> {
+        self.0
+            .iter()
+            .find(|(known, _)| known == name)
+            .map(|(_, value)| value.as_str())
+    }
+
+    pub(super) fn set(&mut self, name: &str, value: impl ToString) {
         match self.0.iter_mut().find(|(known, _)| known == name) {
             Some((_, old)) => *old = value.to_string(),
             None => self.0.push((name.to_owned(), value.to_string())),
@@ -123,8 +136,12 @@ pub(super) fn path(layout: &Layout) -> PathBuf {
     layout.balancer_config.join(FILE)
 }
 
+pub(super) fn read(layout: &Layout) -> anyhow::Result<Options> {
+    Options::parse(&read_file(&path(layout))?)
+}
+
 pub(super) fn arguments(layout: &Layout) -> anyhow::Result<Vec<String>> {
-    Ok(Options::parse(&read_file(&path(layout))?)?.words())
+    Ok(read(layout)?.words())
 }
 
 /// Changes the options in a file, and keeps its other lines.
@@ -155,7 +172,13 @@ pub(super) fn write(plan: &Plan) -> anyhow::Result<()> {
 
     let file = path(layout);
     if !file.exists() {
-        write_file(&file, &Options::of(plan).to_string())?;
+        let mut options = Options::of(plan);
+        if let Some(invitation) = &plan.invitation {
+            invitation
+                .profile
+                .adapt_balancer(&mut options, machine, &layout.balancer_config)?;
+        }
+        write_file(&file, &options.to_string())?;
     }
     let access = nodes::load(layout)?.access;
     edit(&file, |options| {

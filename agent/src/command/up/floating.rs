@@ -1,39 +1,93 @@
 //! The floating address, which keepalived keeps on one machine whose balancer is ready.
 
-use std::net::IpAddr;
+pub(super) mod link;
+mod survey;
+mod vrrp;
+
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
-use mediamtx_config::Network;
 use mtxfleet_proxy::control_files::DRAINED_FILE;
 use mtxfleet_sys::program;
-use mtxfleet_wire::fnv1a;
+use mtxfleet_wire::{Role, fnv1a};
 use rustix::thread::{CapabilitySet, capabilities};
 
-use super::machine::Machine;
+use self::link::Link;
+use self::survey::Survey;
+use super::Up;
+use super::joining::Contacts;
+use super::machine::{Machine, NodePorts};
 use super::plan::Plan;
 use crate::command::init::host;
 
 pub(super) const CONFIG_FILE: &str = "keepalived.conf";
 
-/// Checks that the machine can have its floating address, or the `new` one.
-pub(super) fn check(machine: &Machine, new: Option<IpAddr>) -> anyhow::Result<()> {
-    let address = match (machine.address, new) {
-        (Some(current), Some(_)) => {
+/// Earlier releases always use this ID, so it must never change.
+pub(super) fn default_router_id(address: IpAddr) -> u8 {
+    1 + (fnv1a(address.to_string().as_bytes()) % 255) as u8
+}
+
+/// Gives `machine` the floating address and its router ID, if that is safe. `fleet` leads to the
+/// machines that may have the address already.
+pub(super) async fn plan(
+    machine: &mut Machine,
+    flags: &Up,
+    is_new: bool,
+    mut fleet: Contacts,
+) -> anyhow::Result<()> {
+    let address = match (machine.address, flags.address) {
+        (Some(current), Some(new)) if new != current && flags.restore.is_none() => {
             bail!("the fleet already has the floating address {current}; omit --address")
         }
-        (Some(address), None) | (None, Some(address)) => address,
+        (_, Some(address)) | (Some(address), None) => address,
+        (None, None) if flags.router_id.is_some() => {
+            bail!("--router-id needs a floating address; pass --address too")
+        }
         (None, None) => return Ok(()),
     };
+    let known = machine.address.replace(address);
+    let is_new = is_new || known.is_none();
+    let link = Link::of(address).await?;
+    check(machine, address, is_new)?;
+    if !is_new && flags.router_id.is_none() {
+        return Ok(());
+    }
 
-    interface(address)?;
-    let is_assigned = host::interfaces()
+    let (owner, routers) = tokio::join!(link.probe(address), vrrp::listen(&link, address));
+    let (owner, routers) = (owner?, routers.context("cannot listen for VRRP routers")?);
+    // In the foreground, this machine's own agent is not running yet.
+    let holders = routers
         .iter()
-        .any(|(_, network)| network.addr == address);
+        .filter(|it| it.addresses.contains(&address))
+        .flat_map(|it| [it.sender, address]);
+    fleet.agents.extend(
+        holders.map(|ip| SocketAddr::new(ip, NodePorts::of(Role::Ingestion).agent).to_string()),
+    );
+    let survey = Survey {
+        address,
+        owner,
+        routers,
+        is_ours: fleet.holds(address).await,
+    };
+
+    let id = survey.choose_router_id(
+        flags.router_id,
+        machine.router_id.or(known.map(default_router_id)),
+    )?;
+    machine.router_id = Some(id).filter(|id| *id != default_router_id(address));
+    Ok(())
+}
+
+fn check(machine: &Machine, address: IpAddr, is_new: bool) -> anyhow::Result<()> {
     ensure!(
-        new.is_none() || !is_assigned,
+        !is_new || !host::has_address(address),
         "{address} belongs to this machine; to make it the floating address, first give the \
          machine a new address and remove this one from its network configuration"
+    );
+    ensure!(
+        machine.advertise.parse() != Ok(address),
+        "{address} is the floating address; pass the machine's own address with --advertise"
     );
     ensure!(
         machine.public(machine.listeners.rtsp).ip().is_unspecified(),
@@ -51,31 +105,15 @@ pub(super) fn check(machine: &Machine, new: Option<IpAddr>) -> anyhow::Result<()
         .context("a floating address needs keepalived; run `apt install keepalived`")
 }
 
-/// Returns the name of the interface whose network contains `address`.
-pub(super) fn interface(address: IpAddr) -> anyhow::Result<String> {
-    let contains = |network: &sysinfo::IpNetwork| {
-        network
-            .to_string()
-            .parse::<Network>()
-            .is_ok_and(|network| network.contains(address))
-    };
-    let found = host::interfaces()
-        .into_iter()
-        .find(|(_, network)| contains(network));
-    found
-        .map(|(name, _)| name)
-        .with_context(|| format!("{address} is not in any network of this machine"))
-}
-
-pub(super) fn write_config(plan: &Plan) -> anyhow::Result<()> {
+pub(super) async fn write_config(plan: &Plan) -> anyhow::Result<()> {
     let Some(address) = plan.machine.address else {
         return Ok(());
     };
     let text = format!(
         include_str!("keepalived.conf"),
         address = address,
-        interface = interface(address)?,
-        router_id = 1 + fnv1a(address.to_string().as_bytes()) % 255,
+        interface = Link::of(address).await?.ifname,
+        router_id = plan.machine.router_id.unwrap_or(default_router_id(address)),
         program = std::env::current_exe()?.display(),
         health = plan.machine.health_address(),
         drained = plan.layout.balancer_state.join(DRAINED_FILE).display(),
@@ -106,7 +144,7 @@ pub(super) async fn is_answering(machine: &Machine) -> anyhow::Result<()> {
     ensure!(
         matches!(connected, Ok(Ok(_))),
         "no machine has taken the floating address {address}; another VRRP router in this \
-         network may use the same virtual_router_id"
+         network may use the same ID, which --router-id changes"
     );
     Ok(())
 }

@@ -1,23 +1,26 @@
-//! Lets a machine join a fleet with the same ports and floating address as the machine that invited
-//! it.
+//! Lets a machine join a fleet with an invitation, or start it again from a backup.
 
 use std::net::IpAddr;
 use std::path::Path;
 
 use anyhow::{Context as _, ensure};
 use mediamtx_config::Network;
+use mtxfleet_config::ClusterKey;
 use mtxfleet_config::edit::item_at;
-use mtxfleet_import::mediamtx::listeners::{Listener, Listeners};
+use mtxfleet_import::backup::{self, Backup};
+use mtxfleet_tls::Identity;
 use mtxfleet_wire::{FleetView, NodeId};
 use serde::{Deserialize, Serialize};
 
 use super::layout::Layout;
 use super::machine::Machine;
+use super::nodes;
 use super::plan::Plan;
-use super::{floating, nodes};
+use super::profile::Profile;
 use crate::command::api::{AgentAccess, Api};
+use crate::command::init::initial_settings::InitialSettings;
 use crate::command::init::settings::InitKeys;
-use crate::command::init::{host, parse_input};
+use crate::command::init::{self, host, parse_input};
 use crate::command::settings_change::{change, document};
 use crate::command::{client_addresses, input};
 use crate::terminal::output::print_text;
@@ -25,55 +28,115 @@ use crate::terminal::output::print_text;
 /// Starts the line of an invitation that only `mtxfleet up` reads. It is a comment, because
 /// `mtxfleet init` rejects unknown keys.
 const HEADER_PREFIX: &str = "#up ";
+const LAST_LINE: &str = "# End of the invitation.";
 const MAX_INVITATION_BYTES: u64 = 1 << 20;
+const INCOMPLETE: &str =
+    "--join needs the complete output of `mtxfleet invite`, including its comments";
 
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct Header {
     agents: Vec<String>,
-    address: Option<IpAddr>,
-    listeners: Listeners,
-    /// The ports that the inviting machine binds to one of its addresses. `listeners` omits those
-    /// addresses, because older releases would try to bind them.
-    bound: Vec<Listener>,
-    /// The text of the machine's own MediaMTX settings.
-    overrides: Option<String>,
+    /// False in earlier releases.
+    has_last_line: bool,
+    #[serde(flatten)]
+    profile: Profile,
 }
 
-/// Returns the header for an invitation from the node in `directory`.
-pub(crate) fn header(directory: &Path, agents: Vec<String>) -> anyhow::Result<String> {
-    let header = match Machine::load(directory)? {
-        Some(machine) => Header {
-            agents,
-            address: machine.address,
-            overrides: Some(directory.join(nodes::OVERRIDES_FILE))
-                .filter(|file| file.exists())
-                .map(std::fs::read_to_string)
-                .transpose()?,
-            bound: machine
-                .listeners
-                .services()
-                .map(|(_, listener)| listener)
-                .filter(|listener| listener.ip.is_some())
-                .collect(),
-            listeners: machine
-                .listeners
-                .for_other_machine(machine.advertise.parse().ok()),
-        },
-        None => Header {
-            agents,
-            ..Header::default()
-        },
-    };
+/// Returns the text of an invitation with these keys of `agent.toml`.
+pub(crate) fn render(profile: Profile, agents: Vec<String>, keys: &str) -> anyhow::Result<String> {
+    let header = serde_json::to_string(&Header {
+        agents,
+        has_last_line: true,
+        profile,
+    })?;
     Ok(format!(
-        "{HEADER_PREFIX}{}\n",
-        serde_json::to_string(&header)?
+        "# Pass this file to `mtxfleet up --join` or `mtxfleet init --from` to join the fleet. It \
+         contains the fleet's secrets.\n{HEADER_PREFIX}{header}\n{keys}{LAST_LINE}\n"
     ))
+}
+
+fn parse_header(text: &str) -> anyhow::Result<Header> {
+    let Some(line) = text
+        .lines()
+        .find_map(|line| line.trim_start().strip_prefix(HEADER_PREFIX))
+    else {
+        let is_older_than_up = text.contains("init --from") && !text.contains("up --join");
+        return is_older_than_up.then(Header::default).context(INCOMPLETE);
+    };
+    let header: Header = serde_json::from_str(line).context(INCOMPLETE)?;
+    ensure!(
+        !header.has_last_line || text.contains(LAST_LINE),
+        INCOMPLETE
+    );
+    Ok(header)
+}
+
+/// The agents at which a fleet may be running, and the keys that identify it.
+#[derive(Default)]
+pub(super) struct Contacts {
+    pub agents: Vec<String>,
+    keys: Vec<ClusterKey>,
+}
+
+impl Contacts {
+    pub(super) fn of_machine(layout: &Layout) -> Self {
+        nodes::load(layout)
+            .map(|config| Self {
+                agents: vec![config.http.advertise.to_string()],
+                keys: config.cluster.accepted_keys().copied().collect(),
+            })
+            .unwrap_or_default()
+    }
+
+    /// Whether the fleet's certificates derive from one of the keys. That is assumed without TLS.
+    fn has_key_of(&self, fleet: &FleetView) -> bool {
+        let theirs = Vec::from_iter(
+            fleet
+                .members
+                .iter()
+                .filter_map(|it| it.facts.as_ref()?.tls.agent.clone()),
+        );
+        self.keys.iter().any(|key| {
+            theirs.is_empty() || theirs.contains(&Identity::of(&key.agent_seed()).fingerprint())
+        })
+    }
+
+    /// Returns the first agent that responds.
+    async fn reach(&self) -> Option<(Api, FleetView)> {
+        for agent in self.agents.iter().filter(|_| !self.keys.is_empty()) {
+            if let Ok(api) = Api::new(&AgentAccess {
+                agent: Some(agent.clone()),
+                token_file: None,
+            }) && let Ok(fleet) = api.fleet().await
+            {
+                return Some((api, fleet));
+            }
+        }
+        None
+    }
+
+    /// Whether a machine of this fleet has the floating address.
+    pub(super) async fn holds(&self, address: IpAddr) -> bool {
+        let Some((api, fleet)) = self.reach().await else {
+            return false;
+        };
+        self.has_key_of(&fleet)
+            && api
+                .balancer_states()
+                .await
+                .iter()
+                .flatten()
+                .any(|view| view.holds(address))
+    }
 }
 
 pub(super) struct Invitation {
     pub keys: InitKeys,
-    header: Header,
+    pub profile: Profile,
+    /// The fleet settings, if this is a backup.
+    pub restored: Option<InitialSettings>,
+    agents: Vec<String>,
 }
 
 impl Invitation {
@@ -89,22 +152,59 @@ impl Invitation {
         let keys = parse_input(file, &text)?;
         ensure!(
             !keys.seeds().is_empty() && keys.text("cluster.key").is_some(),
-            "--join needs the complete output of `mtxfleet invite`"
+            INCOMPLETE
         );
-        let header = text
-            .lines()
-            .find_map(|line| line.trim_start().strip_prefix(HEADER_PREFIX))
-            .map(serde_json::from_str)
-            .transpose()
-            .context("the invitation is damaged; run `mtxfleet invite` again")?;
+        ensure!(
+            keys.text("cluster.key")
+                .is_some_and(|key| ClusterKey::from_hex(key).is_ok()),
+            "the invitation's cluster key is damaged; run `mtxfleet invite` again"
+        );
+        let Header {
+            agents, profile, ..
+        } = parse_header(&text)?;
         Ok(Self {
             keys,
-            header: header.unwrap_or_default(),
+            profile,
+            restored: None,
+            agents,
         })
     }
 
-    pub(super) fn overrides(&self) -> Option<String> {
-        self.header.overrides.clone()
+    pub(super) fn from_backup(file: &Path) -> anyhow::Result<Self> {
+        let mut backup = Backup::parse(&input::text(file, backup::MAX_BYTES)?)?;
+        // The default ports could be more open than those of the lost fleet.
+        let profile = backup.node.as_mut().and_then(|node| node.machine.take()).context(
+            "this backup does not describe a machine of `mtxfleet up`; create a fleet as you did \
+             before, and then run `mtxfleet restore FILE`",
+        )?;
+        let mut keys = init::backup::keys(&mut backup, None)?;
+        keys.remove_section("mediamtx");
+        let mut profile: Profile =
+            serde_json::from_value(profile).context("the backup is damaged; use another copy")?;
+        profile.overrides = backup
+            .node
+            .and_then(|node| node.own_settings)
+            .or(profile.overrides);
+        let settings = mtxfleet_config_reader::renamed::to_former(&backup.settings);
+        Ok(Self {
+            keys,
+            profile,
+            restored: Some(InitialSettings::restored(settings)),
+            agents: Vec::new(),
+        })
+    }
+
+    /// A restored fleet must not share its address with surviving machines, so it has no contacts.
+    pub(super) fn contacts(&self) -> Contacts {
+        let keys = ["cluster.key", "cluster.next_key"]
+            .into_iter()
+            .filter(|_| self.restored.is_none());
+        Contacts {
+            agents: self.agents.clone(),
+            keys: keys
+                .filter_map(|key| ClusterKey::from_hex(self.keys.text(key)?).ok())
+                .collect(),
+        }
     }
 
     pub(super) fn check_same_fleet(&self, layout: &Layout) -> anyhow::Result<()> {
@@ -134,29 +234,7 @@ impl Invitation {
         mut machine: Machine,
         may_rename: bool,
     ) -> anyhow::Result<Machine> {
-        machine.listeners = self.header.listeners.clone();
-        let own = host::listen_at(&machine.advertise);
-        for listener in machine
-            .listeners
-            .all_mut()
-            .filter(|listener| listener.ip.is_none())
-        {
-            let bound = self
-                .header
-                .bound
-                .iter()
-                .find(|bound| bound.port == listener.port);
-            listener.ip = bound.and_then(|bound| counterpart(bound.ip?, own));
-        }
-        machine.address = self.header.address.filter(|address| {
-            floating::interface(*address)
-                .inspect_err(|error| {
-                    eprintln!(
-                        "note: this machine does not take part in the floating address: {error}"
-                    )
-                })
-                .is_ok()
-        });
+        self.profile.adapt(&mut machine).await;
         let Some(fleet) = self.fleet().await? else {
             return Ok(machine);
         };
@@ -188,39 +266,26 @@ impl Invitation {
         Ok(machine)
     }
 
-    /// Returns `None` if the invitation comes from a release that lists no agents.
+    /// Returns `None` if the invitation lists no agents.
     async fn fleet(&self) -> anyhow::Result<Option<FleetView>> {
-        for agent in &self.header.agents {
-            if let Ok(fleet) = Api::new(&AgentAccess {
-                agent: Some(agent.clone()),
-                token_file: None,
-            })?
-            .fleet()
-            .await
-            {
-                return Ok(Some(fleet));
-            }
+        if self.agents.is_empty() {
+            return Ok(None);
         }
-        ensure!(
-            self.header.agents.is_empty(),
-            "cannot reach the fleet at {}; check that it is running, and that no firewall \
+        let contacts = self.contacts();
+        let (_, fleet) = contacts.reach().await.with_context(|| {
+            format!(
+                "cannot reach the fleet at {}; check that it is running, and that no firewall \
              blocks these ports",
-            self.header.agents.join(", ")
+                self.agents.join(", ")
+            )
+        })?;
+        ensure!(
+            contacts.has_key_of(&fleet),
+            "the invitation's cluster key is not the one that {} uses; run `mtxfleet invite` again",
+            fleet.seen_by
         );
-        Ok(None)
+        Ok(Some(fleet))
     }
-}
-
-/// Returns the address that stands for another machine's bind address on this machine, whose nodes
-/// listen on `own`.
-fn counterpart(theirs: IpAddr, own: IpAddr) -> Option<IpAddr> {
-    let neighbours = host::subnets().filter(|(_, subnet)| subnet.contains(theirs));
-    let nearest = neighbours
-        .map(|(address, _)| address)
-        .min_by_key(|address| *address != own);
-    nearest
-        .or(Some(own))
-        .filter(|address| !address.is_unspecified())
 }
 
 /// Adds this machine to `access.balancers` if the fleet uses that key. Otherwise its clients would
@@ -260,4 +325,42 @@ pub(super) async fn trust_balancer(plan: &Plan, api: &Api) -> anyhow::Result<boo
         )?;
     }
     Ok(needs_apply)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn invitation_that_lacks_its_start_or_its_end_is_refused() {
+        let text = render(
+            Profile::default(),
+            Vec::new(),
+            "[cluster]\n[gossip]\n[registry]\n",
+        )
+        .unwrap();
+        assert!(parse_header(&text.replace('\n', "\r\n")).is_ok());
+        for length in 0..text.trim_end().len() {
+            assert!(parse_header(&text[..length]).is_err(), "{length}");
+        }
+        assert!(parse_header(&text[text.find("[cluster]").unwrap()..]).is_err());
+        assert!(
+            parse_header("#up {\"agents\": []}\n[cluster]").is_ok(),
+            "from an earlier release"
+        );
+    }
+
+    #[test]
+    fn released_backup_starts_a_fleet() {
+        let file =
+            Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/data/released/up/backup.json");
+        assert!(
+            Invitation::from_backup(&file)
+                .unwrap()
+                .restored
+                .unwrap()
+                .text
+                .contains("viewer")
+        );
+    }
 }

@@ -1,6 +1,5 @@
 //! Where a machine's files are: in the package's directories, or all in one directory.
 
-use std::collections::BTreeSet;
 use std::fs::{self, File, TryLockError};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
@@ -139,42 +138,4 @@ pub(crate) fn running_directory() -> Option<PathBuf> {
             File::open(directory.join(LOCK_FILE))
                 .is_ok_and(|lock| matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock)))
         })
-}
-
-/// Removes what a failed setup has created, so that the next attempt starts from scratch.
-/// Recordings are kept.
-pub(super) struct NewFiles {
-    directories: [PathBuf; 4],
-    kept: BTreeSet<PathBuf>,
-}
-
-impl NewFiles {
-    pub(super) fn watch(layout: &Layout) -> Self {
-        let directories = [
-            &layout.config,
-            &layout.state,
-            &layout.balancer_config,
-            &layout.balancer_state,
-        ]
-        .map(PathBuf::clone);
-        let kept = entries(&directories)
-            .chain([layout.recordings.clone()])
-            .collect();
-        Self { directories, kept }
-    }
-
-    pub(super) fn remove(self) {
-        for path in entries(&self.directories).filter(|path| !self.kept.contains(path)) {
-            _ = fs::remove_file(&path).or_else(|_| fs::remove_dir_all(&path));
-        }
-    }
-}
-
-fn entries(directories: &[PathBuf]) -> impl Iterator<Item = PathBuf> {
-    directories
-        .iter()
-        .flat_map(fs::read_dir)
-        .flatten()
-        .flatten()
-        .map(|entry| entry.path())
 }

@@ -72,6 +72,9 @@ pub(crate) struct Machine {
     pub advertise: String,
     /// The floating address.
     pub address: Option<IpAddr>,
+    /// The VRRP router ID, unless it is the one that follows from the address.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub router_id: Option<u8>,
     /// The ports for clients.
     pub listeners: Listeners,
     /// The file of the server that this machine replaced.
@@ -79,6 +82,17 @@ pub(crate) struct Machine {
 }
 
 impl Machine {
+    pub(super) fn new(name: NodeId, advertise: String) -> Self {
+        Self {
+            name,
+            advertise,
+            address: None,
+            router_id: None,
+            listeners: Listeners::default(),
+            imported: None,
+        }
+    }
+
     /// Returns `None` if `mtxfleet up` has not set up this directory.
     pub(crate) fn load(directory: &Path) -> anyhow::Result<Option<Self>> {
         let file = directory.join(FILE);
@@ -134,6 +148,15 @@ impl Machine {
     /// Returns the address of a port for this machine only.
     pub(super) fn private(&self, port: u16) -> SocketAddr {
         SocketAddr::new(self.loopback().unwrap_or(Ipv4Addr::LOCALHOST.into()), port)
+    }
+
+    /// The status page answers at the floating address only if that opens it to no other network.
+    pub(super) fn floating_page(&self) -> Option<SocketAddr> {
+        let own = self.internal(NodePorts::of(Role::Ingestion).agent);
+        let is_near = |address: &IpAddr| {
+            host::subnets().any(|(ip, subnet)| ip == own.ip() && subnet.contains(*address))
+        };
+        Some(SocketAddr::new(self.address.filter(is_near)?, own.port()))
     }
 
     pub(super) fn health_address(&self) -> SocketAddr {

@@ -1,12 +1,22 @@
 //! Updates a machine's files after its address has changed. The agents then rewrite `mediamtx.yml`.
 
+use std::net::IpAddr;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
 use toml_edit::visit_mut::VisitMut;
 use toml_edit::{DocumentMut, Formatted};
 
+use super::layout::Layout;
+use super::machine::Machine;
 use super::nodes::edit_toml;
 use super::plan::Plan;
 use super::{ROLES, balancer_file, container};
-use crate::command::init::host::url_host;
+use crate::command::init::host::{self, url_host};
+
+/// How long DHCP may take after a boot.
+const ADDRESS_TIMEOUT: Duration = Duration::from_secs(300);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The keys of `agent.toml` that can name this machine. Others, such as a password or a network of
 /// clients, may merely look like its address.
@@ -22,6 +32,29 @@ const KEYS: [(&str, &str); 4] = [
 struct Move<'a> {
     former: &'a str,
     current: &'a str,
+}
+
+/// Returns the address that has replaced the machine's own. One in another subnet does not count,
+/// because it could open the internal ports to other clients.
+pub(super) async fn find(layout: &Layout) -> anyhow::Result<Option<String>> {
+    let Some(machine) = Machine::load(&layout.config)? else {
+        return Ok(None);
+    };
+    let Ok(former) = machine.advertise.parse::<IpAddr>() else {
+        return Ok(None);
+    };
+    let deadline = Instant::now() + ADDRESS_TIMEOUT;
+    let mut last = None;
+    while !host::has_address(former) && Instant::now() < deadline {
+        let new = host::subnets()
+            .find(|(ip, subnet)| subnet.contains(former) && Some(*ip) != machine.address)
+            .map(|(ip, _)| ip);
+        if new.is_some() && std::mem::replace(&mut last, new) == new {
+            return Ok(new.map(|ip| ip.to_string()));
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    Ok(None)
 }
 
 pub(super) fn apply(plan: &Plan, former: &str) -> anyhow::Result<()> {

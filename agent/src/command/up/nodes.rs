@@ -77,13 +77,18 @@ pub(super) fn write(plan: &Plan) -> anyhow::Result<()> {
             layout.has_services,
         )?;
     }
+    if let Some(address) = plan.new_page {
+        edit_toml(&layout.agent_toml(Role::Ingestion), |config| {
+            config["http"]["floating_listen"] = toml_edit::value(address.to_string())
+        })?;
+    }
     Ok(())
 }
 
 /// Returns the text of the MediaMTX overrides, from the old server or from the inviting machine.
 pub(super) fn overrides(plan: &Plan) -> Option<String> {
     let Some(migration) = &plan.migration else {
-        return plan.invitation.as_ref()?.overrides();
+        return plan.invitation.as_ref()?.profile.overrides.clone();
     };
     let imported = &migration.source.applications.overrides;
     (!imported.is_empty()).then(|| Document::from_json(imported).to_string())

@@ -147,11 +147,15 @@ impl Ports<'_> {
         }
 
         let status = vec!["see the status page, the fleet's metrics and stream names".to_owned()];
+        let allowed = [status, self.anonymous(RECORDINGS)].concat();
         self.add(
             &internal(both(|node| node.agent)),
             "agents",
-            [status, self.anonymous(RECORDINGS)].concat(),
+            allowed.clone(),
         );
+        if let Some(address) = machine.floating_page() {
+            self.add(&[address], "status page", allowed);
+        }
         let checks = [vec![HEALTH_PORT], both(|node| node.agent_check)].concat();
         self.add(
             &internal(checks),

@@ -2,14 +2,16 @@
 //! server still runs.
 
 use std::io::ErrorKind;
-use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
+use std::net::{IpAddr, SocketAddr, TcpListener, ToSocketAddrs as _, UdpSocket};
 use std::path::PathBuf;
 
 use anyhow::{Context as _, bail, ensure};
+use mediamtx_config::Network;
+use mtxfleet_config::Config;
 use mtxfleet_sys::program;
 use mtxfleet_wire::{NodeId, Role};
 
-use super::joining::Invitation;
+use super::joining::{Contacts, Invitation};
 use super::layout::Layout;
 use super::machine::{HEALTH_PORT, Machine, NODE_HLS_PORT, NODE_WEBRTC_PORT, NodePorts};
 use super::machine::{NODE_WHIP_PORT, for_publishers};
@@ -28,6 +30,8 @@ pub(super) struct Plan {
     pub is_new: bool,
     /// The machine's address before this run, if it has changed.
     pub former_address: Option<String>,
+    /// The floating address and port at which the status page does not answer yet.
+    pub new_page: Option<SocketAddr>,
     pub invitation: Option<Invitation>,
     /// The settings of a new fleet.
     pub initial: Option<InitialSettings>,
@@ -41,7 +45,20 @@ impl Plan {
     pub(super) async fn make(flags: &Up, layout: Layout) -> anyhow::Result<Self> {
         let config = layout.agent_toml(Role::Ingestion);
         let is_new = !config.exists();
-        let invitation = flags.join.as_deref().map(Invitation::read).transpose()?;
+        ensure!(
+            is_new || flags.restore.is_none(),
+            "{} already has a fleet; restore the settings into it with `mtxfleet restore FILE`",
+            layout.config.display()
+        );
+        if let Some(host) = &flags.advertise {
+            check_advertise(host, &Vec::from_iter(host::subnets()))?;
+        }
+        let invitation = flags
+            .join
+            .as_deref()
+            .map(Invitation::read)
+            .or_else(|| flags.restore.as_deref().map(Invitation::from_backup))
+            .transpose()?;
         let previous = flags
             .file
             .as_deref()
@@ -84,11 +101,18 @@ impl Plan {
             }
         }
 
-        floating::check(
-            &machine,
-            flags.address.filter(|new| Some(*new) != machine.address),
-        )?;
-        machine.address = flags.address.or(machine.address);
+        let contacts = match &invitation {
+            Some(invitation) => invitation.contacts(),
+            None => Contacts::of_machine(&layout),
+        };
+        floating::plan(&mut machine, flags, is_new, contacts).await?;
+        let lacks_page = |config: Config| {
+            config.http.floating_listen.is_none()
+                && config.http.listen == machine.internal(NodePorts::of(Role::Ingestion).agent)
+        };
+        let new_page = machine
+            .floating_page()
+            .filter(|_| is_new || super::nodes::load(&layout).is_ok_and(lacks_page));
 
         let haproxy = program::find("haproxy")
             .context("HAProxy is not installed; run `apt install haproxy`")?;
@@ -99,9 +123,12 @@ impl Plan {
             check_ports(&machine, previous.is_some())?;
         }
 
-        let initial = (is_new && invitation.is_none())
-            .then(|| migration::initial_settings(&machine, migration.as_ref(), &layout))
-            .transpose()?;
+        let initial = match &invitation {
+            Some(invitation) => invitation.restored.clone(),
+            None => is_new
+                .then(|| migration::initial_settings(&machine, migration.as_ref(), &layout))
+                .transpose()?,
+        };
         if migration.is_some() && (is_new || previous.is_some()) {
             print_text(download::describe(&layout, previous.as_ref()))?;
         }
@@ -125,6 +152,7 @@ impl Plan {
             machine,
             is_new,
             former_address,
+            new_page,
             invitation,
             initial,
             migration,
@@ -160,21 +188,17 @@ fn check_repeated_migration(
 async fn describe_new(flags: &Up, invitation: Option<&Invitation>) -> anyhow::Result<Machine> {
     let advertise = match (&flags.advertise, invitation) {
         (Some(given), _) => given.clone(),
-        (None, Some(invitation)) => host::address(&invitation.keys.seeds())?.to_string(),
-        (None, None) => detect_address()?,
+        (None, Some(invitation)) if invitation.restored.is_none() => {
+            host::address(&invitation.keys.seeds())?.to_string()
+        }
+        (None, _) => detect_address()?,
     };
     let name = flags
         .name
         .clone()
         .map_or_else(|| NodeId::new(host::node_id(&advertise)), Ok)
         .context("cannot use the host name; pass --name")?;
-    let machine = Machine {
-        name,
-        advertise,
-        address: None,
-        listeners: Default::default(),
-        imported: None,
-    };
+    let machine = Machine::new(name, advertise);
 
     match invitation {
         Some(invitation) => invitation.adapt(machine, flags.name.is_none()).await,
@@ -199,6 +223,34 @@ fn describe_existing(
         machine.name
     );
     Ok(machine)
+}
+
+/// An address of another network may be that of a router with NAT. In one of the machine's own
+/// `subnets`, it is another host's.
+fn check_advertise(host: &str, subnets: &[(IpAddr, Network)]) -> anyhow::Result<()> {
+    let Ok(ip) = host.parse::<IpAddr>() else {
+        // The resolver would accept `10.0.5` as an address.
+        let is_name = !host.contains([':', '/']) && host.contains(char::is_alphabetic);
+        ensure!(
+            is_name && (host, 0).to_socket_addrs().is_ok(),
+            "--advertise: {host} is neither an IP address nor a known host name"
+        );
+        return Ok(());
+    };
+    ensure!(
+        !ip.is_unspecified() && !ip.is_multicast(),
+        "--advertise: other machines cannot connect to {ip}"
+    );
+    match subnets
+        .iter()
+        .filter(|(_, subnet)| subnet.contains(ip))
+        .min_by_key(|(own, _)| *own != ip)
+    {
+        Some((own, _)) if *own != ip => bail!(
+            "--advertise: this machine does not have {ip}; its address in that network is {own}"
+        ),
+        _ => Ok(()),
+    }
 }
 
 /// A laptop or a container may have another address than at the last start.
@@ -325,14 +377,27 @@ mod tests {
     use super::*;
 
     #[test]
+    fn mistyped_address_is_refused() {
+        let subnets = [([10, 0, 0, 5].into(), "10.0.0.0/24".parse().unwrap())];
+        for host in ["10.0.0.5", "127.0.0.2", "192.0.2.1", "localhost"] {
+            check_advertise(host, &subnets).unwrap();
+        }
+        for host in [
+            "10.0.0.6",
+            "10.0.5",
+            "10.0.0.5:8554",
+            "10.0.0.5/24",
+            "0.0.0.0",
+            "http://m1",
+            "",
+        ] {
+            assert!(check_advertise(host, &subnets).is_err(), "{host}");
+        }
+    }
+
+    #[test]
     fn machine_with_a_private_port_cannot_leave_loopback() {
-        let mut machine = Machine {
-            name: NodeId::new("m1").unwrap(),
-            advertise: "127.0.0.1".to_owned(),
-            address: None,
-            listeners: Default::default(),
-            imported: None,
-        };
+        let mut machine = Machine::new(NodeId::new("m1").unwrap(), "127.0.0.1".to_owned());
         check_stays_private(&machine, "192.0.2.1").unwrap();
 
         machine.listeners.playback = mtxfleet_import::mediamtx::listeners::parse("127.0.0.1:9996");

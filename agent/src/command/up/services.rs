@@ -47,6 +47,20 @@ pub(super) async fn check_unused(
     Ok(())
 }
 
+/// Debian starts its own HAProxy at installation, with a file that serves nothing.
+pub(super) async fn disable_unused_haproxy() {
+    let is_unchanged = output("dpkg", &["--verify", "haproxy"])
+        .await
+        .is_ok_and(|changed| !changed.contains(" /etc/"));
+    let has_own_unit = ["service", "service.d"]
+        .iter()
+        .any(|suffix| Path::new(&format!("{UNIT_DIR}/haproxy.{suffix}")).exists());
+    let has_more_files = Path::new("/etc/haproxy/conf.d").exists();
+    if is_unchanged && !has_own_unit && !has_more_files {
+        _ = systemctl(&["disable", "--now", "haproxy"]).await;
+    }
+}
+
 pub(super) struct Services {
     drain_within: Option<Duration>,
     started: Vec<&'static str>,
@@ -110,6 +124,9 @@ impl Supervisor for Services {
                 if plan.former_address.is_some() {
                     systemctl(&["stop", "mediamtx", "mediamtx@distribution"]).await?;
                 }
+                if plan.new_page.is_some() {
+                    systemctl(&["try-restart", "mtxfleet"]).await?;
+                }
                 &["mtxfleet", "mtxfleet@distribution"]
             }
             Part::Servers => {
@@ -167,6 +184,35 @@ impl Supervisor for Services {
         {
             eprintln!("mtxfleet: cannot restore the old unit: {error:#}");
         }
+    }
+
+    async fn revert(&mut self, plan: &Plan) -> anyhow::Result<()> {
+        match super::floating_address(&plan.layout.config)? {
+            Some(_) => systemctl(&["try-reload-or-restart", "mtxfleet-address"]).await?,
+            None => {
+                systemctl(&[
+                    "disable",
+                    "--now",
+                    "mtxfleet-address",
+                    "mtxfleet-socket-mover",
+                ])
+                .await?
+            }
+        }
+        if plan.former_address.is_some() {
+            systemctl(&["stop", "mediamtx", "mediamtx@distribution"]).await?;
+        }
+        let restarted = systemctl(&[
+            "restart",
+            "mtxfleet",
+            "mtxfleet@distribution",
+            "mtxfleet-lb",
+        ])
+        .await;
+        _ = super::wait_until(self, async || super::are_configured(plan)).await;
+        systemctl(&["start", "mediamtx", "mediamtx@distribution"])
+            .await
+            .and(restarted)
     }
 
     fn logs(&self) -> String {

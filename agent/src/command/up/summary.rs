@@ -1,43 +1,27 @@
 //! Prints the URLs of a machine that is up, and how to add the next one.
 
-use std::time::Duration;
+use std::net::SocketAddr;
 
-use mtxfleet_import::mediamtx::listeners::Listener;
 use mtxfleet_node::problems::kinds::NOBODY_SERVES;
 use mtxfleet_wire::{Role, StreamView, counted};
-use tokio::time::{sleep, timeout};
 
 use super::machine::NodePorts;
 use super::plan::Plan;
-use crate::command::api::{Api, POLL_INTERVAL};
+use super::{balancer_file, nodes};
+use crate::command::api::Api;
 use crate::command::init::host::url_host;
 use crate::command::urls;
 use crate::terminal::output::print_text;
 use crate::terminal::table::Table;
-
-/// The health summary keeps a problem for some seconds after it has ended.
-const HEALTH_DELAY: Duration = Duration::from_secs(6);
-
-/// Waits until `mtxfleet status` no longer describes the time before MediaMTX had started.
-async fn wait_for_health(api: &Api) -> anyhow::Result<()> {
-    while api
-        .health()
-        .await?
-        .problems
-        .iter()
-        .any(|it| it.problem == NOBODY_SERVES.id)
-    {
-        sleep(POLL_INTERVAL).await;
-    }
-    Ok(())
-}
 
 pub(super) async fn print(plan: &Plan, last_line: &str) -> anyhow::Result<()> {
     let Plan {
         machine, layout, ..
     } = plan;
     let api = Api::of_config(&layout.agent_toml(Role::Ingestion))?;
-    _ = timeout(HEALTH_DELAY, wait_for_health(&api)).await;
+    // The agents have started before MediaMTX.
+    api.wait_until_solved(|it| it.problem == NOBODY_SERVES.id)
+        .await;
     let machines = api.fleet().await?.machines().len();
     let heading = format!(
         "{} is up. The fleet has {}.",
@@ -62,20 +46,29 @@ pub(super) async fn print(plan: &Plan, last_line: &str) -> anyhow::Result<()> {
         .min()
         .unwrap_or("cam1");
 
-    let url = |scheme: &str, listener: Listener| {
-        let host = listener
-            .ip
+    // The operator may have changed the ports, or added a certificate.
+    let options = balancer_file::read(layout)?;
+    let url = |scheme: &str, option: &str| {
+        let bind: SocketAddr = options.get(option)?.parse().ok()?;
+        let host = Some(bind.ip())
+            .filter(|ip| !ip.is_unspecified())
             .or(machine.address)
             .map_or_else(|| machine.advertise.clone(), |ip| ip.to_string());
-        format!("{scheme}://{}:{}/", url_host(&host), listener.port)
+        Some(format!("{scheme}://{}:{}/", url_host(&host), bind.port()))
+    };
+    let pages = |option| {
+        url(
+            options.get("--certificate").map_or("http", |_| "https"),
+            option,
+        )
     };
     let users = plan
         .initial
         .as_ref()
         .map_or(&[][..], |initial| &initial.credentials);
-    let rtsp = |user: Option<&(&str, String)>| {
+    let rtsp = |option, user: Option<&(&str, String)>| {
         urls::rtsp(
-            Some(&url("rtsp", machine.listeners.rtsp)),
+            url("rtsp", option).as_deref(),
             stream,
             user.map(|(name, password)| (*name, password.as_str())),
         )
@@ -83,26 +76,25 @@ pub(super) async fn print(plan: &Plan, last_line: &str) -> anyhow::Result<()> {
 
     let mut table = Table::headless();
     for (label, url) in [
-        ("Publish", users.first().map(|user| rtsp(Some(user)))),
-        ("Watch", Some(rtsp(users.last()))),
         (
-            "Cameras (HLS)",
-            machine.listeners.hls.map(|listener| url("http", listener)),
+            "Publish",
+            users
+                .first()
+                .map(|user| rtsp("--ingestion-bind", Some(user))),
         ),
-        (
-            "Cameras (WebRTC)",
-            machine
-                .listeners
-                .webrtc
-                .map(|listener| url("http", listener)),
-        ),
+        ("Watch", Some(rtsp("--distribution-bind", users.last()))),
+        ("Cameras (HLS)", pages("--hls-bind")),
+        ("Cameras (WebRTC)", pages("--whep-bind")),
         (
             "Status page",
-            Some(format!(
-                "http://{}:{}/",
-                url_host(&machine.advertise),
-                NodePorts::of(Role::Ingestion).agent
-            )),
+            Some(match nodes::load(layout)?.http.floating_listen {
+                Some(address) => format!("http://{address}/"),
+                None => format!(
+                    "http://{}:{}/",
+                    url_host(&machine.advertise),
+                    NodePorts::of(Role::Ingestion).agent
+                ),
+            }),
         ),
     ] {
         url.into_iter()

@@ -6,6 +6,7 @@ pub mod clock;
 pub mod disk;
 pub mod last_error;
 pub mod metrics;
+pub mod network;
 pub mod program;
 pub mod rfc3339;
 pub mod tls;

@@ -1,5 +1,6 @@
-//! Finds executables.
+//! Finds executables and their libraries.
 
+use std::collections::BTreeSet;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 
@@ -21,4 +22,17 @@ pub fn find(program: &str) -> Option<PathBuf> {
         .chain(SYSTEM_DIRECTORIES.map(PathBuf::from))
         .map(|directory| directory.join(program))
         .find(is_executable)
+}
+
+/// Returns the shared libraries that a process has loaded. `process` is its ID or `self`. The kernel
+/// appends ` (deleted)` to the name of a file that has been replaced, so that path does not exist.
+pub fn libraries(process: &str) -> BTreeSet<PathBuf> {
+    let maps = std::fs::read_to_string(format!("/proc/{process}/maps")).unwrap_or_default();
+    let files = maps
+        .lines()
+        .filter_map(|line| Some(&line[line.find('/')?..]));
+    files
+        .filter(|file| file.contains(".so"))
+        .map(PathBuf::from)
+        .collect()
 }

@@ -13,7 +13,7 @@ use mtxfleet_leader::{Fleet, Member};
 use mtxfleet_wire::{Mono, NodeState, ProblemReport, Role, ServerHealth, StreamName};
 
 use crate::View;
-use crate::problems::kinds::OTHER_KEY;
+use crate::problems::kinds::{ADDRESS_CHANGED, OTHER_KEY};
 use crate::stable_names::host;
 
 /// How long MediaMTX waits for a source to become ready (`sourceOnDemandStartTimeout`).
@@ -43,6 +43,7 @@ pub struct Probing {
     has_seen_peer: bool,
     /// Whether this node has ever seen a node on another machine.
     pub has_seen_other_host: bool,
+    pub(super) lacks_address: bool,
     /// The number of peers whose gossip this node cannot decrypt.
     other_keys: usize,
     /// The highest number of peers with a different cluster key seen so far. It is kept because the
@@ -95,6 +96,9 @@ impl Probing {
     }
 
     pub fn update_diagnostics(&mut self, reports: &[ProblemReport]) {
+        self.lacks_address = reports
+            .iter()
+            .any(|found| found.problem == ADDRESS_CHANGED.id);
         self.other_keys = reports
             .iter()
             .filter(|found| found.problem == OTHER_KEY.id)

@@ -120,12 +120,31 @@ kinds! {
     /// Otherwise, read the agent's log. If the agent is running, see [hears_nobody](#hears_nobody).
     /// $ journalctl --unit mtxfleet --since -10min
     /// Fix: Start the machine, or restart the agent. With a cloud driver, the fleet [replaces the
-    /// machine](health.md#automatic-replacement) automatically. A node that you removed without
-    /// [draining it](drain.md) is reported as down for 15 minutes.
+    /// machine](health.md#automatic-replacement) automatically. If you have removed the machine, run
+    /// `mtxfleet forget m3` with its name. After 15 minutes, an autoscaled node is no longer
+    /// reported, and any other is reported as [machine_missing](#machine_missing).
     /// $ systemctl restart mtxfleet
     NODE_DEAD = "node_dead", Critical, 0,
         "A node is down.",
         "on NAME: systemctl restart mtxfleet";
+    /// Each machine takes the [floating address](floating-address.md) if it receives no VRRP packets
+    /// from the others. The usual cause is a firewall, because ufw drops them by default.
+    /// Impact: Clients reach the machines at random, and are disconnected every few seconds.
+    /// Diagnosis: Check the firewall rules, and that all machines have the same router ID.
+    /// $ nft list ruleset
+    /// $ grep virtual_router_id /etc/mtxfleet-lb/keepalived.conf
+    /// Fix: [Allow VRRP](floating-address.md#firewalls) on every machine.
+    ADDRESS_CONFLICT = "address_conflict", Critical, 8,
+        "Several machines have the floating address, probably because a firewall drops VRRP.",
+        "on each machine: ufw allow in to 224.0.0.18, for VRRP over IPv4 (ff02::12 over IPv6)";
+    /// Impact: The clients of the [floating address](floating-address.md) cannot connect.
+    /// Diagnosis: A machine takes the address only while its balancer is in service and keepalived
+    /// runs. A router that uses the same VRRP router ID can also keep it from doing so.
+    /// $ journalctl --unit mtxfleet-address --since -10min
+    /// Fix: Return a drained machine to service, or start the missing services with `mtxfleet up`.
+    ADDRESS_UNHELD = "address_unheld", Critical, 15,
+        "No machine has the floating address.",
+        "mtxfleet up, to start this machine's services";
     /// The installed MediaMTX rejects some keys of the generated `mediamtx.yml`, so it exits
     /// immediately.
     /// Impact: The node serves no streams.
@@ -443,6 +462,34 @@ kinds! {
         "A node cannot reach its gossip seeds.",
         "on NAME: systemctl restart mtxfleet, after you have corrected gossip.seeds in \
          /etc/mtxfleet/agent.toml";
+    /// A machine has not been seen for three minutes. It may have failed to boot.
+    /// Impact: The fleet has less capacity, and may not survive another failure.
+    /// Diagnosis: Check the machine's power and network. If it has moved to another subnet, run
+    /// `mtxfleet up` on it.
+    /// Fix: Start the machine. If you have removed it permanently, run `mtxfleet forget m3` with
+    /// its name.
+    MACHINE_MISSING = "machine_missing", Warning, 0,
+        "A machine has not returned.",
+        "mtxfleet forget NAME, if you have removed this machine permanently";
+    /// Impact: Some clients fail when the floating address or DNS leads them to this machine.
+    /// Diagnosis: The status output names the difference. Compare the balancers' options.
+    /// $ grep OPTIONS /etc/mtxfleet-lb/balancer.conf
+    /// Fix: Give every balancer the same ports and [a certificate](tls.md#tls-at-the-balancer).
+    /// Then run `mtxfleet up`, which applies the options and starts any stopped service.
+    MACHINES_DIFFER = "machines_differ", Warning, 15,
+        "A machine lacks something that clients get from the others.",
+        "on NAME: mtxfleet up, after any correction to its balancer.conf";
+    /// WebRTC media goes directly to a node, so machines cannot share a router's forwarded port.
+    /// Impact: WebRTC viewers outside the router get no video for the streams that this node serves.
+    /// Diagnosis: Compare the nodes' public addresses and ports.
+    /// $ grep webrtc /etc/mtxfleet/distribution/agent.toml
+    /// Fix: Forward another UDP port of the router to this machine. In the node's `agent.toml`, set
+    /// that port in `mediamtx.webrtc_media`, and add the router's address to
+    /// `mediamtx.webrtc_public`. Then run `mtxfleet reload NODE` and `mtxfleet apply`.
+    WEBRTC_NOT_PUBLIC = "webrtc_not_public", Warning, 0,
+        "A node has no public address and port of its own for WebRTC, unlike another node.",
+        "mtxfleet reload NAME, after you forward a UDP port to it and set mediamtx.webrtc_media and \
+         mediamtx.webrtc_public";
     /// No other node has confirmed that the unresponsive node is down.
     /// Impact: The two nodes may be unable to exchange streams, and they disagree about the state
     /// of the fleet.
@@ -641,17 +688,18 @@ kinds! {
     CONFIG_REFUSED = "config_refused", Warning, 0,
         "A node's configuration is invalid.",
         "on NAME: mtxfleet check-config /etc/mtxfleet/agent.toml";
-    /// Two changes to [the fleet settings](settings.md) were made at the same time, or on different
-    /// sides of a network partition.
-    /// Impact: Only one of the two changes took effect.
-    /// Diagnosis: `mtxfleet status` shows the version number of the discarded change. Print that
-    /// version, which is 7 in this example.
+    /// Two changes to the fleet settings were made at the same time, or on different sides of a
+    /// network partition, and could not be [merged](settings.md#concurrent-changes) completely.
+    /// Impact: One of the changes is not fully in effect.
+    /// Diagnosis: `mtxfleet status` names that change's version and the conflicting entries.
+    /// Compare that version, which is 7 in this example, with the current settings.
     /// $ mtxfleet settings show 7
-    /// Fix: To apply the discarded change, restore its version with `mtxfleet settings restore 7`.
-    /// To keep the current settings and clear the warning, run `mtxfleet settings discard-lost`.
-    SETTINGS_LOST = "settings_lost", Warning, 0,
-        "A change to the fleet settings was lost, because it conflicted with another change.",
-        "mtxfleet settings restore NAME, to apply the settings change that was lost";
+    /// Fix: Repeat what is missing, and clear the warning with `mtxfleet settings discard-lost`.
+    /// Do not restore the version, because that would undo the other change.
+    SETTINGS_LOST = "settings_lost", Warning, 15,
+        "A change to the fleet settings conflicted with another change.",
+        "mtxfleet settings discard-lost, after you compare `mtxfleet settings show NAME` with the \
+         current settings";
     /// No running node has the fleet settings. This happens when every node has lost its
     /// `node.state_dir`.
     /// Impact: The fleet has none of its users or pulled cameras. A fleet that required
@@ -735,7 +783,8 @@ kinds! {
         "A client is still connected without credentials.",
         "mtxfleet user add new-camera --publish NAME, to create a user for the camera and print \
          its URL";
-    /// A camera, recorder or worker keeps connecting with wrong or missing credentials.
+    /// A camera, recorder or worker keeps connecting with wrong or missing credentials. A viewer is
+    /// reported once it has tried for a minute.
     /// Impact: The client cannot publish or watch.
     /// Diagnosis: Compare the client's user name and stream with the permissions of the users.
     /// Unless you use an [authentication server](users.md#external-authentication), this problem is
@@ -843,6 +892,21 @@ kinds! {
     MEDIAMTX_UNTESTED = "mediamtx_untested", Note, 0,
         "MediaMTX is newer than the tested versions.",
         "mtxfleet drain NAME --keep --wait, to test a drain with this MediaMTX version";
+    /// Impact: If you have renewed the certificate on only one machine, the others' copies will
+    /// expire.
+    /// Diagnosis: Find each balancer's file, and compare the expiry dates.
+    /// $ grep OPTIONS /etc/mtxfleet-lb/balancer.conf
+    /// Fix: Copy the renewed file to every machine, unless each renews its own certificate.
+    CERTIFICATES_DIFFER = "certificates_differ", Note, 15,
+        "The machines have different TLS certificates.",
+        "on NAME: grep OPTIONS /etc/mtxfleet-lb/balancer.conf, to find its certificate";
+    /// Impact: The RTSP viewers of a balancer had a gap in the last ten minutes.
+    /// Diagnosis: Either a node has failed, or the packets never arrived from the camera.
+    /// $ mtxfleet availability
+    /// Fix: If it recurs for one camera, check that camera's network, and prefer TCP to UDP.
+    VIEWERS_LOST_FRAMES = "viewers_lost_frames", Note, 0,
+        "RTSP viewers have missed frames.",
+        "mtxfleet availability, to see the outages of each camera";
     /// An operator ran `mtxfleet pause`.
     /// Impact: The orchestrator still records its decisions, but does not launch, drain or replace
     /// nodes.

@@ -37,6 +37,7 @@ impl ProblemTracker {
         of: Parts<'_>,
         balancers: &Balancers,
         archive_fails: Option<&str>,
+        missing_machines: Vec<ProblemReport>,
     ) {
         let me = &view.settings.id;
         let now = view.now.mono;
@@ -55,6 +56,7 @@ impl ProblemTracker {
 
         // If two reports have the same kind and subject, the first one is used.
         found.extend(balancers.problems(now));
+        found.extend(missing_machines);
         let silent = balancers.missing(view);
         if !silent.is_empty() {
             found.push(
@@ -71,7 +73,9 @@ impl ProblemTracker {
         // machine. A node that knows no peers at all reports the problem `hears_nobody` instead.
         let is_apart = view.settings.expected.elsewhere
             && !of.health.probing.has_seen_other_host
-            && !has_no_peers;
+            && !has_no_peers
+            // The seeds may be on machines that the operator has removed.
+            && view.fleet.me().peer.load.iter().all(|load| load.forgotten.is_empty());
         found.extend(is_apart.then(|| kinds::SEEDS_SILENT.found(me, "")));
         found.extend(archive_fails.map(|why| kinds::ARCHIVE_FAILS.found(me, why)));
         found.extend(of.rebalancing.problem.clone());
@@ -102,7 +106,14 @@ impl ProblemTracker {
             let mut streams = view.fleet.everyone().flat_map(Member::streams);
             streams.any(|stream| stream.owned && stream.ready && stream.name.as_str() == name)
         };
-        found.extend(view.server.refused.reports(me, is_there));
+        let is_balancer = |host: &str| {
+            balancers.has_own_kind()
+                && host
+                    .trim_matches(['[', ']'])
+                    .parse()
+                    .is_ok_and(|ip| self.names.pollers.contains(&ip))
+        };
+        found.extend(view.server.refused.reports(me, is_there, is_balancer));
 
         let cameras_publish = of.health.availability.knows_publishers();
         found.extend(other_file(view, cameras_publish).map(|why| kinds::OTHER_FILE.found(me, why)));
@@ -307,6 +318,7 @@ fn unresponsive_workers<'a>(drain: &'a DrainView, view: View<'_>) -> BTreeSet<&'
         .filter(|_| had_time && is_of_now)
         .filter(stayed)
         .map(|leg| &leg.worker)
+        .filter(|worker| worker.balancer().is_none())
         .collect()
 }
 

@@ -99,6 +99,10 @@ impl BalancerStates {
             .is_some_and(|known| !known.state.is_in_service())
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     pub fn forget(&mut self, now: Mono, name: &str) {
         self.0
             .retain(|known, reported| known != name || reported.is_polling(now));

@@ -194,6 +194,11 @@ impl Balancers {
             || self.states.is_silent(now, name)
     }
 
+    /// Whether an `mtxfleet balancer` has polled this node, as opposed to a plain HAProxy.
+    pub fn has_own_kind(&self) -> bool {
+        !self.states.is_empty()
+    }
+
     /// Forgets a load balancer that has been removed permanently.
     pub fn forget(&mut self, now: Mono, name: &str) {
         let stays = |poller_name: &String, poller: &mut Poller| {

@@ -90,6 +90,7 @@ impl Node {
             anybody_publishes: by_access.or(server.own_file.open).map(|open| open.publish),
             rtsp_tls: server.own_file.tls_only_at.is_some(),
             suspects: self.fleet.suspects().cloned().collect(),
+            forgotten: self.roster.forgotten(),
             health: Some(self.health.report.clone()),
             cpu: server.machine.cpu,
             memory: server.machine.memory,

@@ -115,10 +115,11 @@ impl Node {
         self.health.availability.record()
     }
 
-    /// Whether this node tracks a camera or a missing load balancer with this name, so that
+    /// Whether this node tracks a camera, a missing node or a missing load balancer with this name, so that
     /// [`crate::event::Event::ForgetRequested`] would change something.
     pub fn remembers(&self, now: Mono, stream: &StreamName) -> bool {
         self.health.availability.knows(stream)
+            || !self.roster.absent(&self.fleet, stream.as_str()).is_empty()
             || self.publishing.balancers.misses(now, stream.as_str())
     }
 

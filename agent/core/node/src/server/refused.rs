@@ -61,8 +61,13 @@ impl Refused {
 
     /// Reports the addresses that repeatedly fail to authenticate. If an address used to publish
     /// streams that are now missing, the problem names each of those streams. If it never
-    /// published, the problem names the address.
-    pub fn reports(&self, node: &NodeId, is_there: impl Fn(&str) -> bool) -> Vec<ProblemReport> {
+    /// published, the problem names the address. A balancer reports its own clients.
+    pub fn reports(
+        &self,
+        node: &NodeId,
+        is_there: impl Fn(&str) -> bool,
+        is_balancer: impl Fn(&str) -> bool,
+    ) -> Vec<ProblemReport> {
         let mut times = BTreeMap::<&str, usize>::new();
         self.tries
             .values()
@@ -70,7 +75,7 @@ impl Refused {
 
         let found = |from: &str| -> Vec<ProblemReport> {
             let why = format!(
-                "{from} is trying to publish to {node} with credentials that are wrong or lack \
+                "{from} is trying to connect to {node} with credentials that are wrong or lack \
                  permission"
             );
             let had: Vec<&String> = self
@@ -91,7 +96,7 @@ impl Refused {
 
         times
             .into_iter()
-            .filter(|(_, times)| *times >= MIN_ATTEMPTS)
+            .filter(|(from, times)| *times >= MIN_ATTEMPTS && !is_balancer(from))
             .flat_map(|(from, _)| found(from))
             .collect()
     }
@@ -131,7 +136,8 @@ mod tests {
                 own_file: Default::default(),
             });
 
-            let found = refused.reports(&NodeId::new("i1").expect("valid"), |_| is_there);
+            let found =
+                refused.reports(&NodeId::new("i1").expect("valid"), |_| is_there, |_| false);
             found
                 .into_iter()
                 .map(|report| report.subject.name)

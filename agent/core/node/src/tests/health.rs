@@ -279,3 +279,19 @@ fn tls_only_server_announces_its_certificate_even_without_cluster_tls() {
         );
     }
 }
+
+#[test]
+fn server_is_not_restarted_because_the_machine_has_lost_its_address() {
+    let mut world = World::serving(Role::Ingestion);
+    world.apply(Event::Diagnostics(vec![
+        problems::kinds::ADDRESS_CHANGED.found("me", ""),
+    ]));
+    for _ in 0..60 {
+        world.after(1_000).sample(&[]);
+        world.apply(Event::Checked(event::Checked {
+            own: Some(false),
+            ..Default::default()
+        }));
+        assert!(!world.apply(Event::Tick).contains(&Effect::RestartServer));
+    }
+}

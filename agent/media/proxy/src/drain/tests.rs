@@ -229,3 +229,23 @@ async fn restarted_balancer_stays_closed_and_exits_after_its_other_processes() {
     })
     .await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn clients_stay_if_they_cannot_follow_the_address() {
+    let dir = tempfile::tempdir().unwrap();
+    let clients = MockClients::new(5, None);
+    DrainFile {
+        only_address: true,
+        ..DrainFile::default()
+    }
+    .write(dir.path())
+    .unwrap();
+    with_drain(dir.path(), &clients, async |_| {
+        sleep(Duration::from_secs(60)).await
+    })
+    .await;
+    assert_eq!(
+        (DrainFile::read(dir.path()), clients.connections.count()),
+        (None, 5)
+    );
+}

@@ -21,9 +21,9 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use super::resets::ConnectionList;
 use super::{ADDRESS_TIMEOUT, Manifest, Relocation, has_address};
-use crate::control_files::set_preferred;
-use crate::drain::Stage;
+use crate::control_files::DrainFile;
 use crate::health::Health;
 use crate::listeners;
 
@@ -34,8 +34,18 @@ const ADDRESS_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Lets keepalived announce the address, so that the clients' first acknowledgements come here.
 const ANNOUNCEMENT_TIME: Duration = Duration::from_millis(10);
 
+/// Clients that have just moved here can move again after this time.
+const RESUMPTION_TIME: Duration = Duration::from_secs(1);
+
 /// Starts to serve a client, and stops if the token is cancelled.
 type TakeOver = dyn Fn(HandoverKind, HandoverConnection, CancellationToken) + Send + Sync;
+
+#[derive(serde::Deserialize)]
+#[serde(untagged)]
+enum FirstMessage {
+    Hello(Hello),
+    List(ConnectionList),
+}
 
 /// A session that waits for its sockets. Dropping this value ends it.
 struct Waiting {
@@ -61,7 +71,6 @@ impl Receiver {
         health: Health,
         take_over: Box<TakeOver>,
     ) -> Arc<Self> {
-        set_preferred(&health.drain.dir, false);
         Arc::new(Self {
             name: name.to_owned(),
             shared,
@@ -99,14 +108,17 @@ impl Receiver {
             timeout(HANDSHAKE_TIMEOUT, authenticate(socket, &self.keys().await?)).await??;
         drop(permit);
 
-        let (
-            Hello {
-                address,
-                relocation,
-                client,
-            },
-            _,
-        ) = link.receive_json().await?;
+        let Hello {
+            address,
+            relocation,
+            client,
+        } = match link.receive_json().await?.0 {
+            FirstMessage::Hello(hello) => hello,
+            FirstMessage::List(list) => {
+                self.inherit(list);
+                return Ok(());
+            }
+        };
         if address != self.shared.address {
             return Err(io::Error::other(format!(
                 "{address} is not this balancer's floating address"
@@ -116,9 +128,10 @@ impl Receiver {
             self.waiting().insert(relocation, BTreeMap::new());
             let result = self.receive(&mut link, relocation).await;
             self.waiting().remove(&relocation);
-            set_preferred(&self.health.drain.dir, false);
-            _ = link.send_reply(&result).await;
-            return result.map(drop);
+            if result.is_err() {
+                _ = link.send_reply(&result).await;
+            }
+            return result;
         };
 
         let abandoned = CancellationToken::new();
@@ -134,19 +147,52 @@ impl Receiver {
         Ok(())
     }
 
-    /// Returns the addresses of the clients that have moved here.
-    async fn receive(
-        &self,
-        link: &mut HandoverConnection,
-        relocation: u64,
-    ) -> io::Result<BTreeSet<std::net::SocketAddr>> {
+    /// Two holders must not reset each other's clients.
+    fn inherit(&self, ConnectionList { mut connections }: ConnectionList) {
+        let shared = &self.shared;
+        if !has_address(shared.address) {
+            connections.retain(|ends| ends.can_follow(shared.address));
+            let stale =
+                shared.update_holder(&self.health.drain.dir, |holder| holder.inherit(connections));
+            for (session, disconnect) in shared.sessions.details() {
+                if stale
+                    .iter()
+                    .any(|ends| ends.peer == super::canonical(session.client))
+                {
+                    disconnect.cancel();
+                }
+            }
+        }
+    }
+
+    async fn receive(&self, link: &mut HandoverConnection, relocation: u64) -> io::Result<()> {
         self.check_ready().await?;
-        let mut mover = self.shared.mover().await?;
+        let mover = self.shared.mover().await?;
         link.send_reply(&Ok(&self.name)).await?;
 
         link.receive().await?;
+        let _receiving = self.shared.receiving.lock().await;
         self.check_ready().await?;
-        set_preferred(&self.health.drain.dir, true);
+        let dir = &self.health.drain.dir;
+        self.shared
+            .update_holder(dir, |holder| holder.is_receiving = true);
+        let moved = self.take_sockets(link, mover, relocation).await;
+        self.shared
+            .update_holder(dir, |holder| holder.is_receiving = false);
+
+        self.waiting().remove(&relocation);
+        _ = link.send_reply(&Ok(moved?)).await;
+        sleep(RESUMPTION_TIME).await;
+        Ok(())
+    }
+
+    /// Returns the addresses of the clients that have moved here.
+    async fn take_sockets(
+        &self,
+        link: &mut HandoverConnection,
+        mut mover: Mover,
+        relocation: u64,
+    ) -> io::Result<BTreeSet<std::net::SocketAddr>> {
         link.send_reply(&Ok(())).await?;
 
         _ = timeout(ADDRESS_TIMEOUT, link.wait()).await;
@@ -218,12 +264,12 @@ impl Receiver {
 
     /// keepalived takes the address only if the balancer is ready.
     async fn check_ready(&self) -> io::Result<()> {
-        let is_relocating = *self.health.drain.stage.borrow() == Stage::Relocating;
+        let is_draining = DrainFile::read(&self.health.drain.dir).is_some();
         match self
             .health
             .not_ready()
             .await
-            .or(is_relocating.then_some("draining"))
+            .or(is_draining.then_some("draining"))
         {
             Some(why) => Err(io::Error::other(format!(
                 "{} is not ready: {why}",
@@ -292,48 +338,4 @@ async fn restore(
 }
 
 #[cfg(test)]
-mod tests {
-    use mtxfleet_connections::departure::Destination;
-    use mtxfleet_connections::node::{self, Encryption};
-    use tokio::io::AsyncWriteExt;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn both_sides_must_have_the_key() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let balancer = listener.local_addr().unwrap();
-        let accept = async || {
-            timeout(
-                HANDSHAKE_TIMEOUT,
-                authenticate(listener.accept().await?.0, &[[1; 32]]),
-            )
-            .await?
-        };
-
-        for (key, is_accepted) in [([1; 32], true), ([2; 32], false)] {
-            let destination = Destination {
-                balancer,
-                key,
-                address: balancer.ip(),
-                relocation: 1,
-            };
-            let (received, sent) = tokio::join!(accept(), destination.connect(None));
-            assert_eq!([received.is_ok(), sent.is_ok()], [is_accepted; 2]);
-        }
-
-        let without_key = async {
-            let mut socket = node::open(balancer, &Encryption::AnyCertificate, None)
-                .await
-                .unwrap();
-            socket.write_all(&[2; 32]).await.unwrap();
-            socket.flush().await.unwrap();
-            socket
-        };
-        let (received, _socket) = tokio::join!(accept(), without_key);
-        assert_eq!(
-            received.unwrap_err().kind(),
-            io::ErrorKind::PermissionDenied
-        );
-    }
-}
+mod tests;

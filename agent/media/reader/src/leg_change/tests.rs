@@ -779,3 +779,22 @@ fn unreachable_node_makes_the_stable_url_the_next_target() {
     // The remaining nodes are still tried, because some of them may be reachable.
     assert_eq!(script.refused(2_600, "3"), ["close 3", "open 4 d (d:554)"]);
 }
+
+#[test]
+fn leg_that_follows_the_owner_before_the_command_reports_its_move() {
+    let mut script = Script::live(LIMITS);
+    script.notice(1, "d1", "a", "1");
+    script.machine.follow(
+        ms(2),
+        Target::Node {
+            node: id("b"),
+            rtsp: "b:554".to_owned(),
+        },
+    );
+    script.on(3, Input::Opened(&id("2")));
+    script.on(3, Input::Packets(&id("2")));
+    assert_eq!(
+        script.on(4, Input::Covered(&id("2"))),
+        ["close 1", "moved d1 1 to 2 at b"]
+    );
+}

@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use axum::body::Bytes;
 use mtxfleet_sys::clock::Clock;
+use mtxfleet_wire::BalancerView;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -69,6 +70,7 @@ pub(crate) struct Live {
     run: u64,
     state: Mutex<VersionedLines>,
     workers: Mutex<Workers>,
+    balancers: Mutex<Vec<BalancerView>>,
     days: Days,
     budget: Budget,
 }
@@ -133,9 +135,17 @@ impl Live {
             run: Clock::wall().0,
             state: Mutex::default(),
             workers: Mutex::default(),
+            balancers: Mutex::default(),
             days,
             budget,
         }
+    }
+
+    pub(crate) fn set_balancers(&self, balancers: Vec<BalancerView>) {
+        *self
+            .balancers
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = balancers;
     }
 
     /// Returns the changes as JSON, waiting until there are some or the long poll times out.
@@ -206,7 +216,11 @@ impl Live {
                 .map(|built_at| built_at + MIN_REBUILD_INTERVAL)
                 .filter(|next| now < *next);
             if retry_at.is_none() {
-                let lines = lines::build(newest, &found, &self.days, &mut state.moves);
+                let balancers = self
+                    .balancers
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner);
+                let lines = lines::build(newest, &found, &balancers, &self.days, &mut state.moves);
                 state.apply(lines);
                 state.of = Some((Arc::clone(newest), found));
                 state.built_at = Some(now);

@@ -162,7 +162,7 @@ let copied = { command: "", until: 0 };
 
 /** What helps is a command, with where to run it before it, and what it needs behind it. */
 function help(text) {
-  const [, place, command, rest] = /^(?:on ([^:]+): )?((?:runuser|mtxfleet|kubectl|docker|systemctl|journalctl|timedatectl|redis-cli|df|grep|dig|nft|scp|sed|certbot) .*?)(, (?:with|for|to|if|after) .*)?$/
+  const [, place, command, rest] = /^(?:on ([^:]+): )?((?:runuser|mtxfleet|kubectl|docker|systemctl|journalctl|timedatectl|redis-cli|df|grep|dig|nft|ufw|scp|sed|certbot) .*?)(, (?:with|for|to|if|after) .*)?$/
     .exec(text) ?? [];
   if (!command) return make("p", "next", make("b", null, "Next step: "), text);
   return make("p", "next", make("b", null, "Run"), place ? [" on ", strong(place)] : "", ": ", make("code", null, command),
@@ -522,10 +522,11 @@ function draw() {
   balancers();
   streams();
   workers();
-  put(at("cluster"), cluster);
+  put(at("cluster"), cluster === "fleet" ? "" : cluster);
   const title = `${lines.get("health").well ? "" : "! "}${cluster}: ${serving} of ${several(total, "node")} in service`;
   if (document.title !== title) document.title = title;
-  put(at("source"), `Reported by ${seenBy} at ${new Date(now).toLocaleTimeString([], { hour12: false })}`);
+  const addresses = of("address").map(([address, holders]) => `${address} is on ${holders.join(" and ") || "no machine"}. `);
+  put(at("source"), `${addresses.join("")}Reported by ${seenBy} at ${new Date(now).toLocaleTimeString([], { hour12: false })}`);
   const part = (id, title, figure, how, text) => make("li", { key: title }, make("a", { href: `#${at(id).hidden ? "distribution" : id}` },
     make("span", "faint", title), make("b", null, figure.toLocaleString("en")), make("span", how, text)));
   const [cameras, totals, reporting] = ["streams", "totals", "workers"].map((name) => lines.get(name));

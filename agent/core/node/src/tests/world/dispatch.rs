@@ -152,7 +152,7 @@ impl World {
                 self.answers.insert(ticket.0, answer);
             }
             // The simulation does not persist availability data.
-            Effect::SaveAvailability => {}
+            Effect::SaveAvailability | Effect::PersistRoster(_) => {}
             Effect::Cloud(ask) => self.ask_cloud(node, ask),
             // The simulated cloud has no lifecycle hooks.
             Effect::AnswerHook(_) => {}

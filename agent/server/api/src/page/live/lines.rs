@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mtxfleet_node::problems::kinds::FRAMES_LOST;
 use mtxfleet_wire::{
-    BalancerClients, BalancerRecord, CameraFault, DecisionView, DrainReport, HealthView,
-    LoadReport, MemberView, MetricView, NodeId, OrchestratorView, Problem, StreamName, StreamView,
-    UnixMillis, WorkerRecord,
+    BalancerClients, BalancerRecord, BalancerView, CameraFault, DecisionView, DrainReport,
+    HealthView, LoadReport, MemberView, MetricView, NodeId, OrchestratorView, Problem, StreamName,
+    StreamView, UnixMillis, WorkerRecord,
 };
 use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};
@@ -44,6 +44,7 @@ pub struct Line {
 pub fn build(
     now: &Snapshot,
     found: &WorkersResult,
+    states: &[BalancerView],
     days: &Days,
     moves: &mut Moves,
 ) -> BTreeMap<String, Line> {
@@ -100,6 +101,9 @@ pub fn build(
         );
     }
 
+    for (address, holders) in BalancerView::holders(states) {
+        lines.add(&format!("address/{address}"), &holders);
+    }
     let balancers = found
         .as_ref()
         .and_then(|found| found.as_ref().ok())

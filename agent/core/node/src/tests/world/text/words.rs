@@ -183,6 +183,7 @@ pub(super) fn words(effect: &Effect) -> (&'static str, Entry) {
             )),
         ),
         Effect::RestartServer => ("RestartServer", line("")),
+        Effect::PersistRoster(_) => ("PersistRoster", CountOnly),
         Effect::SaveAvailability => ("KeepAvailability", CountOnly),
         Effect::ForwardReport { http, .. } => ("ForwardReport", Line(format!("to {http}"))),
         Effect::Answer { answer, .. } => {

@@ -1,4 +1,4 @@
-//! Reads the TLS certificate that HAProxy presents.
+//! Reads the TLS certificate that the balancer presents.
 //!
 //! HAProxy loads the file only at startup and on reload. The certificate is therefore included in
 //! the hash of HAProxy's settings, so that a new certificate triggers a reload.
@@ -36,6 +36,14 @@ pub fn read(file: &Path) -> io::Result<String> {
         ));
     }
     Ok(certificates.concat())
+}
+
+/// Checks that the file has a certificate with a matching key.
+///
+/// # Errors
+/// Fails with the reason if it does not.
+pub fn check(file: &str) -> io::Result<()> {
+    crate::tls::Certificate::new(file).map(drop)
 }
 
 #[cfg(test)]

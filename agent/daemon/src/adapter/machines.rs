@@ -1,0 +1,198 @@
+//! Compares what the machines offer to clients, and checks that exactly one has the floating address.
+
+use std::collections::BTreeSet;
+
+use mtxfleet_config::Config;
+use mtxfleet_node::problems::kinds;
+use mtxfleet_sys::network::has_address;
+use mtxfleet_wire::{BalancerStatus, BalancerView, Liveness, MemberView, ProblemReport, Role};
+
+pub fn problems(members: &[MemberView], balancers: &[BalancerView]) -> Vec<ProblemReport> {
+    let mut found = Vec::new();
+    for (address, holders) in BalancerView::holders(balancers) {
+        match holders.len() {
+            0 => found.push(kinds::ADDRESS_UNHELD.found(address, "")),
+            1 => {}
+            _ => found.push(
+                kinds::ADDRESS_CONFLICT.found(address, format!("on {}", holders.join(" and "))),
+            ),
+        }
+    }
+
+    // Balancers on their own machines may have different jobs.
+    let is_on_node =
+        |status: &BalancerStatus| members.iter().any(|it| it.node.as_str() == status.balancer);
+    let responding = balancers
+        .iter()
+        .filter(|view| view.responding)
+        .map(|view| &view.status);
+    let alike = Vec::from_iter(responding.filter(|it| {
+        is_on_node(it) && it.serves_cameras && it.serves_viewers && !it.offers.is_empty()
+    }));
+    let certificates = BTreeSet::from_iter(alike.iter().flat_map(|it| &it.certificate));
+    for status in &alike {
+        found.extend(
+            kinds::MACHINES_DIFFER
+                .found_for(&status.balancer, shortcomings(status, &alike).into_iter()),
+        );
+        if let Some(checksum) = status
+            .certificate
+            .as_ref()
+            .filter(|_| certificates.len() > 1)
+        {
+            found.push(
+                kinds::CERTIFICATES_DIFFER.found(&status.balancer, format!("checksum {checksum}")),
+            );
+        }
+    }
+    found.extend(without_public_webrtc(members));
+    found
+}
+
+fn shortcomings(own: &BalancerStatus, all: &[&BalancerStatus]) -> BTreeSet<String> {
+    let offers = all.iter().flat_map(|other| &other.offers);
+    let mut found = BTreeSet::from_iter(
+        offers
+            .filter(|it| !own.offers.contains(it))
+            .map(|it| format!("no {it}")),
+    );
+    if own.certificate.is_none() && all.iter().any(|other| other.certificate.is_some()) {
+        found.insert("no TLS certificate".to_owned());
+    }
+    if own.floating.is_some_and(|it| it.is_stopped) {
+        found.insert("mtxfleet-address or mtxfleet-socket-mover is stopped".to_owned());
+    }
+    found
+}
+
+/// Returns each `host:port` for WebRTC media that is not an address of this machine.
+pub fn forwarded_webrtc(config: &Config) -> Option<Vec<String>> {
+    let webrtc = config.mediamtx.rendered.webrtc.as_ref()?;
+    let is_own = |host: &str| {
+        host == config.node.advertise || host == "localhost" || host.parse().is_ok_and(has_address)
+    };
+    let hosts = webrtc.additional_hosts.iter().filter(|host| !is_own(host));
+    Some(
+        hosts
+            .map(|host| format!("{host}:{}", webrtc.udp.port()))
+            .collect(),
+    )
+}
+
+fn without_public_webrtc(members: &[MemberView]) -> Vec<ProblemReport> {
+    let alive = members.iter().filter(|it| it.liveness == Liveness::Alive);
+    let nodes = Vec::from_iter(alive.filter_map(|member| {
+        let facts = member
+            .facts
+            .as_ref()
+            .filter(|it| it.permanent && it.role == Role::Distribution)?;
+        Some((&member.node, facts.webrtc_public.as_ref()?))
+    }));
+    let mut found = Vec::new();
+    for (node, own) in &nodes {
+        let mut others = nodes
+            .iter()
+            .flat_map(|(other, theirs)| theirs.iter().map(move |it| (other, it)));
+        let cause = others
+            .find(|(other, address)| own.is_empty() || *other < node && own.contains(address));
+        found.extend(cause.map(|(other, address)| {
+            kinds::WEBRTC_NOT_PUBLIC.found(node, format!("{other} uses {address}"))
+        }));
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use mtxfleet_leader::Member;
+    use mtxfleet_node::test_harness::peer;
+    use mtxfleet_wire::{FloatingReport, Mono};
+
+    use super::*;
+
+    /// Returns the problems of two identical machines after a change.
+    fn after(change: impl Fn(&mut [MemberView; 2], [&mut BalancerStatus; 2])) -> String {
+        let mut members = ["m1", "m2"]
+            .map(|name| Member::alive(peer(name, Role::Distribution), Mono::default()).view());
+        let mut statuses = ["m1", "m2"].map(|name| BalancerStatus {
+            balancer: name.to_owned(),
+            serves_cameras: true,
+            serves_viewers: true,
+            offers: vec!["RTSP port 8554".to_owned()],
+            certificate: Some("a".to_owned()),
+            floating: Some(FloatingReport {
+                address: [10, 0, 0, 3].into(),
+                is_held: name == "m1",
+                is_stopped: false,
+            }),
+            ..BalancerStatus::default()
+        });
+        change(&mut members, statuses.each_mut());
+        let found = problems(
+            &members,
+            &statuses.map(|status| BalancerView {
+                status,
+                responding: true,
+            }),
+        );
+        found
+            .iter()
+            .map(|it| format!("{} {}", it.problem, it.subject))
+            .collect()
+    }
+
+    #[test]
+    fn exactly_one_machine_must_have_the_address() {
+        assert_eq!(after(|_, _| ()), "");
+        assert_eq!(
+            after(|_, [m1, m2]| m2.floating = m1.floating),
+            "address_conflict 10.0.0.3 (on m1 and m2)"
+        );
+        assert_eq!(
+            after(|_, [m1, m2]| m1.floating = m2.floating),
+            "address_unheld 10.0.0.3"
+        );
+        let with_earlier_release = after(|_, [m1, _]| {
+            (m1.floating, m1.offers, m1.certificate) = Default::default();
+            m1.urls.watch = Some("rtsp://10.0.0.3:8554/".to_owned());
+            m1.relocation = Some(Default::default());
+            m1.accepts_connections = true;
+        });
+        assert_eq!(with_earlier_release, "");
+    }
+
+    #[test]
+    fn differences_between_balancers_are_named() {
+        assert_eq!(
+            after(|_, [_, m2]| m2.certificate = None),
+            "machines_differ m2 (no TLS certificate)"
+        );
+        assert_eq!(
+            after(|_, [_, m2]| m2.offers.push("RTSPS port 322".to_owned())),
+            "machines_differ m1 (no RTSPS port 322)"
+        );
+        assert!(
+            after(|_, [_, m2]| m2.certificate = Some("b".to_owned()))
+                .starts_with("certificates_differ")
+        );
+    }
+
+    #[test]
+    fn each_node_behind_a_router_needs_its_own_port() {
+        let problem = "webrtc_not_public m2 (m1 uses router:1)";
+        for (second, expected) in [
+            (None, problem),
+            (Some("router:1"), problem),
+            (Some("router:2"), ""),
+        ] {
+            let found = after(|members, _| {
+                for (member, address) in members.iter_mut().zip([Some("router:1"), second]) {
+                    let facts = member.facts.as_mut().unwrap();
+                    facts.permanent = true;
+                    facts.webrtc_public = Some(Vec::from_iter(address.map(str::to_owned)));
+                }
+            });
+            assert_eq!(found, expected);
+        }
+    }
+}

@@ -1,0 +1,153 @@
+//! Keeps the floating address on the machine that has its clients.
+//!
+//! A standby that loses the network takes the address too. When the two machines meet again, VRRP
+//! chooses the higher priority, so a holder raises its priority while its clients can reach it.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::{Arc, PoisonError};
+use std::time::Duration;
+
+use mtxfleet_connections::departure::Ends;
+use mtxfleet_sys::network;
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+
+use super::{Relocation, resets};
+use crate::control_files::set_preferred;
+use crate::drain::Drain;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// After this many polls with traffic, VRRP has resolved any conflict with another holder.
+const POLLS_UNTIL_CONFIRMED: u32 = 3;
+
+#[derive(Debug, Default)]
+pub(crate) struct Holder {
+    /// The packet counter of the address's interface, or `None` on a standby.
+    received: Option<u64>,
+    /// The number of consecutive polls in which that counter has risen.
+    polls_with_traffic: u32,
+    /// The connections that this machine had when it last held the address.
+    clients: BTreeSet<Ends>,
+    pub(super) is_receiving: bool,
+    /// The connections that the previous holder has last reported.
+    inherited: BTreeSet<Ends>,
+}
+
+impl Holder {
+    /// Returns the connections to reset.
+    fn poll(&mut self, received: Option<u64>, clients: &BTreeSet<Ends>) -> BTreeSet<Ends> {
+        let before = std::mem::replace(&mut self.received, received);
+        self.polls_with_traffic = match before.zip(received) {
+            Some((before, now)) if now != before => self.polls_with_traffic.saturating_add(1),
+            _ => 0,
+        };
+        if received.is_some() {
+            self.clients.clone_from(clients);
+        }
+        match self.is_confirmed() {
+            true => &std::mem::take(&mut self.inherited) - clients,
+            false => BTreeSet::new(),
+        }
+    }
+
+    /// Stores another holder's connections, and returns those of this machine that were left behind.
+    pub(super) fn inherit(&mut self, connections: BTreeSet<Ends>) -> BTreeSet<Ends> {
+        self.inherited = connections;
+        &std::mem::take(&mut self.clients) - &self.inherited
+    }
+
+    const fn is_confirmed(&self) -> bool {
+        self.polls_with_traffic >= POLLS_UNTIL_CONFIRMED
+    }
+
+    fn is_preferred(&self) -> bool {
+        self.is_receiving || self.is_confirmed() && !self.clients.is_empty()
+    }
+}
+
+impl Relocation {
+    /// Changes the state, and passes a new priority to keepalived.
+    pub(super) fn update_holder<T>(&self, dir: &Path, change: impl FnOnce(&mut Holder) -> T) -> T {
+        let mut holder = self.holder.lock().unwrap_or_else(PoisonError::into_inner);
+        let was_preferred = holder.is_preferred();
+        let result = change(&mut holder);
+        if holder.is_preferred() != was_preferred {
+            set_preferred(dir, holder.is_preferred());
+        }
+        result
+    }
+
+    /// Never returns.
+    pub(crate) async fn watch_address(self: Arc<Self>, drain: Arc<Drain>) {
+        set_preferred(&drain.dir, false);
+        let (current, to_share) = watch::channel(None);
+        let polling = async {
+            loop {
+                let received = network::received_packets(self.address);
+                let mut clients = match received {
+                    Some(_) => self.connections().await,
+                    None => BTreeSet::new(),
+                };
+                for lost in self.update_holder(&drain.dir, |holder| holder.poll(received, &clients))
+                {
+                    tokio::spawn(resets::reset(lost));
+                }
+                clients.retain(|ends| self.media_ports.contains(&ends.local.port()));
+                current.send_replace(received.map(|_| clients));
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        tokio::join!(polling, self.share_connections(to_share));
+    }
+
+    async fn connections(&self) -> BTreeSet<Ends> {
+        let all = spawn_blocking(network::connections)
+            .await
+            .unwrap_or_default();
+        let all = all.into_iter().map(|(local, peer)| Ends { local, peer });
+        all.filter(|ends| ends.can_follow(self.address) && self.ports.contains(&ends.local.port()))
+            .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn clients(ports: &[u16]) -> BTreeSet<Ends> {
+        let ends = |port: &u16| Ends {
+            local: ([10, 0, 0, 3], 8554).into(),
+            peer: ([10, 0, 0, 9], *port).into(),
+        };
+        ports.iter().map(ends).collect()
+    }
+
+    #[test]
+    fn holder_is_preferred_only_while_its_clients_reach_it() {
+        let mut holder = Holder::default();
+        let mut poll = |received, ports: &[u16]| {
+            holder.poll(Some(received), &clients(ports));
+            holder.is_preferred()
+        };
+        assert_eq!([1, 2, 3, 4].map(|received| poll(received, &[])), [false; 4]);
+        assert!(poll(5, &[1]));
+        // Its connections are stale after an outage, because another machine has taken over.
+        assert_eq!([5, 6, 7].map(|received| poll(received, &[1])), [false; 3]);
+    }
+
+    #[test]
+    fn only_a_confirmed_holder_resets_the_connections_that_did_not_follow() {
+        let mut holder = Holder {
+            inherited: clients(&[1, 2]),
+            ..Holder::default()
+        };
+        let isolated = [Some(7), Some(7), Some(7), Some(7), Some(8), None];
+        for received in isolated.into_iter().chain([10, 11, 12].map(Some)) {
+            assert_eq!(holder.poll(received, &clients(&[])), clients(&[]));
+        }
+        assert_eq!(holder.poll(Some(13), &clients(&[1])), clients(&[2]));
+        assert_eq!(holder.poll(Some(14), &clients(&[1])), clients(&[]));
+    }
+}

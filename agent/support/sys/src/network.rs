@@ -1,0 +1,89 @@
+//! Asks the kernel about this machine's addresses and connections.
+
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+
+/// The value of the column `st` in `/proc/net/tcp`.
+const ESTABLISHED: &str = "01";
+
+/// Whether a program on this machine can receive traffic at `address`.
+pub fn has_address(address: IpAddr) -> bool {
+    // With `ip_nonlocal_bind`, which many guides for keepalived set, every address can be bound.
+    let is_assigned = || {
+        if_addrs::get_if_addrs()
+            .ok()
+            .is_none_or(|all| all.iter().any(|it| it.ip() == address))
+    };
+    UdpSocket::bind((address, 0)).is_ok()
+        && (address.is_loopback() || address.is_unspecified() || is_assigned())
+}
+
+/// Returns the number of packets that the interface with this address has received.
+pub fn received_packets(address: IpAddr) -> Option<u64> {
+    let interface = if_addrs::get_if_addrs()
+        .ok()?
+        .into_iter()
+        .find(|it| it.ip() == address)?;
+    let table = std::fs::read_to_string("/proc/net/dev").ok()?;
+    let (_, counters) = table
+        .lines()
+        .filter_map(|line| line.split_once(':'))
+        .find(|(name, _)| name.trim() == interface.name)?;
+    counters.split_whitespace().nth(1)?.parse().ok()
+}
+
+/// Returns the local and the remote address of every established TCP connection.
+pub fn connections() -> Vec<(SocketAddr, SocketAddr)> {
+    let tables = ["/proc/net/tcp", "/proc/net/tcp6"]
+        .map(|file| std::fs::read_to_string(file).unwrap_or_default());
+    let parse = |line: &str| {
+        let mut columns = line.split_whitespace().skip(1);
+        let ends = (
+            parse_address(columns.next()?)?,
+            parse_address(columns.next()?)?,
+        );
+        (columns.next()? == ESTABLISHED).then_some(ends)
+    };
+    tables
+        .iter()
+        .flat_map(|table| table.lines())
+        .filter_map(parse)
+        .collect()
+}
+
+/// The kernel prints an address as 32-bit words in the machine's byte order.
+fn parse_address(text: &str) -> Option<SocketAddr> {
+    let (words, port) = text.split_once(':')?;
+    let mut bytes = Vec::new();
+    for start in (0..words.len()).step_by(8) {
+        bytes.extend(
+            u32::from_str_radix(words.get(start..start + 8)?, 16)
+                .ok()?
+                .to_ne_bytes(),
+        );
+    }
+    let ip = match <[u8; 4]>::try_from(bytes) {
+        Ok(v4) => IpAddr::from(v4),
+        Err(v6) => IpAddr::from(<[u8; 16]>::try_from(v6).ok()?),
+    };
+    Some(SocketAddr::new(
+        ip.to_canonical(),
+        u16::from_str_radix(port, 16).ok()?,
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    #[cfg(target_endian = "little")]
+    fn client_of_a_dual_stack_listener_has_its_ipv4_address() {
+        for text in ["0300000A:216A", "0000000000000000FFFF00000300000A:216A"] {
+            assert_eq!(parse_address(text), Some(([10, 0, 0, 3], 8554).into()));
+        }
+        assert_eq!(
+            parse_address("000000FD000000000000000003000000:0001"),
+            "[fd00::3]:1".parse().ok()
+        );
+    }
+}

@@ -1,0 +1,135 @@
+"""Checks the floating address, the settings and `status` on networks with other hosts, firewalls and outages."""
+
+import json
+import re
+import signal
+
+from tests.lab.case import main
+from tests.lab.foreground import Namespaced
+from tests.lab.network import isolate, switch
+from tests.lab.numbered import Camera, Viewer, harm, wait_for_frames
+from tests.lab.programs import shell
+from tests.lab.waiting import wait_for
+from tests.lab.web import request
+from tests.up.floating import NetworkCase, add_rule
+
+DROP_VRRP, ALLOW_ALL = "meta l4proto 112 drop", "nft flush ruleset"
+
+
+def problems(host):
+    return {it["problem"] for it in request(f"http://{host.address}:8780/v1/health")[1]["problems"]}
+
+
+def router_id(host):
+    return re.search(r"virtual_router_id (\d+)", (host.files / "keepalived.conf").read_text())[1]
+
+
+class Outages(NetworkCase):
+    def test_standby_returns_and_holder_dies(self):
+        self.start_fleet(2)
+        holder, standby = self.fleet
+        standby.run("sysctl -q net.ipv4.ip_nonlocal_bind=1")
+        cameras = [Camera(self, self.url("camera", "door"))]
+        viewers = [Viewer(self, self.url("viewer", "door"))]
+        wait_for_frames(viewers)
+        self.assertIn(f"{self.address} is on m1.", standby.mtxfleet("status"))
+        page = request(f"http://{self.address}:8780/page.json")[1]
+        self.assertEqual(page["lines"][f"address/{self.address}"], ["m1"])
+
+        standby.link.unplug()
+        wait_for("a second holder", lambda: standby.link.has(self.address))
+        for host in self.fleet:
+            host.mtxfleet("user", "add", f"made-on-{host.name}", "--watch", "*")
+        standby.link.plug()
+        self.assertIs(self.holder(), holder)
+        wait_for(
+            "the merge", lambda: all(it.mtxfleet("user", "list").count("made-on") == 2 for it in self.fleet), 90, 1
+        )
+        wait_for_frames(viewers)
+        self.assertEqual(harm(cameras, viewers)["disconnections"], 0)
+
+        standby.mtxfleet("forget", "m1", status=1)
+        holder.link.unplug()
+        # The viewer sends nothing, so only the new holder can end its connection.
+        wait_for("the reset", lambda: harm([], viewers)["disconnections"], 20)
+        wait_for("the report", lambda: "node_dead" in problems(standby), 60, 1)
+        standby.mtxfleet("forget", "m1")
+        wait_for("health", lambda: standby.execute(self.program, "status", "--check").returncode == 0, 60, 1)
+        self.assertIn("has 1 machine", standby.mtxfleet("status"))
+
+        wait_for_frames(viewers)
+        holder.link.plug()
+        self.assertIs(self.holder(), standby)
+        stale = f"ss -Htn state established src {self.address}"
+        wait_for("the end of the stale connections", lambda: not holder.run(stale).strip(), 30, 1)
+
+
+class Setup(NetworkCase):
+    def test_up_harms_no_host_and_passes_everything_on(self):
+        self.enterContext(switch())
+        first, second = self.fleet = [Namespaced(self, number) for number in (1, 2)]
+        self.address = f"{self.subnet}100"
+        self.assertIn("another host", first.try_up("--address", f"{self.subnet}254"))
+        self.assertFalse((first.files / "machine.json").exists())
+
+        first.up().interrupt()
+        options = first.files / "balancer.conf"
+        pem = self.directory / "site.pem"
+        options.write_text(before := f"{options.read_text().strip()} --certificate {pem}\n")
+        self.assertIn("certificate", first.try_up("--address", self.address))
+        self.assertEqual(options.read_text(), before)
+        self.assertNotIn(self.address, (first.files / "machine.json").read_text())
+
+        shell(f"openssl req -x509 -nodes -newkey rsa:2048 -subj /CN=live.example -keyout {pem}.key -out {pem}")
+        first.up("--address", self.address, "--router-id", "7")
+        self.check_refused_joins(first, second)
+        self.check_alike(second.join(first))
+
+        for host in self.fleet:
+            add_rule(host, DROP_VRRP)
+        wait_for("the conflict", lambda: "address_conflict" in problems(first), 60, 1)
+
+        first.mtxfleet("backup", backup := self.directory / "backup.json")
+        for host in self.fleet:
+            host.process.send_signal(signal.SIGKILL)
+        wait_for("the end of the fleet", lambda: not any(host.has_processes() for host in self.fleet))
+        restored = Namespaced(self, 3)
+        restored.logins = first.logins
+        self.check_alike(restored.up("--restore", backup))
+
+    def check_refused_joins(self, first, second):
+        invitation, file = first.mtxfleet("invite"), self.directory / "invitation"
+        add_rule(second, DROP_VRRP)
+        for text, error in (
+            (invitation[:-30], "complete output|not valid TOML"),
+            (re.sub("[0-9a-f]{64}", "0f" * 32, invitation), "cluster key is not the one"),
+            (invitation, "ufw allow in to 224.0.0.18"),
+        ):
+            file.write_text(text)
+            self.assertRegex(second.try_up("--join", file), error)
+        second.run(ALLOW_ALL)
+
+    def check_alike(self, host):
+        self.assertEqual(router_id(host), "7")
+        self.assertIn(f"https://{self.address}:8888/", host.process.output())
+        self.assertEqual(json.loads((host.files / "machine.json").read_text())["address"], self.address)
+        wait_for("HTTPS", lambda: host.tries(f"curl -fsk https://{host.logins['viewer']}@{host.address}:8888/"))
+
+
+class OneWay(NetworkCase):
+    def test_machine_that_receives_nothing_is_dead_and_refuses_writes(self):
+        self.start_fleet(3)
+        first, second, third = self.fleet
+        token = {"Authorization": f"Bearer {(first.files / 'http.token').read_text().strip()}"}
+        history = first.mtxfleet("settings", "history")
+        add_rule(first, f"ip saddr {{ {second.address}, {third.address} }} drop")
+        # Gossip has not noticed anything yet.
+        status = request(f"http://{first.address}:8780/v3/config/paths/add/door", "POST", {}, headers=token)[0]
+        self.assertEqual((status, first.mtxfleet("settings", "history")), (503, history))
+        wait_for("the report", lambda: "node_dead" in problems(second), 90, 1)
+        first.run(ALLOW_ALL)
+        wait_for("its return", lambda: "node_dead" not in problems(second), 90, 1)
+
+
+isolate()
+main()
