@@ -50,13 +50,15 @@ class Outages(NetworkCase):
 
         standby.mtxfleet("forget", "m1", status=1)
         holder.link.unplug()
-        # The viewer sends nothing, so only the new holder can end its connection.
+        cameras[0].stop()
+        # The network is silent now, and only the new holder can end its connection.
         wait_for("the reset", lambda: harm([], viewers)["disconnections"], 20)
         wait_for("the report", lambda: "node_dead" in problems(standby), 60, 1)
         standby.mtxfleet("forget", "m1")
         wait_for("health", lambda: standby.execute(self.program, "status", "--check").returncode == 0, 60, 1)
         self.assertIn("has 1 machine", standby.mtxfleet("status"))
 
+        Camera(self, self.url("camera", "door"))
         wait_for_frames(viewers)
         holder.link.plug()
         self.assertIs(self.holder(), standby)

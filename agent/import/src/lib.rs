@@ -93,7 +93,11 @@ pub fn read(bytes: &[u8], surroundings: &Surroundings) -> Result<Source, String>
         return Err(format!("the file has more than {MAX_LINES} lines"));
     }
     if crate::backup::is_backup(&text) {
-        return Err("this is a backup; apply it with `mtxfleet restore`".to_owned());
+        return Err(
+            "this is a backup; apply it with `mtxfleet restore`, or start a new fleet with \
+             `mtxfleet up --restore`"
+                .to_owned(),
+        );
     }
 
     let mut source = if mediamtx::is_config(&text) {

@@ -171,8 +171,8 @@ fn credentials_in_paths_become_users() {
         [
             "add user (no credentials): may publish a, only from 10.0.0.7/32",
             "add user anna: may watch a, b",
-            "add path a: record",
-            "add path b: record"
+            "add path a: record: no",
+            "add path b: record: no"
         ]
     );
 }

@@ -172,6 +172,7 @@ fn unit_commands_parse_and_reload_checks_the_configuration() {
             refused(
                 &command
                     .replace("$OPTIONS", "")
+                    .replace(" %i", " mediamtx")
                     .replace("${DRAIN_WITHIN}", "2m"),
                 true,
             )

@@ -551,7 +551,7 @@ fn redis_reachability_is_reported_only_with_a_registry() {
 #[test]
 fn hls_player_with_irregular_requests_counts_until_it_has_left() {
     let mut world = World::serving(Role::Distribution);
-    let requests = [0, 2, 3, 7, 9, 10, 17, 19];
+    let requests = [0, 2, 3, 7, 9, 10, 17, 21];
     for second in 0..40 {
         let session = SessionSample {
             protocol: crate::server::sample::Protocol::Hls,
@@ -562,7 +562,7 @@ fn hls_player_with_irregular_requests_counts_until_it_has_left() {
         world.after(1_000).sample(&[session]);
         assert_eq!(
             world.node.load(world.now).viewers,
-            Some(u32::from(second < 29)),
+            Some(u32::from(second < 31)),
             "at {second} s"
         );
     }

@@ -105,7 +105,8 @@ impl Diagnostics {
             found.push(kinds::ADDRESS_CHANGED.found(&self.node, why));
         } else if self.was_local && !has_address(self.advertised.ip()) {
             let why = format!(
-                "this machine no longer has the address {advertised}; correct node.advertise",
+                "this machine no longer has the address {advertised}; unless its link is down, correct \
+                 node.advertise",
                 advertised = self.advertised.ip()
             );
             found.push(kinds::ADDRESS_CHANGED.found(&self.node, why));

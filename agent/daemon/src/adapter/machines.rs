@@ -57,7 +57,7 @@ fn shortcomings(own: &BalancerStatus, all: &[&BalancerStatus]) -> BTreeSet<Strin
             .map(|it| format!("no {it}")),
     );
     if own.certificate.is_none() && all.iter().any(|other| other.certificate.is_some()) {
-        found.insert("no TLS certificate".to_owned());
+        found.insert("no TLS certificate with a matching key".to_owned());
     }
     if own.floating.is_some_and(|it| it.is_stopped) {
         found.insert("mtxfleet-address or mtxfleet-socket-mover is stopped".to_owned());
@@ -165,7 +165,7 @@ mod tests {
     fn differences_between_balancers_are_named() {
         assert_eq!(
             after(|_, [_, m2]| m2.certificate = None),
-            "machines_differ m2 (no TLS certificate)"
+            "machines_differ m2 (no TLS certificate with a matching key)"
         );
         assert_eq!(
             after(|_, [_, m2]| m2.offers.push("RTSPS port 322".to_owned())),

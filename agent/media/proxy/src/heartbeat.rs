@@ -93,12 +93,12 @@ impl<'a> Heartbeat<'a> {
             Some(relocation) => relocation.is_stopped().await,
             None => false,
         };
-        let checksum = |file: &String| {
-            fnv1a(
-                certificate::read(file.as_ref())
-                    .unwrap_or_default()
-                    .as_bytes(),
-            )
+        // A file that cannot be loaded counts as none, because the next restart would fail.
+        let checksum = |file: &str| {
+            let chain = certificate::check(file)
+                .and_then(|()| certificate::read(file.as_ref()))
+                .ok()?;
+            Some(format!("{:08x}", fnv1a(chain.as_bytes()) as u32))
         };
         let status = BalancerStatus {
             balancer: self.settings.name.clone(),
@@ -112,11 +112,7 @@ impl<'a> Heartbeat<'a> {
             last_request: self.last_request.clone(),
             urls: self.settings.urls.clone(),
             offers: self.settings.offers.clone(),
-            certificate: self
-                .settings
-                .certificate
-                .as_ref()
-                .map(|file| format!("{:08x}", checksum(file) as u32)),
+            certificate: self.settings.certificate.as_deref().and_then(checksum),
             floating: self
                 .settings
                 .drain

@@ -2,8 +2,8 @@
 
 use std::net::SocketAddr;
 
-use mtxfleet_node::problems::kinds::NOBODY_SERVES;
-use mtxfleet_wire::{Role, StreamView, counted};
+use mtxfleet_node::problems::kinds::{BALANCER_DOWN, BALANCER_STOPPED, NOBODY_SERVES};
+use mtxfleet_wire::{Problem, Role, StreamView, counted};
 
 use super::machine::NodePorts;
 use super::plan::Plan;
@@ -19,9 +19,16 @@ pub(super) async fn print(plan: &Plan, last_line: &str) -> anyhow::Result<()> {
         machine, layout, ..
     } = plan;
     let api = Api::of_config(&layout.agent_toml(Role::Ingestion))?;
-    // The agents have started before MediaMTX.
-    api.wait_until_solved(|it| it.problem == NOBODY_SERVES.id)
-        .await;
+    // The agents have started before MediaMTX and the balancer.
+    let is_from_the_start = |it: &Problem| {
+        it.problem == NOBODY_SERVES.id
+            || [BALANCER_DOWN.id, BALANCER_STOPPED.id].contains(&it.problem.as_str())
+                && it
+                    .concerns
+                    .iter()
+                    .any(|subject| subject.name == machine.name.as_str())
+    };
+    api.wait_until_solved(is_from_the_start).await;
     let machines = api.fleet().await?.machines().len();
     let heading = format!(
         "{} is up. The fleet has {}.",

@@ -952,3 +952,33 @@ fn terminated_machine_records_its_unarchived_recordings() {
         );
     }
 }
+
+#[test]
+fn cleanup_waits_for_the_late_report_of_a_balancer() {
+    let mut world = World::new(DrainSettings::default()).with_worker("cam1", Behavior::Stays);
+    world.workers[0].leg.worker = "m1-7~balancer.cam1".parse().expect("valid");
+    while !world
+        .poll()
+        .iter()
+        .any(|action| matches!(action, Action::Move(_)))
+    {}
+    let leg = world.workers.remove(0).leg;
+    for _ in 0..12 {
+        assert!(
+            !world
+                .poll()
+                .iter()
+                .any(|action| matches!(action, Action::Ended(_)))
+        );
+    }
+    world.drain.worker_reported(WorkerReport::Moved {
+        drain: world.drain.id().clone(),
+        worker: leg.worker,
+        leg: leg.leg,
+        new_leg: LegId::new("new").expect("valid"),
+        to: None,
+        extra_pause_ms: 0,
+        counters: StitchCounters::default(),
+    });
+    assert_eq!(world.run().legs[0].lost_packets, Some(0));
+}

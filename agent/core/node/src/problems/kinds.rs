@@ -899,7 +899,7 @@ kinds! {
     /// Fix: Copy the renewed file to every machine, unless each renews its own certificate.
     CERTIFICATES_DIFFER = "certificates_differ", Note, 15,
         "The machines have different TLS certificates.",
-        "on NAME: grep OPTIONS /etc/mtxfleet-lb/balancer.conf, to find its certificate";
+        "on each machine: grep OPTIONS /etc/mtxfleet-lb/balancer.conf, to find its certificate";
     /// Impact: The RTSP viewers of a balancer had a gap in the last ten minutes.
     /// Diagnosis: Either a node has failed, or the packets never arrived from the camera.
     /// $ mtxfleet availability

@@ -159,7 +159,14 @@ mod tests {
                 .unwrap_or_else(|| kind.remedy.to_owned())
         };
 
-        for remedy in kinds::ALL.iter().copied().map(translate) {
+        // These concern only balancers that share a machine with nodes.
+        let of_machines = [&kinds::ADDRESS_CONFLICT, &kinds::CERTIFICATES_DIFFER];
+        for remedy in kinds::ALL
+            .iter()
+            .copied()
+            .filter(|kind| !of_machines.contains(kind))
+            .map(translate)
+        {
             let programs = ["kubectl --namespace video ", "helm ", "dig ", "redis-cli "];
             assert!(programs.iter().any(|it| remedy.starts_with(it)), "{remedy}");
             assert!(

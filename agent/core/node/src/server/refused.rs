@@ -136,8 +136,11 @@ mod tests {
                 own_file: Default::default(),
             });
 
-            let found =
-                refused.reports(&NodeId::new("i1").expect("valid"), |_| is_there, |_| false);
+            let found = refused.reports(
+                &NodeId::new("i1").expect("valid"),
+                |_| is_there,
+                |from| from == "balancer",
+            );
             found
                 .into_iter()
                 .map(|report| report.subject.name)
@@ -156,7 +159,12 @@ mod tests {
             assert!(
                 update(
                     id,
-                    &[(id, "10.0.0.1", ""), (100 + id, "10.0.0.2", "")],
+                    &[
+                        (id, "10.0.0.1", ""),
+                        (100 + id, "10.0.0.2", ""),
+                        (200 + id, "balancer", ""),
+                        (300 + id, "balancer", "")
+                    ],
                     false
                 )
                 .is_empty()

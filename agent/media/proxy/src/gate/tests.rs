@@ -157,8 +157,11 @@ async fn viewer_that_cannot_share_is_served_by_a_node_and_reported() {
 async fn repeated_auth_failures_are_reported_until_the_worker_is_accepted() {
     let (gate, mut client) = connected().await;
     let describe = "DESCRIBE rtsp://lb/cam1?worker=anpr&leg=1 RTSP/1.0";
-    for _ in 0..4 {
+    for _ in 0..14 {
         ask(&mut client, describe, REFUSAL).await;
+        tokio::time::pause();
+        tokio::time::advance(Duration::from_secs(5)).await;
+        tokio::time::resume();
     }
 
     assert_eq!(

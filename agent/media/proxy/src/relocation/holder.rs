@@ -4,6 +4,7 @@
 //! chooses the higher priority, so a holder raises its priority while its clients can reach it.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::path::Path;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
@@ -19,8 +20,9 @@ use crate::control_files::set_preferred;
 use crate::drain::Drain;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// After this many polls with traffic, VRRP has resolved any conflict with another holder.
+/// This many polls after traffic has begun, VRRP has resolved any conflict with another holder.
 const POLLS_UNTIL_CONFIRMED: u32 = 3;
+const MAX_PINGED_PEERS: usize = 8;
 
 #[derive(Debug, Default)]
 pub(crate) struct Holder {
@@ -28,6 +30,8 @@ pub(crate) struct Holder {
     received: Option<u64>,
     /// The number of consecutive polls in which that counter has risen.
     polls_with_traffic: u32,
+    /// The number of polls since it first rose. A network without the lost clients may be silent.
+    polls_since_traffic: u32,
     /// The connections that this machine had when it last held the address.
     clients: BTreeSet<Ends>,
     pub(super) is_receiving: bool,
@@ -46,7 +50,12 @@ impl Holder {
         if received.is_some() {
             self.clients.clone_from(clients);
         }
-        match self.is_confirmed() {
+        self.polls_since_traffic =
+            match received.is_some() && self.polls_with_traffic.max(self.polls_since_traffic) > 0 {
+                true => self.polls_since_traffic.saturating_add(1),
+                false => 0,
+            };
+        match self.polls_since_traffic >= POLLS_UNTIL_CONFIRMED {
             true => &std::mem::take(&mut self.inherited) - clients,
             false => BTreeSet::new(),
         }
@@ -58,12 +67,20 @@ impl Holder {
         &std::mem::take(&mut self.clients) - &self.inherited
     }
 
-    const fn is_confirmed(&self) -> bool {
-        self.polls_with_traffic >= POLLS_UNTIL_CONFIRMED
+    /// Returns the hosts whose answer would show that a silent network works.
+    fn peers_to_ping(&self) -> BTreeSet<IpAddr> {
+        let is_silent = self.received.is_some() && self.polls_since_traffic == 0;
+        self.inherited
+            .iter()
+            .filter(|_| is_silent)
+            .map(|ends| ends.peer.ip())
+            .take(MAX_PINGED_PEERS)
+            .collect()
     }
 
     fn is_preferred(&self) -> bool {
-        self.is_receiving || self.is_confirmed() && !self.clients.is_empty()
+        self.is_receiving
+            || self.polls_with_traffic >= POLLS_UNTIL_CONFIRMED && !self.clients.is_empty()
     }
 }
 
@@ -93,6 +110,9 @@ impl Relocation {
                 for lost in self.update_holder(&drain.dir, |holder| holder.poll(received, &clients))
                 {
                     tokio::spawn(resets::reset(lost));
+                }
+                for peer in self.update_holder(&drain.dir, |holder| holder.peers_to_ping()) {
+                    _ = resets::ping(peer);
                 }
                 clients.retain(|ends| self.media_ports.contains(&ends.local.port()));
                 current.send_replace(received.map(|_| clients));
@@ -144,10 +164,10 @@ mod tests {
             ..Holder::default()
         };
         let isolated = [Some(7), Some(7), Some(7), Some(7), Some(8), None];
-        for received in isolated.into_iter().chain([10, 11, 12].map(Some)) {
+        for received in isolated.into_iter().chain([10, 11, 11].map(Some)) {
             assert_eq!(holder.poll(received, &clients(&[])), clients(&[]));
         }
-        assert_eq!(holder.poll(Some(13), &clients(&[1])), clients(&[2]));
-        assert_eq!(holder.poll(Some(14), &clients(&[1])), clients(&[]));
+        assert_eq!(holder.poll(Some(11), &clients(&[1])), clients(&[2]));
+        assert_eq!(holder.poll(Some(11), &clients(&[1])), clients(&[]));
     }
 }

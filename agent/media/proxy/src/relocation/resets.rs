@@ -5,14 +5,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use futures::future::join_all;
 use mtxfleet_connections::departure::{Destination, Ends};
 use mtxfleet_socket_mover::Key;
 use serde::{Deserialize, Serialize};
-use socket2::Socket;
+use socket2::{Domain, Socket, Type};
 use tokio::net::TcpSocket;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
@@ -22,6 +22,7 @@ use crate::listeners;
 
 /// An unchanged list is repeated, because a balancer may have restarted.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(15);
+const DISCARD_PORT: u16 = 9;
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 const SEND_TIMEOUT: Duration = Duration::from_secs(2);
 /// The kernel sends at least three SYN packets in this time.
@@ -39,6 +40,15 @@ pub(super) async fn reset(lost: Ends) -> io::Result<()> {
     let socket = TcpSocket::from_std_stream(Socket::from(listeners::bind(lost.local)?).into());
     timeout(RESET_TIMEOUT, socket.connect(lost.peer))
         .await?
+        .map(drop)
+}
+
+/// Provokes an ARP or ICMP response. Unlike [`reset`], it does not use the floating address, which
+/// would attract the clients of another holder.
+pub(super) fn ping(peer: IpAddr) -> io::Result<()> {
+    let target = SocketAddr::new(peer, DISCARD_PORT);
+    Socket::new(Domain::for_address(target), Type::DGRAM, None)?
+        .send_to(&[], &target.into())
         .map(drop)
 }
 
@@ -60,6 +70,7 @@ impl Relocation {
             list.connections = connections;
 
             let mut due = self.other_balancers();
+            next_times.retain(|balancer, _| due.contains(balancer));
             due.retain(|balancer| !next_times.contains_key(balancer));
             if !due.is_empty()
                 && let Ok(mut mover) = self.mover().await

@@ -38,7 +38,8 @@ impl Survey {
         match (owner, holders.first()) {
             (None, _) => {}
             (Some(owner), _) if !self.is_ours => bail!(
-                "another host ({owner}) uses {address}, so nothing was changed; choose a free address"
+                "another host ({owner}) uses {address}, so nothing was changed; choose a free \
+                 address, or use --join if that host belongs to your fleet"
             ),
             (_, None) => bail!(
                 "no VRRP packets arrive from the machine that has {address}, so both machines would take it. \
