@@ -295,6 +295,15 @@ class Up(unittest.TestCase):
         machine.run("dpkg --remove mtxfleet && systemctl enable --now mediamtx-before-mtxfleet", within=180)
         machine.run("sleep 3; systemctl is-active mediamtx-before-mtxfleet")
 
+        machine.put("/root/new.deb", Path(os.environ["PACKAGE"]))
+        machine.run("dpkg --install /root/new.deb", within=180)
+        machine.turn_off()
+        machine.boot()
+        machine.run("systemctl is-system-running --wait; systemctl is-active mediamtx-before-mtxfleet")
+        machine.run("! systemctl is-active mtxfleet mtxfleet@distribution mediamtx mediamtx@distribution mtxfleet-lb")
+        machine.run("mtxfleet up /etc/mediamtx/mediamtx.yml --yes", within=180)
+        self.assertEqual(machine.run("systemctl is-enabled mtxfleet mediamtx mtxfleet-lb"), "enabled\n" * 3)
+
 
 if __name__ == "__main__":
     unittest.main(verbosity=2)

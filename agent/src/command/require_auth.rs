@@ -39,6 +39,7 @@ impl RequireAuth {
             &report
         };
         if !was_open {
+            refuse_open_api(&api).await?;
             return print_text(format!(
                 "The fleet already requires authentication.\n{shown}"
             ));
@@ -70,8 +71,22 @@ impl RequireAuth {
 
         print_text(format!(
             "New connections now require authentication. {rollout}{until}\n"
-        ))
+        ))?;
+        refuse_open_api(&api).await
     }
+}
+
+/// Fails if the control API admits anonymous clients, which the fleet settings cannot change.
+async fn refuse_open_api(api: &Api) -> anyhow::Result<()> {
+    // Older agents have neither the route nor the control API.
+    if !api.has_route("/v1/health").await? {
+        return Ok(());
+    }
+    let mut health = api.health().await?;
+    health.problems.retain(|it| it.problem == "api_open");
+    health.summary = "the control API still admits anonymous clients".to_owned();
+    anyhow::ensure!(health.problems.is_empty(), super::health::render(&health));
+    Ok(())
 }
 
 /// Removes the entries that admit any client from any address, such as those from a migration.
@@ -155,7 +170,22 @@ fn confirmed() -> anyhow::Result<bool> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::settings_change::tests::agent;
+    use crate::command::settings_change::tests::{agent, serve};
+
+    #[tokio::test]
+    async fn open_control_api_is_an_error() {
+        let health = serde_json::json!({
+            "schema": 1, "cluster": "c", "seen_by": "i1", "at": 1, "well": false, "summary": "",
+            "problems": [{
+                "problem": "api_open", "severity": "warning", "concerns": [], "means": "",
+                "helps": "limit anonymous_api", "since": 1,
+            }],
+        });
+        let route = axum::routing::get(async move || axum::Json(health));
+        let access = serve(axum::Router::new().route("/v1/health", route)).await;
+        let error = refuse_open_api(&Api::new(&access).unwrap()).await;
+        assert!(error.unwrap_err().to_string().contains("anonymous_api"));
+    }
 
     #[tokio::test]
     async fn anonymous_entry_is_kept_only_if_it_has_networks() {

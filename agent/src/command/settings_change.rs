@@ -275,7 +275,7 @@ pub(super) mod tests {
         (serve(routes).await, text)
     }
 
-    async fn serve(routes: Router) -> AgentAccess {
+    pub async fn serve(routes: Router) -> AgentAccess {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0")
             .await
             .expect("a port");

@@ -62,6 +62,10 @@ pub(super) fn report(
         "A client with credentials needs the action api to read the metrics.",
     );
     note(
+        listeners.metrics.is_some() && !source.applications.api_users.is_empty(),
+        "Users of the API can also read the metrics, and only from addresses that may use the API.",
+    );
+    note(
         listeners.api.is_some(),
         "As in a restart of MediaMTX, changes that were made through its API are lost. Make them \
          once more, and the fleet keeps them.",

@@ -56,8 +56,8 @@ impl OldRecordings {
 
             if !directory.is_dir() {
                 source.skipped.push(format!(
-                    "Old recordings are not imported, because {shown} does not exist here. Run \
-                     `mtxfleet import FILE --recordings DIRECTORY` on the machine that has them."
+                    "{shown} does not exist here. If another machine has recordings in it, run \
+                     `mtxfleet import FILE --recordings DIRECTORY` there."
                 ));
             } else if recording_dir.is_none() {
                 source.notes.push(format!(

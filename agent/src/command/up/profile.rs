@@ -222,7 +222,7 @@ fn unshared(directory: &Path, machine: &Machine) -> Vec<String> {
             ("http.tls_listen", config.http.tls.is_some()),
         ];
         notes.extend(keys.iter().filter(|(_, is_set)| *is_set).map(|(key, _)| {
-            format!("{name} sets {key} in its agent.toml, and this machine does not")
+            format!("{key} of {name} was not copied. If clients need it, set it in agent.toml")
         }));
     }
     notes
