@@ -42,7 +42,8 @@ pub enum Settings {
         /// input.
         #[arg(long, value_name = "FILE")]
         from: Option<PathBuf>,
-        /// Apply the file even if the settings have changed since `settings show` printed it.
+        /// Apply the file even if it looks incomplete, or if the settings have changed since
+        /// `settings show` printed it.
         #[arg(long, requires = "from")]
         force: bool,
         /// Reason to record in the history.

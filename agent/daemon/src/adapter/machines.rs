@@ -1,10 +1,10 @@
 //! Compares what the machines offer to clients, and checks that exactly one has the floating address.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 use mtxfleet_config::Config;
 use mtxfleet_node::problems::kinds;
-use mtxfleet_sys::network::has_address;
 use mtxfleet_wire::{BalancerStatus, BalancerView, Liveness, MemberView, ProblemReport, Role};
 
 pub fn problems(members: &[MemberView], balancers: &[BalancerView]) -> Vec<ProblemReport> {
@@ -56,7 +56,11 @@ fn shortcomings(own: &BalancerStatus, all: &[&BalancerStatus]) -> BTreeSet<Strin
             .filter(|it| !own.offers.contains(it))
             .map(|it| format!("no {it}")),
     );
-    if own.certificate.is_none() && all.iter().any(|other| other.certificate.is_some()) {
+    let uses_tls = own.offers.iter().any(|it| it.starts_with("RTSPS"))
+        || own.urls.browser.iter().any(|it| it.starts_with("https:"));
+    if own.certificate.is_none()
+        && (uses_tls || all.iter().any(|other| other.certificate.is_some()))
+    {
         found.insert("no TLS certificate with a matching key".to_owned());
     }
     if own.floating.is_some_and(|it| it.is_stopped) {
@@ -65,11 +69,14 @@ fn shortcomings(own: &BalancerStatus, all: &[&BalancerStatus]) -> BTreeSet<Strin
     found
 }
 
-/// Returns each `host:port` for WebRTC media that is not an address of this machine.
+/// Returns each `host:port` for WebRTC media that is neither loopback nor the node's address in
+/// the fleet. It may belong to a router or to a second interface.
 pub fn forwarded_webrtc(config: &Config) -> Option<Vec<String>> {
     let webrtc = config.mediamtx.rendered.webrtc.as_ref()?;
     let is_own = |host: &str| {
-        host == config.node.advertise || host == "localhost" || host.parse().is_ok_and(has_address)
+        host == config.node.advertise
+            || host == "localhost"
+            || host.parse().is_ok_and(|it: IpAddr| it.is_loopback())
     };
     let hosts = webrtc.additional_hosts.iter().filter(|host| !is_own(host));
     Some(
@@ -175,6 +182,17 @@ mod tests {
             after(|_, [_, m2]| m2.certificate = Some("b".to_owned()))
                 .starts_with("certificates_differ")
         );
+    }
+
+    #[test]
+    fn certificate_that_is_unusable_on_every_machine_is_reported() {
+        let found = after(|_, balancers| {
+            for balancer in balancers {
+                balancer.certificate = None;
+                balancer.urls.browser = Some("https://10.0.0.3:8888/".to_owned());
+            }
+        });
+        assert_eq!(found.matches("no TLS certificate").count(), 2);
     }
 
     #[test]

@@ -223,9 +223,13 @@ impl Balancers {
             && !force
             && let Some(clients) = self.stranded_clients(&view.status, with_records)
         {
+            let hint = view
+                .status
+                .floating
+                .map_or("", |_| ". The other machine must also run mtxfleet-address");
             return Err(ApiError::conflict(format!(
                 "{name} is the last balancer in service for {clients}; start another balancer \
-                 first, or use --force"
+                 first, or use --force{hint}"
             )));
         }
 
@@ -286,6 +290,7 @@ impl Balancers {
             return None;
         }
 
+        let has_address = leaving.floating.is_some_and(|it| it.is_held);
         let others = || {
             let views = known
                 .values()
@@ -294,6 +299,7 @@ impl Balancers {
             views
                 .map(|view| view.status)
                 .filter(|other| other.balancer != leaving.balancer && other.state.is_in_service())
+                .filter(|other| !(has_address && other.floating.is_some_and(|it| it.is_stopped)))
         };
         if leaving.serves_cameras && !others().any(|other| other.serves_cameras) {
             return Some("cameras");
@@ -372,6 +378,24 @@ mod tests {
 
     fn error(result: Result<BalancerView, ApiError>) -> String {
         format!("{:?}", result.expect_err("the request should be refused"))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn holder_needs_a_machine_that_can_take_the_address() {
+        let machine = |name, is_held, is_stopped| BalancerStatus {
+            floating: Some(mtxfleet_wire::FloatingReport {
+                address: [10, 0, 0, 3].into(),
+                is_held,
+                is_stopped,
+            }),
+            ..serving(name)
+        };
+        for is_stopped in [false, true] {
+            let balancers = Balancers::default();
+            balancers.report(machine("b", false, is_stopped));
+            let stranded = balancers.stranded_clients(&machine("a", true, false), &[]);
+            assert_eq!(stranded.is_some(), is_stopped);
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -31,8 +31,13 @@ pub fn http(section: &Section<'_>, node: Option<&str>) -> Option<HttpSection> {
              loopback address.",
         )
         .text("127.0.0.1:8780", socket);
-    let floating_listen = section.key("floating_listen", "An additional address for the API and the status page, which works while this machine has \
-             the floating address. `mtxfleet up` sets it.").optional("10.0.0.3:8780", socket);
+    let floating_listen = section
+        .key(
+            "floating_listen",
+            "An additional address for the API and the status page, which works while this \
+             machine has the floating address. `mtxfleet up` sets it.",
+        )
+        .optional("10.0.0.3:8780", socket);
     let default = "`http://`, `node.advertise` and the port of `listen`";
     let advertise = section
         .key(

@@ -69,13 +69,20 @@ impl SettingsFile {
     /// # Errors
     ///
     /// Fails if no value is found for a hidden secret. Also fails if the file is based on an older
-    /// version and would change the settings, unless `force` is set.
+    /// version and would change the settings, or if it looks incomplete, unless `force` is set.
     pub(super) fn resolve(
         &self,
         current: &SettingsView,
         base_text: Option<&str>,
         force: bool,
     ) -> anyhow::Result<String> {
+        if !force && self.looks_incomplete(current) {
+            return Err(Exit::Refused.with(
+                "the file would replace all settings, but it is empty or lacks http.token; start \
+                 from `mtxfleet settings show`, or apply the file as it is with --force",
+            ));
+        }
+
         let text = secrets::restore(
             &self.text,
             &Vec::from_iter([current.text.as_str()].into_iter().chain(base_text)),
@@ -94,6 +101,25 @@ impl SettingsFile {
             }
             _ => text,
         }
+    }
+
+    /// Recognises the input of a pipe whose `settings show` has failed. Without the token, the
+    /// operator could not even undo the change.
+    fn looks_incomplete(&self, current: &SettingsView) -> bool {
+        let (Ok(old), Ok(new)) = (
+            current.text.parse::<toml::Table>(),
+            self.text.parse::<toml::Table>(),
+        ) else {
+            return false;
+        };
+        let has_token = |settings: &toml::Table| {
+            settings
+                .get("http")
+                .is_some_and(|http| http.get("token").is_some())
+        };
+        let has_own_token = current.own.iter().any(|key| key.starts_with("http.token"));
+        let is_emptied = new.is_empty() && !old.is_empty();
+        self.base.is_none() && (is_emptied || has_token(&old) && !has_token(&new) && !has_own_token)
     }
 
     fn stale_message(&self, base: &str, current: &SettingsView) -> String {
@@ -143,6 +169,16 @@ mod tests {
             version: Some(version),
             text: text.to_owned(),
             own: Vec::new(),
+        }
+    }
+
+    #[test]
+    fn output_of_a_failed_pipe_is_refused_unless_forced() {
+        for (current, input) in [(ANNA, ""), ("[http]\ntoken = 'a'\n", BOB)] {
+            let file = SettingsFile::parse(input);
+            let resolve = |force| file.resolve(&settings("1-a", current), None, force);
+            assert!(resolve(false).is_err(), "{input}");
+            assert_eq!(resolve(true).unwrap(), input);
         }
     }
 
