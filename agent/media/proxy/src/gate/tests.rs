@@ -77,8 +77,14 @@ async fn connected() -> (Arc<Gate>, DuplexStream) {
     };
 
     let gate = Arc::new(gate);
+    let client = connect(&gate);
+    (gate, client)
+}
+
+fn connect(gate: &Arc<Gate>) -> DuplexStream {
+    let at = ([127, 0, 0, 1], 8554).into();
     let (client, socket) = tokio::io::duplex(4096);
-    let serving = Arc::clone(&gate);
+    let serving = Arc::clone(gate);
     let socket = Socket::plaintext(socket);
     tokio::spawn(async move {
         serving
@@ -91,7 +97,7 @@ async fn connected() -> (Arc<Gate>, DuplexStream) {
             .await
     });
 
-    (gate, client)
+    client
 }
 
 async fn ask(client: &mut DuplexStream, request: &str, answer: &str) {
@@ -157,11 +163,12 @@ async fn viewer_that_cannot_share_is_served_by_a_node_and_reported() {
 async fn repeated_auth_failures_are_reported_until_the_worker_is_accepted() {
     let (gate, mut client) = connected().await;
     let describe = "DESCRIBE rtsp://lb/cam1?worker=anpr&leg=1 RTSP/1.0";
-    for _ in 0..14 {
+    for _ in 0..4 {
         ask(&mut client, describe, REFUSAL).await;
         tokio::time::pause();
-        tokio::time::advance(Duration::from_secs(5)).await;
+        tokio::time::advance(Duration::from_secs(21)).await;
         tokio::time::resume();
+        client = connect(&gate);
     }
 
     assert_eq!(
