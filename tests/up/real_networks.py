@@ -55,7 +55,8 @@ class Outages(NetworkCase):
         wait_for("the reset", lambda: harm([], viewers)["disconnections"], 20)
         wait_for("the report", lambda: "node_dead" in problems(standby), 60, 1)
         standby.mtxfleet("forget", "m1")
-        wait_for("health", lambda: standby.execute(self.program, "status", "--check").returncode == 0, 60, 1)
+        # The stopped camera is reported too, if it has published for long enough.
+        wait_for("the end of the report", lambda: not {"node_dead", "machine_missing"} & problems(standby), 60, 1)
         self.assertIn("has 1 machine", standby.mtxfleet("status"))
 
         Camera(self, self.url("camera", "door"))
