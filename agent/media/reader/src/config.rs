@@ -134,8 +134,7 @@ pub struct StreamConfig {
     /// The timeout for a handover: how long the stitch may take to align all tracks of a new leg
     /// with the old leg, while both legs are open.
     pub cover_timeout: Duration,
-    /// A leg that delivers nothing for this long is considered dead and is replaced. Set this above
-    /// the camera's longest pause between frames.
+    /// A leg is replaced if its node neither delivers packets nor answers requests for this long.
     pub silence_timeout: Duration,
     /// How long an open stream tries to reconnect before it ends with [`crate::Error::Gone`].
     /// `None` retries forever.

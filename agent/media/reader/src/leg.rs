@@ -271,6 +271,11 @@ impl Leg {
         })
     }
 
+    /// See [`Client::probe`].
+    pub(crate) fn probe(&mut self) -> bool {
+        self.client.probe()
+    }
+
     /// Sends TEARDOWN and waits briefly for the response.
     pub(crate) async fn close(self) {
         self.client.teardown().await;

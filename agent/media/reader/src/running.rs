@@ -25,6 +25,28 @@ pub(crate) struct Running {
     /// When the latest packet of the main (first video) track arrived, or when the leg was opened
     /// if none has arrived.
     pub last_video: Duration,
+    /// When the latest probe was sent.
+    pub probed: Duration,
+    /// When the latest probe that the node has answered was sent.
+    pub answered: Duration,
+}
+
+/// An owner disconnects a camera after 25 s without data, so a longer silence has another cause.
+const MAX_CAMERA_STALL: Duration = Duration::from_secs(30);
+
+impl Running {
+    /// Probes the node of a silent leg, and returns whether it has shown no sign of life for `limit`.
+    /// A node that answers has not failed. Its camera has stalled, and will send its backlog.
+    pub(crate) fn is_dead(&mut self, now: Duration, limit: Duration) -> bool {
+        if now >= self.last_seen.max(self.probed) + limit / 4 {
+            let previous = std::mem::replace(&mut self.probed, now);
+            if self.leg.probe() {
+                self.answered = previous;
+            }
+        }
+        now.saturating_sub(self.last_seen.max(self.answered)) >= limit
+            || now.saturating_sub(self.last_seen) >= limit.max(MAX_CAMERA_STALL)
+    }
 }
 
 /// Returns the next item from any leg, with the leg's index. An item of `None` means that the leg

@@ -74,6 +74,7 @@ pub struct Client {
     /// The part of a keepalive request that the socket has not accepted yet. `Some` until the
     /// request is flushed.
     unsent: Option<BytesMut>,
+    has_answered: bool,
 }
 
 impl std::fmt::Debug for Client {
@@ -106,6 +107,7 @@ impl Client {
             keepalive_interval,
             keepalive: Box::pin(sleep(keepalive_interval)),
             unsent: None,
+            has_answered: false,
         }
     }
 
@@ -221,10 +223,18 @@ impl Client {
                 Some(Incoming::Data { channel, data }) => {
                     return Poll::Ready(Ok(Some((channel, data.freeze()))));
                 }
-                Some(Incoming::Request(_) | Incoming::Response(_)) => {}
+                Some(Incoming::Response(_)) => self.has_answered = true,
+                Some(Incoming::Request(_)) => {}
                 None => return Poll::Ready(Ok(None)),
             }
         }
+    }
+
+    /// Makes the next poll send a keepalive. Returns whether the server has answered one since the
+    /// previous call.
+    pub fn probe(&mut self) -> bool {
+        self.keepalive.as_mut().reset(Instant::now());
+        std::mem::take(&mut self.has_answered)
     }
 
     /// Ends the session. Errors are ignored, because closing the connection ends the session too.

@@ -95,7 +95,7 @@ class Stream:
 
     * ``open_timeout``: for the first frame. It is tripled once a server has the stream, to allow for slow cameras.
     * ``leg_timeout``, ``cover_timeout``: for a new connection to start playing, and to take over, during a move.
-    * ``silence_timeout``: a connection that receives no packets for this long is considered dead.
+    * ``silence_timeout``: a connection is replaced if its node neither sends packets nor answers for this long.
     * ``recording_timeout``: how long live frames wait for missing frames to be read from a recording.
     * ``give_up_after``: end the stream after this long without a connection. ``None`` retries forever.
 

@@ -179,6 +179,8 @@ impl Session {
             flowing: false,
             first_video: None,
             last_video: now,
+            probed: now,
+            answered: now,
         });
         self.apply(Input::Opened(&id));
         if self.without_packets {
@@ -299,8 +301,8 @@ impl Session {
 
         while let Some(index) = self
             .legs
-            .iter()
-            .position(|leg| leg.flowing && now.saturating_sub(leg.last_seen) >= limit)
+            .iter_mut()
+            .position(|leg| leg.flowing && leg.is_dead(now, limit))
         {
             self.lost(index, format!("no data received for {limit:?}"));
         }
