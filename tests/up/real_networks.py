@@ -56,7 +56,8 @@ class Outages(NetworkCase):
         wait_for("the report", lambda: "node_dead" in problems(standby), 60, 1)
         standby.mtxfleet("forget", "m1")
         # The stopped camera is reported too, if it has published for long enough.
-        wait_for("the end of the report", lambda: not {"node_dead", "machine_missing"} & problems(standby), 60, 1)
+        alerts = {"node_dead", "machine_missing", "balancer_down"}
+        wait_for("the end of the report", lambda: not alerts & problems(standby), 60, 1)
         self.assertIn("has 1 machine", standby.mtxfleet("status"))
 
         Camera(self, self.url("camera", "door"))
@@ -117,6 +118,23 @@ class Setup(NetworkCase):
         self.assertIn(f"https://{self.address}:8888/", host.process.output())
         self.assertEqual(json.loads((host.files / "machine.json").read_text())["address"], self.address)
         wait_for("HTTPS", lambda: host.tries(f"curl -fsk https://{host.logins['viewer']}@{host.address}:8888/"))
+
+
+class Leaving(NetworkCase):
+    def test_failed_join_and_removed_machine_leave_nothing_behind(self):
+        self.enterContext(switch())
+        first, second = self.fleet = [Namespaced(self, number) for number in (1, 2)]
+        user = {"user": "nvr", "pass": "secret", "ips": [second.address], "permissions": [{"action": "read"}]}
+        (file := self.directory / "mediamtx.yml").write_text(json.dumps({"authInternalUsers": [user]}, indent=1))
+        (invitation := self.directory / "invitation").write_text(first.up(file).mtxfleet("invite"))
+        self.assertIn("give nvr other networks", second.try_up("--join", invitation))
+        wait_for("one machine", lambda: "has 1 machine" in first.mtxfleet("status"), 30, 1)
+
+        first.mtxfleet("user", "remove", "nvr")
+        second.join(first).interrupt()
+        self.assertIn(second.address, first.mtxfleet("settings", "show"))
+        first.mtxfleet("forget", "m2")
+        self.assertNotIn(second.address, first.mtxfleet("settings", "show"))
 
 
 class OneWay(NetworkCase):

@@ -318,8 +318,10 @@ impl EventLoop {
             }
             HttpRequest::Forget { stream, answer } => {
                 let was_known = self.node.remembers(self.clock.mono(), &stream);
+                let address = self.node.address_of_absent(stream.as_str());
                 self.reply_later(answer, move |node| {
                     Some(Forgotten {
+                        address,
                         node: node.id().clone(),
                         was_known,
                     })

@@ -1,16 +1,18 @@
 //! Keeps `access.balancers` complete when access rules come from a file or from an earlier version.
 //! All clients of an unlisted balancer would have the permissions of its address.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use anyhow::Context as _;
 use mediamtx_config::Network;
 use mtxfleet_config::edit::item_at;
 use mtxfleet_import::Source;
 use mtxfleet_import::plan::Change;
+use mtxfleet_wire::Liveness;
 use toml_edit::{Array, DocumentMut, value};
 
 use super::api::Api;
+use super::settings_change::{change, document};
 
 pub(super) const ADVICE: &str = "The access rules depend on client addresses. Until the balancers \
     pass those on, users with networks are refused there, and an authentication server sees the \
@@ -44,6 +46,14 @@ pub(super) fn import(
     if !source.depends_on_addresses() {
         return Ok(None);
     }
+    for user in source.users.iter().filter(|user| !user.networks.is_empty()) {
+        anyhow::ensure!(
+            !Network::subtract(&user.networks, balancers).is_empty(),
+            "user {} is limited to a balancer's own address, which cannot identify a client; add \
+             127.0.0.1 to its `ips`, and let its programs connect to that address",
+            user.credentials.as_ref().map_or("any", |(name, _)| name)
+        );
+    }
     if source
         .users
         .iter()
@@ -69,6 +79,27 @@ pub(super) fn remove_balancer(settings: &mut DocumentMut, former: Network) -> an
         list.retain(|entry| entry.as_str().and_then(|text| text.parse().ok()) != Some(former));
     }
     Ok(())
+}
+
+/// Removes a forgotten machine's address, unless its replacement has it. Returns whether it did.
+pub(super) async fn forget(api: &Api, host: &str) -> anyhow::Result<bool> {
+    let Ok(ip) = host.trim_matches(['[', ']']).parse::<IpAddr>() else {
+        return Ok(false);
+    };
+    let members = api.fleet().await?.members.into_iter();
+    let is_used = members
+        .filter(|it| it.liveness == Liveness::Alive)
+        .filter_map(|it| it.facts?.gossip.parse::<SocketAddr>().ok())
+        .any(|it| it.ip() == ip);
+    let trusted = listed(&document(&api.settings(None).await?)?).unwrap_or_default();
+    if is_used || !trusted.contains(&ip.into()) {
+        return Ok(false);
+    }
+    change(api, &format!("balancer {ip} removed"), |_, settings| {
+        remove_balancer(settings, ip.into())
+    })
+    .await?;
+    Ok(true)
 }
 
 /// Adds addresses to `access.balancers`, and creates that key even if there are none. Returns the

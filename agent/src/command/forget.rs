@@ -1,12 +1,17 @@
 //! `mtxfleet forget` tells all agents to stop reporting a decommissioned camera, node or load
 //! balancer as missing.
 
-use anyhow::ensure;
-use mtxfleet_wire::{ForgetCommand, Forgotten, StreamName};
+use std::time::Duration;
 
-use super::api::{AgentAccess, Api};
+use anyhow::ensure;
+use mtxfleet_wire::{ForgetCommand, Forgotten, Liveness, Role, StreamName};
+
+use super::api::{AgentAccess, Api, wait_for};
+use super::client_addresses;
 use super::exit::{self, Exit};
 use super::output::print_result;
+
+const DETECTION_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Each agent tracks missing cameras separately, so this command contacts all of them. An agent
 /// that is down learns of the change from its peers when it starts.
@@ -31,6 +36,8 @@ impl Forget {
         let mut answered = Vec::new();
         let mut failed = Vec::new();
         let api = Api::new(&self.access)?;
+        // A machine that still runs can have lost recordings to forget.
+        _ = wait_until_down(&api, request.stream.as_str()).await;
         for (node, answer) in api.call_all(ask).await? {
             match answer {
                 Ok(answer) => answered.push(answer),
@@ -59,6 +66,15 @@ impl Forget {
             &answered,
             if knew > 0 { done } else { String::new() },
         )?;
+        if let Some(address) = answered.iter().find_map(|agent| agent.address.as_ref())
+            && client_addresses::forget(&api, address).await?
+        {
+            eprintln!(
+                "Removed {address} from access.balancers. MediaMTX trusts any host with that address \
+                 until you run `mtxfleet apply`, with --force if only one machine is left. If {name} \
+                 returns, run `mtxfleet up` on it."
+            );
+        }
         ensure!(
             failed.is_empty(),
             "the request failed on these agents, which may still report {name} as missing; run the command \
@@ -73,4 +89,20 @@ impl Forget {
 
         Ok(())
     }
+}
+
+/// Waits for gossip to notice that a machine has stopped. Agents forget only nodes that are down.
+pub(super) async fn wait_until_down(api: &Api, name: &str) -> anyhow::Result<()> {
+    let nodes = [name, &format!("{name}-{}", Role::Distribution)];
+    let fleet = api.fleet().await?;
+    if let Ok(agent) = api.for_member(&fleet, &name.parse()?) {
+        ensure!(agent.fleet().await.is_err(), "{name} is running");
+    }
+    let is_down = async || {
+        let mut members = api.fleet().await.ok()?.members.into_iter();
+        members
+            .all(|it| it.liveness == Liveness::Dead || !nodes.contains(&it.node.as_str()))
+            .then_some(())
+    };
+    Ok(wait_for(DETECTION_TIMEOUT, is_down).await?)
 }

@@ -232,6 +232,7 @@ async fn bring_up(plan: &mut Plan, supervisor: &mut impl Supervisor) -> anyhow::
         .previous
         .as_ref()
         .filter(|previous| previous.is_stopped);
+    let joined = joining::other_machine(plan).await;
     if plan.is_new || previous.is_some() || !plan.layout.has_services {
         supervisor.stop().await;
     }
@@ -241,6 +242,14 @@ async fn bring_up(plan: &mut Plan, supervisor: &mut impl Supervisor) -> anyhow::
     };
     if plan.is_new {
         new_files.remove();
+        if let Some(api) = joined
+            && joining::take_back(plan, &api).await.is_err()
+        {
+            resumed += &format!(
+                "\nRun `mtxfleet forget {}` on another machine.",
+                plan.machine.name
+            );
+        }
     } else if !plan.layout.is_container {
         // A container keeps what it has imported, because its next start has the same input.
         let reverting = async {

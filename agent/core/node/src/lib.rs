@@ -390,6 +390,8 @@ impl Node {
             }
             Event::ProtectRequested { protected } => self.sizing.controls.protect(protected),
             Event::ForgetRequested { stream } => {
+                // A node can be declared dead before its machine's balancer has missed enough polls.
+                let is_down = !self.roster.absent(&self.fleet, stream.as_str()).is_empty();
                 self.roster.forget(&self.fleet, stream.as_str());
                 let peers = self
                     .fleet
@@ -398,7 +400,9 @@ impl Node {
                     .collect();
                 changes = self.update_peers(now, peers);
                 self.health.availability.forget(&stream);
-                self.publishing.balancers.forget(now.mono, stream.as_str());
+                self.publishing
+                    .balancers
+                    .forget(now.mono, stream.as_str(), is_down);
                 self.out.push(Effect::SaveAvailability);
             }
             Event::PeerAvailability(record) => self.health.availability.learn(record),

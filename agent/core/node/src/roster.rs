@@ -137,6 +137,14 @@ impl Roster {
             .collect()
     }
 
+    pub(crate) fn address_of_absent(&self, fleet: &Fleet, name: &str) -> Option<String> {
+        let absent = self.absent(fleet, name);
+        let known = absent
+            .iter()
+            .find_map(|(node, _)| self.current.nodes.get(node))?;
+        Some(crate::stable_names::host(&known.gossip).to_owned())
+    }
+
     pub(crate) fn forget(&mut self, fleet: &Fleet, name: &str) {
         for (node, started) in self.absent(fleet, name) {
             self.current.forget(&node, started);

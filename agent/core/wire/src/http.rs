@@ -425,6 +425,9 @@ pub struct Forgotten {
     pub node: NodeId,
     /// Whether the agent knew the camera or load balancer.
     pub was_known: bool,
+    /// The last address of the node, if a node was forgotten.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub address: Option<String>,
 }
 
 /// The response of `GET /v1/drain`, which describes the drain in progress or the most recent drain.

@@ -5,7 +5,9 @@ use std::net::IpAddr;
 
 use mtxfleet_config::Config;
 use mtxfleet_node::problems::kinds;
-use mtxfleet_wire::{BalancerStatus, BalancerView, Liveness, MemberView, ProblemReport, Role};
+use mtxfleet_wire::{
+    BalancerStatus, BalancerView, Liveness, MemberView, NodeState, ProblemReport, Role,
+};
 
 pub fn problems(members: &[MemberView], balancers: &[BalancerView]) -> Vec<ProblemReport> {
     let mut found = Vec::new();
@@ -47,6 +49,15 @@ pub fn problems(members: &[MemberView], balancers: &[BalancerView]) -> Vec<Probl
     }
     found.extend(without_public_webrtc(members));
     found
+}
+
+/// Checks the ingestion node of a machine that `mtxfleet up` has set up, which must have a balancer.
+pub fn missing_balancer(own: &MemberView, balancers: &[BalancerView]) -> Option<ProblemReport> {
+    let reports = balancers
+        .iter()
+        .any(|it| it.responding && it.status.balancer == own.node.as_str());
+    (own.load.as_ref()?.state == NodeState::Active && !reports)
+        .then(|| kinds::BALANCER_MISSING.found(&own.node, ""))
 }
 
 fn shortcomings(own: &BalancerStatus, all: &[&BalancerStatus]) -> BTreeSet<String> {
@@ -146,6 +157,21 @@ mod tests {
             .iter()
             .map(|it| format!("{} {}", it.problem, it.subject))
             .collect()
+    }
+
+    #[test]
+    fn machine_in_service_needs_a_balancer_that_reports() {
+        let own = Member::alive(peer("m1", Role::Ingestion), Mono::default()).view();
+        for responding in [true, false] {
+            let status = BalancerStatus {
+                balancer: "m1".to_owned(),
+                ..BalancerStatus::default()
+            };
+            assert_eq!(
+                missing_balancer(&own, &[BalancerView { status, responding }]).is_none(),
+                responding
+            );
+        }
     }
 
     #[test]

@@ -113,8 +113,13 @@ impl Api {
             );
         }
         let host = server.host.clone();
+        let has_balancer = wiring.path.with_file_name("machine.json").exists();
         wiring.finders.push(Box::new(move || {
-            machines::problems(&host.now().fleet.members, &host.balancers())
+            let (now, balancers) = (host.now(), host.balancers());
+            let mut found = machines::problems(&now.fleet.members, &balancers);
+            found
+                .extend(machines::missing_balancer(&now.node, &balancers).filter(|_| has_balancer));
+            found
         }));
         wiring.on_reload(auth::reload_hook(&server, &agent_login));
         super::control::start(wiring, &server, configuration, fleet, agent_login.clone())?;

@@ -59,14 +59,18 @@ fn replace(value: &mut Value, mut new: Value) {
 /// # Errors
 /// Fails if no source has a secret for a placeholder.
 pub(super) fn restore(text: &str, sources: &[&str]) -> anyhow::Result<String> {
-    // The agent reports syntax errors, with their line numbers.
-    let Some(mut document) = text
-        .parse::<DocumentMut>()
-        .ok()
-        .filter(|_| text.contains(HIDDEN))
-    else {
+    if !text.contains(HIDDEN) {
         return Ok(text.to_owned());
-    };
+    }
+    // The agent would also report each placeholder as an invalid secret.
+    let mut document = text.parse::<DocumentMut>().map_err(|error| {
+        let before = text.bytes().take(error.span().map_or(0, |span| span.start));
+        anyhow::anyhow!(
+            "settings:{}: {}",
+            1 + before.filter(|byte| *byte == b'\n').count(),
+            error.message()
+        )
+    })?;
 
     let mut missing = Vec::new();
     for source in sources {
@@ -104,6 +108,25 @@ fn fill(
                 Some((value, secret)) => replace(value, secret.clone()),
                 None => missing.push(path),
             }
+        } else if SECRET_KEYS.contains(&key.get())
+            && let Some((list, old)) = item.as_array_mut().zip(old.and_then(Item::as_value))
+        {
+            // In a list of tokens, the placeholder stands for all current ones.
+            let current = old
+                .as_array()
+                .map_or_else(|| vec![old], |all| all.iter().collect());
+            let expand = |it| {
+                if Value::as_str(it) == Some(HIDDEN) {
+                    current.clone()
+                } else {
+                    vec![it]
+                }
+            };
+            *list = list
+                .iter()
+                .flat_map(expand)
+                .filter_map(Value::as_str)
+                .collect();
         } else if let Some(url) = item
             .as_str()
             .filter(|text| url_secrets::has_placeholder(text))
@@ -266,6 +289,14 @@ mod tests {
 
     fn user(name: &str, password: &str, more: &str) -> String {
         format!("[[access.user]]\nname = {name:?}\npassword = {password:?}\n{more}\n")
+    }
+
+    #[test]
+    fn new_token_can_be_listed_before_the_hidden_one() {
+        let restored = restore("token = ['new', '(hidden)']\n", &["token = 'old'"]).unwrap();
+        assert_eq!(restored, "token = [\"new\", \"old\"]\n");
+        let error = restore("token = '(hidden)'\nretention = 60d", &[]).unwrap_err();
+        assert!(error.to_string().starts_with("settings:2: "), "{error}");
     }
 
     #[test]

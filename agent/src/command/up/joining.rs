@@ -9,7 +9,7 @@ use mtxfleet_config::ClusterKey;
 use mtxfleet_config::edit::item_at;
 use mtxfleet_import::backup::{self, Backup};
 use mtxfleet_tls::Identity;
-use mtxfleet_wire::{FleetView, NodeId};
+use mtxfleet_wire::{FleetView, ForgetCommand, Forgotten, Liveness, NodeId, Role};
 use serde::{Deserialize, Serialize};
 
 use super::layout::Layout;
@@ -22,7 +22,7 @@ use crate::command::init::initial_settings::InitialSettings;
 use crate::command::init::settings::InitKeys;
 use crate::command::init::{self, host, parse_input};
 use crate::command::settings_change::{change, document};
-use crate::command::{client_addresses, input};
+use crate::command::{client_addresses, forget, input};
 use crate::terminal::output::print_text;
 
 /// Starts the line of an invitation that only `mtxfleet up` reads. It is a comment, because
@@ -256,6 +256,10 @@ impl Invitation {
                 .rsplit(['.', ':'])
                 .next()
                 .unwrap_or_default();
+            eprintln!(
+                "note: the fleet already has {0}, so this machine is named {0}-{suffix}",
+                machine.name
+            );
             machine.name = NodeId::new(format!("{}-{suffix}", machine.name))?;
         }
         ensure!(
@@ -325,6 +329,38 @@ pub(super) async fn trust_balancer(plan: &Plan, api: &Api) -> anyhow::Result<boo
         )?;
     }
     Ok(needs_apply)
+}
+
+/// Returns an agent on another machine, if this new machine has already joined.
+pub(super) async fn other_machine(plan: &Plan) -> Option<Api> {
+    let api = Api::of_config(&plan.layout.agent_toml(Role::Ingestion))
+        .ok()
+        .filter(|_| plan.is_new)?;
+    let fleet = api.fleet().await.ok()?;
+    let own = fleet
+        .members
+        .iter()
+        .find(|it| it.node == plan.machine.name)?;
+    let other = fleet.members.iter().find(|it| {
+        it.liveness == Liveness::Alive && fleet.machine_of(it) != fleet.machine_of(own)
+    })?;
+    api.for_member(&fleet, &other.node).ok()
+}
+
+/// Makes the fleet forget this stopped machine after a failed join.
+pub(super) async fn take_back(plan: &Plan, api: &Api) -> anyhow::Result<()> {
+    let name = plan.machine.name.as_str();
+    forget::wait_until_down(api, name).await?;
+    api.post::<Forgotten>(
+        "/v1/forget",
+        &ForgetCommand {
+            stream: name.parse()?,
+        },
+    )
+    .await?;
+    client_addresses::forget(api, &plan.machine.advertise)
+        .await
+        .map(drop)
 }
 
 #[cfg(test)]

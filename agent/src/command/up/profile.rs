@@ -113,6 +113,11 @@ impl Profile {
         let options = Options::parse(&read_file(file)?)?;
         if let Some(name) = options.get("--certificate") {
             let read = |name: &str| read_file(&file.with_file_name("").join(name));
+            // A machine that is set up with an unusable certificate would not start.
+            mtxfleet_proxy::certificate::check(
+                &file.with_file_name("").join(name).to_string_lossy(),
+            )
+            .with_context(|| format!("correct {name} first"))?;
             let chain = read(name)?;
             self.certificate = Some(match chain.contains("PRIVATE KEY") {
                 true => chain,
@@ -259,11 +264,14 @@ mod tests {
         ] {
             options.set(name, value);
         }
+        mtxfleet_sys::tls::install_crypto();
+        let [identity, other] = [1, 2].map(|seed| mtxfleet_tls::Identity::of(&[seed; 32]));
+        let (chain, key) = (identity.certificate_pem(), identity.secret_pem());
         m1.save(first.path()).unwrap();
         for (name, text) in [
             (balancer_file::FILE, &*options.to_string()),
-            ("own", "chain"),
-            ("own.key", "key"),
+            ("own", &chain),
+            ("own.key", &key),
         ] {
             write_file(&first.path().join(name), text).unwrap();
         }
@@ -281,7 +289,10 @@ mod tests {
         );
         assert_eq!(
             read_file(options.get("--certificate").unwrap().as_ref()).unwrap(),
-            "chain\nkey"
+            format!("{chain}\n{key}")
         );
+
+        write_file(&first.path().join("own.key"), &other.secret_pem()).unwrap();
+        assert!(Profile::of(first.path()).is_err());
     }
 }

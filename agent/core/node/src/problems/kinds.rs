@@ -478,7 +478,7 @@ kinds! {
     /// Then run `mtxfleet up`, which applies the options and starts any stopped service.
     MACHINES_DIFFER = "machines_differ", Warning, 15,
         "A machine lacks something that clients get from the others.",
-        "on NAME: mtxfleet up, after any correction to its balancer.conf";
+        "on NAME: mtxfleet up, after correcting its balancer.conf or its certificate";
     /// WebRTC media goes directly to a node, so machines cannot share a router's forwarded port.
     /// Impact: WebRTC viewers outside the router get no video for the streams that this node serves.
     /// Diagnosis: Compare the nodes' public addresses and ports.
@@ -604,6 +604,15 @@ kinds! {
     BALANCER_STOPPED = "balancer_stopped", Warning, 5,
         "A balancer was stopped, but its helper processes still serve clients.",
         "mtxfleet drain NAME --balancer --wait";
+    /// The machine's balancer cannot start, or the agents refuse its worker token.
+    /// Impact: The machine may serve no clients, and a reboot disconnects those that it has.
+    /// Diagnosis: Look for an invalid option or certificate in the balancer's log.
+    /// $ journalctl --unit mtxfleet-lb --since -10min
+    /// Fix: Correct what the log names. Then refresh the token and start the balancer.
+    /// $ mtxfleet up
+    BALANCER_MISSING = "balancer_missing", Critical, 20,
+        "A machine's balancer does not report to the fleet.",
+        "on NAME: mtxfleet up";
     /// Impact: The load balancer will not notice when this node is drained, and it may send no
     /// clients to the node.
     /// Diagnosis: On the balancer's machine, check that the service is running. Also check that the

@@ -103,9 +103,8 @@ impl BalancerStates {
         self.0.is_empty()
     }
 
-    pub fn forget(&mut self, now: Mono, name: &str) {
-        self.0
-            .retain(|known, reported| known != name || reported.is_polling(now));
+    pub fn forget(&mut self, name: &str) {
+        self.0.remove(name);
     }
 
     pub fn problems(&self, now: Mono) -> Vec<ProblemReport> {
@@ -184,7 +183,7 @@ mod tests {
             ["balancer_down a", "balancer_down b", "balancer_down c"]
         );
 
-        states.forget(at(600), "b");
+        states.forget("b");
         states.record(at(600), "c", Serving);
         assert_eq!(problems(&states, 600), ["balancer_down a"]);
     }

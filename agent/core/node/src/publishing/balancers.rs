@@ -200,13 +200,16 @@ impl Balancers {
     }
 
     /// Forgets a load balancer that has been removed permanently.
-    pub fn forget(&mut self, now: Mono, name: &str) {
+    pub fn forget(&mut self, now: Mono, name: &str, is_down: bool) {
+        let is_down = is_down || self.states.is_silent(now, name);
         let stays = |poller_name: &String, poller: &mut Poller| {
-            !is_named(poller_name, name) || poller.is_polling(now)
+            !is_named(poller_name, name) || !is_down && poller.is_polling(now)
         };
         self.pollers.retain(stays);
         self.balancers.retain(stays);
-        self.states.forget(now, name);
+        if is_down {
+            self.states.forget(name);
+        }
     }
 
     /// Records the node's service state. When a drain starts, resets the poll counts that show
@@ -461,7 +464,7 @@ mod tests {
             )
         });
         assert!(balancers.misses(at(100), "fd00~~3"));
-        balancers.forget(at(100), "fd00~~3");
+        balancers.forget(at(100), "fd00~~3", false);
         assert!(!balancers.misses(at(100), "fd00~~3"));
     }
 
@@ -509,5 +512,16 @@ mod tests {
             (1, 1, 0),
             "it is expected for as long as it had polled"
         );
+    }
+
+    #[test]
+    fn balancer_is_forgotten_with_a_machine_that_has_only_just_died() {
+        let at = |seconds| Mono(Duration::from_secs(seconds));
+        for is_down in [true, false] {
+            let mut balancers = Balancers::default();
+            balancers.state_reported(at(0), "m1/proxy", BalancerState::Serving);
+            balancers.forget(at(4), "m1", is_down);
+            assert_eq!(balancers.problems(at(60)).is_empty(), is_down);
+        }
     }
 }

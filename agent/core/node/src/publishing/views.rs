@@ -115,6 +115,10 @@ impl Node {
         self.health.availability.record()
     }
 
+    pub fn address_of_absent(&self, name: &str) -> Option<String> {
+        self.roster.address_of_absent(&self.fleet, name)
+    }
+
     /// Whether this node tracks a camera, a missing node or a missing load balancer with this name, so that
     /// [`crate::event::Event::ForgetRequested`] would change something.
     pub fn remembers(&self, now: Mono, stream: &StreamName) -> bool {

@@ -292,6 +292,7 @@ async fn mock_event_loop(mut commands: mpsc::Receiver<HttpRequest>) {
                 drop(answer.send(mtxfleet_wire::Forgotten {
                     node: node(),
                     was_known: refuses,
+                    address: Some("10.0.0.7".to_owned()),
                 }));
             }
             HttpRequest::WorkerReport(_) => {}
