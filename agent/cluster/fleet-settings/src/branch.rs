@@ -77,6 +77,7 @@ impl History {
                 None => format!("merged {}", lost.id),
             },
             text: compat::reveal(text),
+            stored: Default::default(),
         };
         self.put([Arc::new(version)]);
     }

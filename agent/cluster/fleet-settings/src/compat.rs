@@ -17,7 +17,7 @@ use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use serde::{Deserialize as _, Deserializer, Serializer};
+use serde::{Deserialize as _, Deserializer};
 
 /// The top-level sections of the fleet settings that the first release does not know. A `#@`
 /// comment that names any other section comes from a newer release, and stays a comment.
@@ -179,10 +179,6 @@ fn decode_regexes(text: String) -> String {
         }
     }
     decoded
-}
-
-pub(crate) fn serialize<S: Serializer>(text: &str, serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.serialize_str(&hide(text))
 }
 
 pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {

@@ -17,6 +17,7 @@
 
 mod branch;
 mod compat;
+mod stored;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -30,8 +31,12 @@ pub use compat::{NEWER_SECTIONS, ignored_by_older_agents, reveal};
 /// The number of versions that a history keeps.
 pub const MAX_VERSIONS: usize = 50;
 
+/// The author of the versions that change paths for an application.
+pub const CONTROL_API: &str = "the control API";
+
 /// One version of the fleet settings.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct Version {
     /// A unique ID, made of the version number and a random suffix.
     pub id: SettingsId,
@@ -51,8 +56,10 @@ pub struct Version {
     pub settles: Vec<SettingsId>,
     /// The settings as TOML. Whatever older agents would reject is serialized in a form that they
     /// ignore.
-    #[serde(with = "compat")]
+    #[serde(skip_serializing, deserialize_with = "compat::deserialize")]
     pub text: String,
+    #[serde(skip)]
+    stored: stored::Cache,
 }
 
 /// A request to create a new version.
@@ -132,6 +139,7 @@ impl History {
             why: change.why,
             settles: change.settles,
             text: compat::reveal(change.text),
+            stored: Default::default(),
         });
 
         self.put([Arc::clone(&version)]);

@@ -32,7 +32,7 @@ use mtxfleet_api::fleet_settings::{MAX_TEXT_BYTES, SettingsRefusal, SettingsRequ
 use mtxfleet_api::{ReloadRequest, Snapshot};
 use mtxfleet_config::saved::{closed, disk, missing};
 use mtxfleet_config::{Cluster, ClusterKey};
-use mtxfleet_fleet_settings::{Change, History, Version};
+use mtxfleet_fleet_settings::{CONTROL_API, Change, History, Version};
 use mtxfleet_node::event::Event;
 use mtxfleet_node::problems::kinds;
 use mtxfleet_state_dir::state_file::StateFile;
@@ -60,6 +60,8 @@ const FETCH_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How often to retry settings that conflicted with this node's own file, which may have been
 /// corrected since.
 const RELOAD_RETRY_INTERVAL: Duration = Duration::from_secs(60);
+
+const BULK_RELOAD_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Ensures that the warning that this node keeps refusing all clients is logged only once.
 static STAYS_CLOSED: Once = Once::new();
@@ -97,6 +99,14 @@ pub struct SettingsReplicator {
     /// When the settings last failed to load together with this node's own file.
     pub refused: Option<Instant>,
     pub merger: Merger,
+    pub pace: Pace,
+}
+
+/// Lets the many versions of a bulk change through the control API share reloads.
+#[derive(Default)]
+pub struct Pace {
+    not_before: Option<Instant>,
+    postponed_to: Option<Instant>,
 }
 
 /// The result of fetching versions from a peer.
@@ -151,6 +161,11 @@ impl SettingsReplicator {
                         Err(error) => tracing::warn!(node = %fetched.from, "cannot fetch the fleet settings from \
                                         another node: {error:#}"),
                     }
+                }
+                () = tokio::time::sleep_until(self.pace.postponed_to.unwrap_or_else(Instant::now)),
+                    if self.pace.postponed_to.is_some() => {
+                    self.reload().await;
+                    self.report().await;
                 }
                 Some(versions) = self.restored.recv() => self.restore(versions).await,
                 Ok(()) = self.declared.changed() => if !self.is_waiting() {
@@ -435,6 +450,15 @@ impl SettingsReplicator {
         self.save().await;
         self.history
             .send_replace(Arc::new(self.saved.history.clone()));
+        let is_bulk = self
+            .saved
+            .history
+            .newest()
+            .is_some_and(|it| it.by == CONTROL_API);
+        if is_bulk && self.pace.not_before > Some(Instant::now()) {
+            self.pace.postponed_to = self.pace.not_before;
+            return;
+        }
         if before.as_deref() != self.saved.text() || self.refused.is_some() {
             self.reload().await;
         }
@@ -452,6 +476,10 @@ impl SettingsReplicator {
 
     /// Reloads the configuration with the current settings, and records whether that failed.
     async fn reload(&mut self) {
+        self.pace = Pace {
+            not_before: Some(Instant::now() + BULK_RELOAD_INTERVAL),
+            postponed_to: None,
+        };
         if !self.cluster.starts_closed && self.saved.text().is_some_and(closed::is_closed) {
             let marker = self.initial_file.with_file_name(disk::CLOSED_MARKER);
             if let Err(error) = tokio::fs::write(&marker, "").await {

@@ -32,6 +32,7 @@ fn keeper(folder: &std::path::Path, state: &StateDir, cluster: Cluster) -> Setti
         unwritten: watch::channel(false).1,
         waits: false,
         refused: None,
+        pace: Default::default(),
         merger: Merger::default(),
     }
 }

@@ -11,7 +11,7 @@ use mtxfleet_auth::revocation::Revocations;
 use mtxfleet_cloud::kubernetes::StoredSecret;
 use mtxfleet_config::saved::disk::Saved;
 use mtxfleet_config::saved::{disk, missing};
-use mtxfleet_config::{Cluster, Config, ConfigErrors, Inventory};
+use mtxfleet_config::{Cluster, Config, Inventory};
 use mtxfleet_fleet_settings::History;
 use mtxfleet_mediamtx::MediaMtx;
 use mtxfleet_node::saved::SavedControls;
@@ -213,6 +213,7 @@ impl Configuration {
         }
 
         let keeper = SettingsReplicator {
+            pace: Default::default(),
             merger: Default::default(),
             declared,
             restored,
@@ -264,7 +265,18 @@ fn check(wiring: &Wiring) -> Check {
     let key = wiring.config.cluster.key;
     Arc::new(move |text| {
         let read = Config::load_with_settings(&path, machine.clone(), Some(text));
-        let mut errors: Vec<String> = read.err().iter().flat_map(ConfigErrors::lines).collect();
+        let mut errors: Vec<String> = match read {
+            Err(errors) => errors.lines().collect(),
+            // Earlier releases stored such expressions, so they must not keep the settings from loading.
+            Ok(config) => {
+                let users = config.access.iter().flat_map(|access| &access.users);
+                let streams = users.flat_map(|user| &user.permissions).map(|it| &it.path);
+                let names = streams.chain(config.applications.paths.paths.keys());
+                names
+                    .filter_map(|name| mtxfleet_paths::pattern::check(name).err())
+                    .collect()
+            }
+        };
         match Inventory::from_settings(text, &key) {
             Ok(inventory) => errors.extend(inventory.problems.lines()),
             Err(wrong) => errors.extend(wrong.lines()),
