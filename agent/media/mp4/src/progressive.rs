@@ -3,6 +3,8 @@
 //! The media data is written as it arrives, and the index (`moov`) follows it. The descriptions of
 //! the codecs are copied from the source byte for byte, so any codec that MediaMTX records works.
 
+mod index_first;
+
 use std::io::{self, Seek, SeekFrom, Write};
 
 use mp4_atom::{
@@ -10,6 +12,7 @@ use mp4_atom::{
     Mdhd, Mvhd, Stsc, StscEntry, Stss, Stsz, StszSamples, Stts, SttsEntry, Tkhd,
 };
 
+pub use self::index_first::{Indexer, Remuxer};
 use crate::boxes::{boxes, write_box};
 use crate::demux::{Init, MediaSample, Track};
 
