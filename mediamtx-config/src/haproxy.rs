@@ -76,6 +76,9 @@ pub struct Haproxy {
     /// A file with the initial server states, in the format of `show servers state`. Without it,
     /// even a drained server counts as up until its first check. Default: none.
     pub state_file: Option<String>,
+    /// A Lua file with the action `check_offline`, which sets `txn.offline` for a stream that no
+    /// node has. Default: none.
+    pub offline_script: Option<String>,
     /// Whether this HAProxy version hashes a server's ID to place it on the hash ring. That applies
     /// to 3.0 before 3.0.13, 3.1 before 3.1.10, and 3.2 before 3.2.7. Default: false.
     pub hashes_ids: bool,
@@ -220,6 +223,7 @@ impl Haproxy {
             stats_socket: None,
             description: None,
             state_file: None,
+            offline_script: None,
             hashes_ids: false,
             max_connections: None,
             agent_interval: Duration::from_millis(500),
@@ -340,6 +344,9 @@ impl Haproxy {
         }
         if let Some(file) = &self.state_file {
             out.push_str(&format!("    server-state-file {file}\n"));
+        }
+        if let Some(file) = &self.offline_script {
+            out.push_str(&format!("    lua-load {file}\n"));
         }
 
         out.push_str("\ndefaults\n    log global\n    option dontlognull\n");

@@ -72,6 +72,7 @@ const HLS_PLAYERS: Players = Players {
     http-request sc-inc-gpc0(1) if opens named
     http-request set-var(txn.at) url_param(mtxfleet_at),add(0)
     http-request set-var(txn.plain) 'url,regsub("&?(cookieCheck|mtxfleet|mtxfleet_at|mtxfleet_from)=[^&]*","",g),regsub("^[^?]*/","")'
+    http-request set-var-fmt(txn.plain) /%[var(txn.stream)]/%[var(txn.plain)] if { var(txn.apache) -m found }
     http-request return status 302 hdr Location %[var(txn.plain)] hdr Cache-Control no-cache hdr Access-Control-Allow-Origin * if opens named { date(0,us),sub(txn.at) gt 10000000 } or opens named { sc1_get_gpc0 gt 1 }
     # Put the address that opened the session before the client's current address.
     http-request set-query %[query]&mtxfleet_from=%[src] if opens named
@@ -102,7 +103,7 @@ const WHEP_PLAYERS: Players = Players {
     timeout connect 1s
     http-response replace-header Location '^([^?]*/whep/[^?]*[?].*)$' '\1&mtxfleet=%s'
     http-response replace-header Location '^([^?]*/whep/[^?]*)$' '\1?mtxfleet=%s'
-    http-response replace-header Location '^/[^?]*/(whep/[^/?]*([?].*)?)$' './\1'",
+    http-response replace-header Location '^/[^?]*/(whep/[^/?]*([?].*)?)$' './\1' unless { var(txn.apache) -m found }",
 };
 
 /// Spreads a popular stream's players over several nodes. `hash-balance-factor` cannot do this,
@@ -126,9 +127,21 @@ const VIEWERS: &str = "stick-table type integer size 100k expire 1h store \
      gpc0,gpc0_rate(1h),http_err_rate(1h),http_fail_rate(1h)";
 
 /// Makes redirects relative, because a reverse proxy in front of the balancer may serve streams
-/// under a path prefix.
+/// under a path prefix. Apache is the exception, because its rule in MediaMTX's manual puts the
+/// prefix before any `Location`.
 const RELATIVE: &str = r"
-    http-response replace-header Location '^/([^?]*/)?([^/?]+/?([?].*)?)$' './\2'";
+    http-response replace-header Location '^/([^?]*/)?([^/?]+/?([?].*)?)$' './\2' unless { var(txn.apache) -m found }";
+
+/// Answers 404 for a stream that no node has. The request becomes one for the stream's page, for
+/// which MediaMTX checks the same credentials but starts no source.
+const OFFLINE: &str = r#"
+    acl offline var(txn.offline) -m found
+    http-request lua.check_offline if opens !named
+    http-request set-method GET if offline
+    http-request set-path /%[var(txn.stream)]/ if offline
+    http-request allow if offline
+    http-response set-var(txn.origin) res.fhdr(Access-Control-Allow-Origin) if offline
+    http-response return status 404 content-type "application/json; charset=utf-8" lf-string "{\"status\":\"error\",\"error\":\"no stream is available on path '%[var(txn.stream),json]'\"}" hdr Access-Control-Allow-Origin %[var(txn.origin)] hdr Server mediamtx if offline { status 200 }"#;
 
 /// Replaces MediaMTX's stream page with the mtxfleet player. HAProxy still requests the original
 /// page, so that MediaMTX checks the credentials. The new page falls back to MediaMTX's page if the
@@ -382,6 +395,7 @@ fn http(
         .map(|tls| format!(" ssl crt {} alpn h2,http/1.1", tls.certificate));
     let bind = frontend.bind;
     let tls = tls.unwrap_or_default();
+    let offline = haproxy.offline_script.as_ref().map_or("", |_| OFFLINE);
     let shown = PAGE.replace("KIND", kind);
     let cookie = COOKIE.replace("COOKIE", cookie);
     let by_stream = by_stream("txn.key", frontends.balance_factor);
@@ -402,6 +416,7 @@ backend {backend}
     http-request set-header X-Forwarded-For %[src]
     http-request set-var(txn.stream) '{stream}'
     http-request set-var(txn.key) var(txn.stream)
+    http-request set-var(txn.apache) bool(true) if {{ req.hdr(X-Forwarded-Server) -m found }} !{{ req.hdr(X-Forwarded-Prefix) -m found }}
     # A dead machine does not refuse connections, so retry quick requests on another node after one second.
     retry-on conn-failure response-timeout
     http-request set-timeout server 1s if {{ method HEAD }} or {{ req.hdr(Access-Control-Request-Method) -m found }} or {{ path_end .js }}
@@ -409,7 +424,7 @@ backend {backend}
     http-request allow if {{ method OPTIONS HEAD }}
     acl opens {opens}
     acl page {page}
-    acl named url_param(mtxfleet) -m found{SPREAD}{shown}
+    acl named url_param(mtxfleet) -m found{offline}{SPREAD}{shown}
     {by_stream}
     # A session stays on its server, even during a drain. Each new session is balanced again.
     # Clients without cookies are pinned by the session's URL.{address}{RELATIVE}

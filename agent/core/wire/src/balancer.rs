@@ -98,6 +98,18 @@ pub struct BalancerStatus {
     pub certificate: Option<String>,
 }
 
+impl BalancerStatus {
+    /// Returns the port that `offers` names for a protocol. The one for viewers comes last.
+    pub fn port(&self, protocol: &str) -> Option<u16> {
+        let mut offers = self.offers.iter().filter_map(|it| it.split_once(" port "));
+        offers
+            .rfind(|(name, _)| name.eq_ignore_ascii_case(protocol))?
+            .1
+            .parse()
+            .ok()
+    }
+}
+
 /// What a machine does with the floating address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -271,4 +283,19 @@ pub struct ListedClient {
     pub query: String,
     pub publishes: bool,
     pub is_rtmp: bool,
+}
+
+/// The route at which a balancer asks an ingestion node for a stream's [`Presence`].
+pub const PRESENCE_PATH: &str = "/v1/control/presence";
+
+/// What one ingestion node knows about a stream. The greatest answer of all nodes applies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Presence {
+    Absent,
+    /// The camera was just added, or is reconnecting in a drain.
+    Coming,
+    /// The stream starts on demand, or a node that may have it is not responding.
+    Possible,
+    Here,
 }

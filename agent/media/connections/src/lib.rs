@@ -4,7 +4,7 @@
 //! |---|---|
 //! | Reading a client's requests | `target`, `http_tunnel`, `udp` |
 //! | Admission and authentication | `admission`, `auth_failures`, `guess_limit`, `tickets`, `sessions` |
-//! | Connections to nodes | `node`, `node_tls`, `agent_client`, `load`, `exchange`, `passthrough` |
+//! | Connections to nodes | `node`, `node_tls`, `agent_client`, `load`, `exchange`, `passthrough`, `presence` |
 //! | Handing connections over | `successor`, `departure`, `handover_connection`, `transfer` |
 //! | Media threads | `threads` |
 
@@ -23,6 +23,7 @@ mod load;
 pub mod node;
 mod node_tls;
 mod passthrough;
+pub mod presence;
 mod sessions;
 mod successor;
 pub mod target;
@@ -53,11 +54,15 @@ pub use unprotected::{Fallback, Unprotected};
 /// Returns the 503 response for a client that gets no node or no connection slot. `request` is what
 /// the client has sent.
 pub fn unavailable(request: &[u8]) -> Vec<u8> {
+    refusal("503 Service Unavailable", request)
+}
+
+pub fn refusal(status: &str, request: &[u8]) -> Vec<u8> {
     let sequence = header_value(request, "cseq").and_then(|value| value.parse::<u32>().ok());
     let header = sequence
         .map(|sequence| format!("CSeq: {sequence}\r\n"))
         .unwrap_or_default();
-    format!("RTSP/1.0 503 Service Unavailable\r\n{header}\r\n").into_bytes()
+    format!("RTSP/1.0 {status}\r\n{header}\r\n").into_bytes()
 }
 
 /// Finds a header among the complete lines of an RTSP or HTTP request, which need not be complete

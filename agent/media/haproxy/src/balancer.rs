@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use mediamtx_config::Haproxy;
 use mtxfleet_proxy::agents::Agents;
-use mtxfleet_proxy::certificate;
 use mtxfleet_proxy::control_files::{DrainFile, Presence};
 use mtxfleet_proxy::drain::DrainSettings;
 use mtxfleet_proxy::fleet::{Fleet, SAVED_FILE, server_name};
 use mtxfleet_proxy::process::{Ports, Process, RtspSettings};
+use mtxfleet_proxy::{certificate, offline};
 use mtxfleet_wire::Role;
 use mtxfleet_wire::{Mono, NodeId};
 use serde::{Deserialize, Serialize};
@@ -117,6 +117,7 @@ pub struct Balancer {
     /// Whether this HAProxy version positions servers in its consistent hash by a hash of their IDs
     /// (see [`Running::hashes_ids`]).
     hashes_ids: bool,
+    has_lua: bool,
     /// The servers that HAProxy has, or had when it last ran.
     servers: Vec<Server>,
     description: String,
@@ -218,6 +219,7 @@ impl Balancer {
             agents: Agents::new(&agents, token)?,
             warmer,
             hashes_ids: program.hashes_ids(),
+            has_lua: program.has_lua(),
             program,
             rtsp: Process::new(rtsp, &dir, rtsp_settings),
             known: SavedFleet::read(&dir, agents.len()),
@@ -455,6 +457,7 @@ impl Balancer {
         Haproxy {
             description: Some(self.description.clone()),
             hashes_ids: self.hashes_ids,
+            offline_script: settings.offline_script.filter(|_| self.has_lua),
             ..settings
         }
     }
@@ -485,6 +488,7 @@ impl Balancer {
             &serde_json::to_string(&self.known)?,
         )?;
         replace(&self.dir.join("servers.state"), &live::state_file(&starts))?;
+        replace(&self.dir.join(offline::SCRIPT_FILE), offline::SCRIPT)?;
         replace(&self.dir.join(TRUSTED), &trusted(&settings, fleet))?;
         replace(
             &self.dir.join("haproxy.cfg"),

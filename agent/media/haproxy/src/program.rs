@@ -71,14 +71,21 @@ impl Program {
     /// Returns whether the configured HAProxy binary hashes server IDs for its consistent hash
     /// ([`Running::hashes_ids`]). Returns false if its version cannot be determined.
     pub fn hashes_ids(&self) -> bool {
-        let text = std::process::Command::new(&self.binary)
-            .arg("-v")
+        hashes_ids(version(&self.build_options()))
+    }
+
+    pub fn has_lua(&self) -> bool {
+        self.build_options().contains("+LUA")
+    }
+
+    fn build_options(&self) -> String {
+        let output = std::process::Command::new(&self.binary)
+            .arg("-vv")
             .stdin(Stdio::null())
             .output();
-        let text = text
+        output
             .map(|output| String::from_utf8_lossy(&output.stdout).into_owned())
-            .unwrap_or_default();
-        hashes_ids(version(&text))
+            .unwrap_or_default()
     }
 
     /// Queries the running HAProxy. Returns `None` if it is not running.

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use mediamtx_config::{DistributionFrontends, Frontend, Haproxy, RtmpFrontends, Server, Tls};
 use mtxfleet_proxy::fleet::{Fleet, Member, server_name};
+use mtxfleet_proxy::offline;
 use mtxfleet_proxy::process::{Bind, ListenerKind};
 use mtxfleet_wire::BalancerUrls;
 use mtxfleet_wire::{NodeId, Role, fnv1a};
@@ -247,6 +248,7 @@ impl Frontends {
         Haproxy {
             stats_socket: path("stats.sock"),
             state_file: path("servers.state"),
+            offline_script: self.hls.or(self.whep).and(path(offline::SCRIPT_FILE)),
             max_connections: self.max_connections,
             send_proxy: self.send_proxy,
             tls: self.tls.clone(),
@@ -313,6 +315,6 @@ pub fn description(
     dir: &Path,
     certificate: &str,
 ) -> Result<String, mediamtx_config::InvalidSetting> {
-    let text = frontends.settings(&Fleet::example(), dir).render()? + certificate;
+    let text = frontends.settings(&Fleet::example(), dir).render()? + certificate + offline::SCRIPT;
     Ok(format!("mtxfleet-{:016x}", fnv1a(text.as_bytes())))
 }

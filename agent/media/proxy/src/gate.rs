@@ -21,11 +21,12 @@ use admitted::{Admitted, is_viewer, node_key};
 use bytes::BytesMut;
 use mtxfleet_connections::http_tunnel::{Accepted, Tunnels};
 use mtxfleet_connections::node::Node;
+use mtxfleet_connections::presence::Location;
 use mtxfleet_connections::target::Target;
 use mtxfleet_connections::{
     Answer, AuthFailures, Authorized, ConnectionGuard, Fallback, HANDSHAKE_TIMEOUT,
     HandoverConnection, Passthrough, SessionInfo, Sessions, Slot, Successor, Unprotected, exchange,
-    unavailable, user_of,
+    refusal, unavailable, user_of,
 };
 use mtxfleet_fanout::{JoinError, Joined, Shared, Viewer};
 use mtxfleet_rtsp::Socket;
@@ -95,8 +96,7 @@ impl NodeLink {
         self.node.role == Role::Ingestion
     }
 
-    /// Returns `None` if this is an owner that has failed or no longer has the stream. A
-    /// distribution node then waits for the next owner.
+    /// Returns `None` if this is an owner that has failed.
     async fn ask(&mut self, request: &Request<Vec<u8>>) -> io::Result<Option<Answer>> {
         let is_owner = self.is_owner();
         let answer = exchange(&mut self.link, &mut self.read, request);
@@ -104,16 +104,10 @@ impl NodeLink {
             return answer.await.map(Some);
         }
 
-        let answer = timeout(OWNER_TIMEOUT, answer)
+        Ok(timeout(OWNER_TIMEOUT, answer)
             .await
             .ok()
-            .and_then(Result::ok);
-        Ok(answer.filter(|answer| {
-            matches!(
-                answer.response.status(),
-                StatusCode::Ok | StatusCode::Unauthorized
-            )
-        }))
+            .and_then(Result::ok))
     }
 }
 
@@ -338,6 +332,22 @@ impl Gate {
                 client.unread(bytes);
                 continue;
             };
+
+            if node.is_owner()
+                && !matches!(response.status(), StatusCode::Ok | StatusCode::Unauthorized)
+            {
+                if self.nodes.locate(&target.path).await == Location::Nowhere {
+                    client
+                        .socket
+                        .write_all(&refusal("404 Not Found", &bytes))
+                        .await?;
+                    return client.socket.flush().await.map(|()| None);
+                }
+                // A distribution node waits for the next owner.
+                may_use_owner = false;
+                client.unread(bytes);
+                continue;
+            }
 
             describe.iter().for_each(|describe| {
                 self.logins

@@ -34,6 +34,7 @@ mod shared_port;
 pub mod srt;
 
 mod nodes;
+pub mod offline;
 mod owners;
 mod saturation;
 

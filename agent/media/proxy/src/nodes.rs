@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use mtxfleet_connections::node::{Encryption, Node};
+use mtxfleet_connections::presence::{self, Location};
 use mtxfleet_connections::{ConnectionGuard, Load, SessionGrant, Tickets, node};
 use mtxfleet_rtsp::Socket;
 use mtxfleet_wire::{BalancerState, BasicCredentials, Mono, NodeId, Role, Rtsps, rendezvous_score};
@@ -401,6 +402,11 @@ impl Nodes {
             .get(&node.rtsp)
             .is_none_or(|until| *until <= Instant::now())
             .then_some(node)
+    }
+
+    pub(super) async fn locate(&self, stream: &str) -> Location {
+        let nodes = self.known.borrow().clone();
+        presence::locate(&self.tickets.agents, &nodes, stream).await
     }
 
     pub(super) fn admits_viewers(&self, node: &NodeId) -> bool {

@@ -1,17 +1,22 @@
 //! Decides whether the balancer can use a stream's owner instead of a distribution node.
 
-use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::collections::{BTreeSet, HashMap};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use mtxfleet_connections::node::Node;
+use mtxfleet_connections::presence::Location;
 use mtxfleet_reader::OwnerDirectory;
 use mtxfleet_wire::{FleetView, Liveness, MemberView, NodeId, Role, StreamName};
+use tokio::time::Instant;
 
 use super::nodes::Nodes;
 
 /// How long a new viewer waits for the agents to name the owner.
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Gossip names a new stream's owner within this time.
+const GOSSIP_DELAY: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 pub(super) struct Owners {
@@ -19,27 +24,59 @@ pub(super) struct Owners {
     pub directory: OwnerDirectory,
     /// Whether streams are read from their owners whenever that is possible.
     pub are_preferred: bool,
+    /// The owners that the directory does not know yet.
+    pub located: Mutex<HashMap<StreamName, (NodeId, Instant)>>,
 }
 
 impl Owners {
     /// Returns the stream's owner, unless a connection to it has recently failed.
     pub(super) async fn find(&self, stream: &StreamName) -> Option<Node> {
-        self.nodes
-            .reachable(&self.directory.find(stream).await?.node)
+        let owner = match self.directory.find(stream).await {
+            Some(owner) => owner.node,
+            None => self.located().get(stream)?.0.clone(),
+        };
+        self.nodes.reachable(&owner)
     }
 
     /// Returns the owner if it can authenticate a new viewer. Asking a distribution node would make
-    /// that node pull the stream.
+    /// that node pull the stream. If the stream does not exist, any ingestion node can say so.
     pub(super) async fn for_viewer(self: &Arc<Self>, path: &str) -> Option<Node> {
-        let stream = StreamName::new(path).ok().filter(|_| self.are_preferred)?;
-        // The lookup is a task, so that a slow answer still reaches the cache.
-        let owners = Arc::clone(self);
-        let lookup = tokio::spawn(async move { owners.find(&stream).await });
-        let owner = tokio::time::timeout(LOOKUP_TIMEOUT, lookup)
-            .await
-            .ok()?
-            .ok()??;
-        (owner.is_responding && self.nodes.admits_viewers(&owner.id)).then_some(owner)
+        let stream = StreamName::new(path).ok()?;
+        let admits = |node: &Node| node.is_responding && self.nodes.admits_viewers(&node.id);
+        if self.are_preferred {
+            // The lookup is a task, so that a slow answer still reaches the cache.
+            let (owners, stream) = (Arc::clone(self), stream.clone());
+            let lookup = tokio::spawn(async move { owners.find(&stream).await });
+            if let Some(owner) = tokio::time::timeout(LOOKUP_TIMEOUT, lookup)
+                .await
+                .ok()?
+                .ok()?
+            {
+                return Some(owner).filter(admits);
+            }
+        }
+
+        match self.nodes.locate(path).await {
+            Location::At(owner) if self.are_preferred => {
+                self.located()
+                    .insert(stream, (owner.clone(), Instant::now()));
+                self.nodes.reachable(&owner).filter(admits)
+            }
+            Location::Nowhere => {
+                let nodes = self.nodes.watch().borrow().clone();
+                let ingestion = nodes.iter().filter(|node| node.role == Role::Ingestion);
+                ingestion
+                    .filter_map(|node| self.nodes.reachable(&node.id))
+                    .find(admits)
+            }
+            _ => None,
+        }
+    }
+
+    fn located(&self) -> MutexGuard<'_, HashMap<StreamName, (NodeId, Instant)>> {
+        let mut located = self.located.lock().unwrap_or_else(PoisonError::into_inner);
+        located.retain(|_, (_, at)| at.elapsed() < GOSSIP_DELAY);
+        located
     }
 
     #[cfg(test)]
@@ -50,6 +87,7 @@ impl Owners {
             nodes,
             directory,
             are_preferred: true,
+            located: Mutex::default(),
         })
     }
 }

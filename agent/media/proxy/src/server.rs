@@ -132,6 +132,7 @@ pub async fn run(settings: RtspSettings, dir: &Path) -> io::Result<()> {
         .transpose()?;
     let sockets = listeners::bind_all(&settings.binds, handover::take_listeners(dir).await?)?;
     let calls = ControlSocket::listen(dir)?;
+    crate::offline::answer_haproxy(dir, Arc::clone(&server.gate.nodes))?;
     for (bind, socket) in settings.binds.iter().copied().zip(&sockets) {
         tracing::info!(address = %bind.address, kind = ?bind.kind, tls = bind.tls, "listening for connections");
         let server = Arc::clone(&server);
@@ -296,6 +297,7 @@ impl Server {
                 http,
             ),
             are_preferred: !settings.read_from_distribution,
+            located: Default::default(),
         }));
         let shared = Shared::new(SharedConfig {
             upstream: upstream(settings, &nodes, &viewers, agents_url.to_owned()),

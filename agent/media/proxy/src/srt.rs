@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mtxfleet_connections::node::Node;
+use mtxfleet_connections::presence::Location;
 use mtxfleet_connections::udp::shared_socket;
 use mtxfleet_connections::{Admission, ClientKind, Fallback, Slot, Unprotected};
 use mtxfleet_tls::proof;
@@ -40,6 +41,7 @@ const SOURCE: Range<usize> = 40..44;
 const COOKIE: Range<usize> = 44..48;
 const INDUCTION: [u8; 4] = [0, 0, 0, 1];
 const CONCLUSION: [u8; 4] = [0xff; 4];
+const REJECTED_BY_PEER: [u8; 4] = 1002_u32.to_be_bytes();
 const MAX_PACKET_BYTES: usize = 2048;
 /// Both sides send a keepalive every second.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -145,6 +147,12 @@ impl Srt {
 
         self.connections.spawn(async move {
             let serving = async {
+                if !publishes && srt.nodes.locate(&stream).await == Location::Nowhere {
+                    let mut rejection = conclusion[..HANDSHAKE_BYTES].to_vec();
+                    rejection.copy_within(SOURCE, DESTINATION.start);
+                    rejection[KIND].copy_from_slice(&REJECTED_BY_PEER);
+                    return caller.send(&rejection).await.map(drop);
+                }
                 let (node, cookie) = srt.connect(publishes, &stream, &conclusion).await?;
                 let _listed = srt
                     .unprotected

@@ -8,6 +8,7 @@ use std::cmp::Reverse;
 use std::io;
 use std::net::SocketAddr;
 
+use mtxfleet_connections::presence::{Location, locate};
 use mtxfleet_rtmp::{HANDSHAKE_BYTES, HELLO_BYTES};
 use mtxfleet_wire::{Role, rendezvous_score};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -60,6 +61,9 @@ async fn connect(
     hello: &[u8],
 ) -> io::Result<Connection> {
     let mut nodes = publishing.settings.nodes.borrow().to_vec();
+    if locate(&publishing.settings.tickets.agents, &nodes, path).await == Location::Nowhere {
+        return Err(io::Error::other("no node has the stream"));
+    }
     nodes.retain(|node| node.role == Role::Distribution && node.is_open);
     nodes.sort_by_cached_key(|node| {
         (
