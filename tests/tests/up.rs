@@ -32,6 +32,11 @@ async fn applications_see_one_mediamtx() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn everyday_events_equal_those_at_mediamtx() -> anyhow::Result<()> {
+    run("everyday").await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connections_follow_the_floating_address() -> anyhow::Result<()> {
     relocate("Moves").await
 }

@@ -1,7 +1,6 @@
 //! Reads `[applications]`, `[paths]` and `[path_defaults]`, with which a fleet behaves like one
 //! MediaMTX.
 
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -25,9 +24,6 @@ pub struct Applications {
     pub plain_http_auth: bool,
     pub api_access: ApiAccess,
     pub paths: Arc<Paths>,
-    /// The names of the `[[camera]]` entries, if there are paths. A path with such a name only adds
-    /// settings to the camera.
-    pub cameras: Arc<BTreeSet<String>>,
 }
 
 pub(super) fn applications(root: &Section<'_>, fleet_settings: &str) -> Applications {
@@ -77,7 +73,7 @@ pub(super) fn applications(root: &Section<'_>, fleet_settings: &str) -> Applicat
             .key(
                 "origins",
                 "Web origins whose pages may use `api_listen` and `playback_listen`. Use `*` \
-                 for all.",
+                 for all, or `https://*.example.com` for a domain.",
             )
             .list(&["https://app.example"], verbatim),
         allowed_values: section
@@ -121,11 +117,6 @@ pub(super) fn applications(root: &Section<'_>, fleet_settings: &str) -> Applicat
                 .filter_map(api_user)
                 .collect(),
         },
-        cameras: Arc::new(if paths.paths.is_empty() {
-            BTreeSet::new()
-        } else {
-            camera_names(fleet_settings).unwrap_or_default()
-        }),
         paths: Arc::new(paths),
     }
 }
@@ -151,18 +142,6 @@ fn api_user(section: &Section<'_>) -> Option<ApiUser> {
     })
 }
 
-fn camera_names(fleet_settings: &str) -> Option<BTreeSet<String>> {
-    let settings: toml::Table = fleet_settings.parse().ok()?;
-    Some(
-        settings
-            .get("camera")?
-            .as_array()?
-            .iter()
-            .filter_map(|camera| Some(camera.get("name")?.as_str()?.to_owned()))
-            .collect(),
-    )
-}
-
 fn paths(root: &Section<'_>, fleet_settings: &str) -> Paths {
     let paths = Paths::parse(fleet_settings)
         .inspect_err(|problem| root.refuse("paths", problem))
@@ -172,7 +151,7 @@ fn paths(root: &Section<'_>, fleet_settings: &str) -> Paths {
     for problem in paths
         .paths
         .keys()
-        .filter(|name| !is_pattern(name))
+        .filter(|name| !is_pattern(name) && !paths.cameras.contains(*name))
         .filter_map(|name| path_name(name).err())
     {
         root.refuse("paths", problem);

@@ -1,7 +1,10 @@
 //! Finds and compares items in the TOML of the fleet settings, for edits that keep the operator's
 //! comments.
 
+mod paths;
+
 use anyhow::Context as _;
+pub use paths::{cameras, remove_path, set_path, store_path};
 use toml_edit::{ArrayOfTables, DocumentMut, Item, Table};
 
 /// Returns the item at a dotted key such as `access.user`, creating any missing parent tables. The
@@ -96,50 +99,4 @@ pub fn describe_permissions(permissions: &[Vec<String>; 3]) -> String {
         .filter_map(of)
         .collect::<Vec<_>>()
         .join(", and ")
-}
-
-/// Stores a path's settings as `[paths.NAME]`, or as `[path_defaults]` if there is no name.
-pub fn set_path(
-    document: &mut DocumentMut,
-    name: Option<&str>,
-    fields: &mtxfleet_paths::Fields,
-) -> anyhow::Result<()> {
-    let new = Item::Table(
-        fields
-            .iter()
-            .filter_map(|(key, value)| Some((key, from_json(value)?)))
-            .collect(),
-    );
-    let item = match name {
-        None => &mut document["path_defaults"],
-        Some(name) => {
-            let paths = document["paths"]
-                .or_insert(toml_edit::table())
-                .as_table_mut()
-                .ok_or_else(|| anyhow::anyhow!("write paths as [paths.NAME] tables"))?;
-            paths.set_implicit(true);
-            paths.entry(name).or_insert(Item::None)
-        }
-    };
-    *item = new;
-    Ok(())
-}
-
-/// Returns `None` for null, which TOML lacks.
-fn from_json(value: &serde_json::Value) -> Option<toml_edit::Value> {
-    use serde_json::Value as Json;
-    Some(match value {
-        Json::Null => return None,
-        Json::Bool(flag) => (*flag).into(),
-        Json::Number(number) => number
-            .as_i64()
-            .map(Into::into)
-            .or(number.as_f64().map(Into::into))?,
-        Json::String(text) => text.into(),
-        Json::Array(items) => items.iter().filter_map(from_json).collect(),
-        Json::Object(object) => object
-            .iter()
-            .filter_map(|(key, value)| Some((key, from_json(value)?)))
-            .collect(),
-    })
 }

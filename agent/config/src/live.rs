@@ -83,9 +83,6 @@ const LIVE_KEYS: [(&[&str], ApplyFn); 12] = [
         ],
         |live, new| {
             live.applications.paths.clone_from(&new.applications.paths);
-            live.applications
-                .cameras
-                .clone_from(&new.applications.cameras);
             live.drain.release_after = new.drain.release_after;
             // Keep the camera settings when the last camera is removed, so that the node still
             // releases that camera.

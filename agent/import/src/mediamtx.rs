@@ -165,9 +165,3 @@ fn is_set(value: &Yaml) -> bool {
         Yaml::Map(_) => true,
     }
 }
-
-/// Whether a URL names the machine on which it is used.
-fn is_local(url: &str) -> bool {
-    url::Url::parse(url)
-        .is_ok_and(|url| matches!(url.host_str(), Some("localhost" | "127.0.0.1" | "[::1]")))
-}

@@ -5,7 +5,7 @@
 use std::collections::HashMap;
 
 use anyhow::bail;
-use mtxfleet_config::edit::{API_USERS, set_api_password, set_path};
+use mtxfleet_config::edit::{API_USERS, cameras, set_api_password, set_path};
 use mtxfleet_config::edit::{PERMISSIONS, describe_permissions, item_at, same, tables, text};
 use mtxfleet_config::url_secrets::HIDDEN;
 use mtxfleet_config::{password, units, url_secrets};
@@ -158,8 +158,33 @@ pub fn apply_cameras(
         });
 
         let entries: Vec<CameraEntry> = entries.collect();
-        if !entries.is_empty() {
-            upsert(&entries, tables(document, key)?, kind, changes, errors);
+        if entries.is_empty() {
+            continue;
+        }
+        let known = changes.len();
+        let current = if key == "camera" {
+            cameras(document)?
+        } else {
+            tables(document, key)?.clone()
+        };
+        upsert(
+            &entries,
+            &current,
+            tables(document, key)?,
+            kind,
+            changes,
+            errors,
+        );
+
+        // The `[[camera]]` now has these keys, and must be able to unset them.
+        for change in changes[known..]
+            .iter()
+            .filter(|it| it.kind == "camera" && it.verb == "change")
+        {
+            let paths = document.get_mut("paths").and_then(Item::as_table_mut);
+            if let Some(path) = paths.and_then(|all| all.get_mut(&change.name)?.as_table_mut()) {
+                path.retain(|key, _| !mtxfleet_paths::camera::stores(key));
+            }
         }
     }
 
@@ -168,13 +193,17 @@ pub fn apply_cameras(
 
 fn upsert(
     entries: &[CameraEntry],
+    current: &ArrayOfTables,
     all: &mut ArrayOfTables,
     kind: &'static str,
     changes: &mut Vec<Change>,
     errors: &mut Vec<String>,
 ) {
     let position = |(index, table): (usize, &Table)| Some((text(table, "name")?.to_owned(), index));
-    let positions: HashMap<String, usize> = all.iter().enumerate().filter_map(position).collect();
+    let positions: HashMap<String, usize> =
+        current.iter().enumerate().filter_map(position).collect();
+    // `current` starts with the tables of `all`.
+    let stored = all.len();
     let mut seen: HashMap<&str, &str> = HashMap::new();
     for entry in entries {
         if let Some(first) = seen.insert(&entry.name, &entry.place) {
@@ -188,11 +217,9 @@ fn upsert(
             continue;
         }
 
-        let existing = positions
-            .get(&entry.name)
-            .and_then(|index| all.get_mut(*index));
+        let existing = positions.get(&entry.name).copied();
         let old = existing
-            .as_deref()
+            .and_then(|index| current.get(index))
             .cloned()
             .unwrap_or_else(|| Table::from_iter([("name", &entry.name)]));
         let checked = |new: Table| {
@@ -227,7 +254,10 @@ fn upsert(
             details,
         });
 
-        match existing {
+        match existing
+            .filter(|index| *index < stored)
+            .and_then(|index| all.get_mut(index))
+        {
             Some(existing) => *existing = new,
             None => all.push(new),
         }
@@ -268,6 +298,9 @@ fn updated(old: &Table, entry: &CameraEntry) -> Result<Table, Vec<String>> {
                 if old
                     .get(key)
                     .is_some_and(|old| same(old, &Item::Value(field.clone()))) => {}
+            Some(field) if *key == "transport" && field.as_str() == Some("tcp") => {
+                _ = new.remove(key)
+            }
             Some(field) => new[*key] = value(field.clone()),
             None => _ = new.remove(key),
         }

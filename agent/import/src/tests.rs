@@ -459,3 +459,19 @@ fn path_that_is_not_recording_keeps_its_own_retention() {
         [90 * 86_400, 60]
     );
 }
+
+#[test]
+fn ports_that_share_their_origins_get_the_narrower_list() {
+    for (list, wanted) in [("['https://a']", &["https://a"][..]), ("[]", &[])] {
+        let file = format!(
+            "api: yes\nplayback: yes\nplaybackAllowOrigins: {list}\nhlsAllowOrigins: {list}\npaths:\n  all:\n"
+        );
+        let source = crate::read(file.as_bytes(), &Default::default()).expect("valid");
+        let players = source
+            .settings
+            .iter()
+            .find(|(key, _)| *key == "access.origins");
+        assert_eq!(players.expect("set").1.to_string(), format!("{wanted:?}"));
+        assert_eq!(source.applications.origins, wanted);
+    }
+}

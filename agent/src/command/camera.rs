@@ -2,7 +2,7 @@
 
 use anyhow::{anyhow, ensure};
 use clap::builder::BoolishValueParser;
-use mtxfleet_config::edit::{has, is_named, tables, text};
+use mtxfleet_config::edit::{cameras, has, remove_path, tables, text};
 use mtxfleet_config::url_secrets;
 use mtxfleet_import::camera::{
     CameraEntry, CameraUrl, check_name, normalize_fingerprint, validate,
@@ -98,9 +98,8 @@ impl Add {
         let api = Api::new(&self.access)?;
         let add = |current: &SettingsView, document: &mut DocumentMut| {
             require_fleet_inventory(current)?;
-            let cameras = tables(document, "camera")?;
             ensure!(
-                !has(cameras, name),
+                !has(&cameras(document)?, name),
                 "camera {name} already exists; run `mtxfleet camera remove {name}` first"
             );
             insert(&entry, document)
@@ -216,7 +215,7 @@ async fn probe(entry: &CameraEntry) -> anyhow::Result<String> {
 
 async fn list(api: &Api, csv: bool, secrets: bool) -> anyhow::Result<()> {
     let mut document = document(&api.settings(None).await?)?;
-    let cameras = std::mem::take(tables(&mut document, "camera")?);
+    let cameras = cameras(&mut document)?;
     if csv {
         return print_text(spreadsheet::write(
             &cameras,
@@ -238,13 +237,11 @@ async fn list(api: &Api, csv: bool, secrets: bool) -> anyhow::Result<()> {
 
 async fn remove(api: &Api, name: &str) -> anyhow::Result<()> {
     let remove = |_: &SettingsView, document: &mut DocumentMut| {
-        let cameras = tables(document, "camera")?;
         ensure!(
-            has(cameras, name),
+            has(&cameras(document)?, name),
             "there is no camera {name}; run `mtxfleet camera list` to see all cameras"
         );
-        cameras.retain(|camera| !is_named(camera, name));
-        Ok(())
+        remove_path(document, name)
     };
     let ((), rollout) = change(api, &format!("camera {name} removed"), remove).await?;
     print_text(format!("Removed camera {name}. {rollout}\n"))

@@ -6,9 +6,13 @@ use std::path::PathBuf;
 use anyhow::Context as _;
 use mtxfleet_config::{Config, Inventory, InventorySource};
 use mtxfleet_config_reader::file::read_toml;
-use mtxfleet_daemon::adapter::server_file::compose;
+use mtxfleet_daemon::adapter::server_file::{compose, paths};
+use mtxfleet_wire::Role;
 
 use super::output::print_text;
+
+const CLIENT_HOOKS: &str = "ingestion nodes run the hooks of a balancer's RTSP viewers; if runOnRead or \
+     runOnConnect is only in this node's overrides, add it to those of the ingestion nodes too";
 
 #[derive(Debug, clap::Args)]
 pub struct CheckConfig {
@@ -48,7 +52,14 @@ impl CheckConfig {
         }
 
         if config.mediamtx.rendered.own_settings.is_some() {
-            for line in compose(&config)?.warnings {
+            let composed = compose(&config)?;
+            let has_hooks = config.node.role == Role::Distribution
+                && paths::has_client_hooks(&config, &composed.own);
+            for line in composed
+                .warnings
+                .into_iter()
+                .chain(has_hooks.then(|| CLIENT_HOOKS.to_owned()))
+            {
                 print_text(format!("note: {line}\n"))?;
             }
         }

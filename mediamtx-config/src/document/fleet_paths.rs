@@ -33,6 +33,47 @@ impl Document {
         self.settings.set("paths", Yaml::Map(paths));
     }
 
+    /// Returns the names of the fleet's paths that `old` lacks or has with other settings.
+    pub fn changed_fleet_paths(&self, old: &Self) -> Vec<String> {
+        let [new, old] = [self, old].map(|it| it.settings.map("paths"));
+        let changed = new
+            .entries()
+            .filter(|(name, path)| is_marked(new.map(name)) && old.get(name) != Some(path));
+        changed.map(|(name, _)| name.to_owned()).collect()
+    }
+
+    /// Whether the paths that this document shares with the valid `old` are still valid. In MediaMTX,
+    /// only Raspberry Pi cameras and the aliases of the catch-all path depend on other paths.
+    pub fn keeps_paths_valid(&self, old: &Self) -> bool {
+        let is_shared = |(key, _): &(&str, &Yaml)| !["paths", "authInternalUsers"].contains(key);
+        let paths = self.settings.map("paths");
+        let rpi = Yaml::Text("rpiCamera".to_owned());
+        self.settings
+            .entries()
+            .filter(is_shared)
+            .eq(old.settings.entries().filter(is_shared))
+            && self
+                .settings
+                .map("pathDefaults")
+                .get("source")
+                .is_none_or(|it| *it != rpi)
+            && paths.entries().all(|(name, _)| {
+                !["all", "~^.*$"].contains(&name) && paths.map(name).get("source") != Some(&rpi)
+            })
+    }
+
+    /// Returns a copy in which the named paths are as in `other`.
+    #[must_use]
+    pub fn with_paths_of(&self, other: &Self, names: &[String]) -> Self {
+        let mut paths = self.settings.map("paths").clone();
+        for name in names {
+            paths.set_or_remove(name, other.settings.map("paths").get(name));
+        }
+        let mut copy = self.clone();
+        copy.settings.set("paths", Yaml::Map(paths));
+        copy
+    }
+
     /// Replaces each text, at any depth, for whose key and value `replace` returns another.
     pub fn replace_texts(&mut self, replace: &dyn Fn(&str, &str) -> Option<String>) {
         if let Some(settings) = replaced(&self.settings, replace) {

@@ -20,7 +20,11 @@ use mtxfleet_config_reader::errors::FLEET_SETTINGS_LABEL;
 use mtxfleet_config_reader::reference::Reference;
 use mtxfleet_config_reader::section::{self, Reader, Section, parsed};
 use mtxfleet_config_reader::{ClusterKey, ConfigError, ConfigErrors, Credentials};
+use mtxfleet_paths::camera::{Kind, SETTINGS, to_path, with_defaults};
+use mtxfleet_paths::source::{camera_url, escapes};
+use mtxfleet_paths::{Fields, keys, source};
 use mtxfleet_wire::StreamName;
+use serde_json::Value;
 use url::Url;
 
 /// The maximum number of cameras in an inventory. MediaMTX and gossip can handle this many, and
@@ -42,15 +46,7 @@ pub struct Camera {
     /// The URL, without credentials.
     url: Url,
     credentials: Option<Credentials>,
-    transport: &'static str,
-    /// The SHA-256 fingerprint of the camera's certificate, for `rtsps` with a self-signed
-    /// certificate.
-    fingerprint: Option<String>,
-    /// MediaMTX's `useAbsoluteTimestamp` setting for this camera's path. `None` uses the value from
-    /// `pathDefaults` in `mediamtx.yml`.
-    absolute_timestamp: Option<bool>,
-    record: Option<bool>,
-    extra: paths::Extra,
+    path: paths::PathSettings,
     /// Whether the camera accepts only one connection at a time, so that it must be released before
     /// its next owner can pull it.
     pub single_connection: bool,
@@ -66,15 +62,41 @@ pub struct Camera {
 }
 
 impl Camera {
+    /// Returns `None` if the path's source is not a URL.
+    fn new(
+        name: StreamName,
+        path: Fields,
+        single_connection: bool,
+        key: &ClusterKey,
+    ) -> Option<Arc<Self>> {
+        let (url, credentials) = source::split(source(&path))?;
+        let mut path = with_defaults(keys::for_mediamtx(path));
+        path.insert(MARK_KEY.to_owned(), "".into());
+        let mut hashed = Value::from(path.clone());
+        let hash = key.inventory_hash(hashed.to_string().as_bytes());
+        hashed["source"] = url.as_str().into();
+
+        let mut camera = Self {
+            name,
+            url,
+            credentials: credentials.map(|(user, password)| Credentials { user, password }),
+            path: paths::PathSettings(path),
+            single_connection,
+            hash,
+            credentials_hash: None,
+            settings_hash: key
+                .inventory_hash(format!("rest {hashed} {single_connection}").as_bytes()),
+        };
+        camera.credentials_hash = camera.credentials().map(|Credentials { user, password }| {
+            let login = ("login", camera.device(), user, password);
+            key.inventory_hash(format!("{login:?}").as_bytes())
+        });
+        Some(Arc::new(camera))
+    }
+
     /// Returns the source URL for MediaMTX, including the credentials. Never log it.
     pub fn source(&self) -> String {
-        let mut url = self.url.clone();
-        if let Some(Credentials { user, password }) = &self.credentials {
-            // Neither call can fail, because the URL has a host.
-            _ = url.set_username(&escape_userinfo(user));
-            _ = url.set_password(Some(&escape_userinfo(password)));
-        }
-        url.into()
+        source(&self.path.0).to_owned()
     }
 
     /// Returns the URL without credentials.
@@ -109,11 +131,12 @@ impl Camera {
     }
 
     pub fn uses_udp(&self) -> bool {
-        self.transport == "udp"
+        self.path.0["rtspTransport"] == "udp"
     }
 
     pub fn fingerprint(&self) -> Option<&str> {
-        self.fingerprint.as_deref()
+        let fingerprint = self.path.0.get("sourceFingerprint")?.as_str();
+        fingerprint.filter(|text| !text.is_empty())
     }
 
     /// Whether the user or password contains something that looks like percent-encoding, such as
@@ -129,47 +152,10 @@ impl Camera {
 
     /// Returns the path settings for `/v3/config/paths/add`. `mark` identifies the path as added by
     /// an agent.
-    pub fn path_settings(&self, mark: &str) -> serde_json::Value {
-        let mut settings = serde_json::json!({
-            "source": self.source(),
-            "sourceOnDemand": false,
-            "rtspTransport": self.transport,
-            MARK_KEY: mark,
-        });
-        if let Some(fingerprint) = &self.fingerprint {
-            settings["sourceFingerprint"] = fingerprint.clone().into();
-        }
-        if let Some(absolute) = self.absolute_timestamp {
-            settings["useAbsoluteTimestamp"] = absolute.into();
-        }
-        if let Some(record) = self.record {
-            settings["record"] = record.into();
-        }
-        for (key, value) in &self.extra.0 {
-            settings[key] = value.clone();
-        }
-
+    pub fn path_settings(&self, mark: &str) -> Value {
+        let mut settings = Value::from(self.path.0.clone());
+        settings[MARK_KEY] = mark.into();
         settings
-    }
-
-    fn hashed(mut self, key: &ClusterKey) -> Self {
-        self.hash = String::new();
-        self.hash = key.inventory_hash(self.path_settings("").to_string().as_bytes());
-        let credentials = self.credentials.take();
-        self.settings_hash = key.inventory_hash(
-            format!("rest {} {}", self.path_settings(""), self.single_connection).as_bytes(),
-        );
-        self.credentials = credentials;
-        self.credentials_hash = self
-            .credentials
-            .as_ref()
-            .map(|Credentials { user, password }| {
-                key.inventory_hash(
-                    format!("{:?}", ("login", self.device(), user, password)).as_bytes(),
-                )
-            });
-
-        self
     }
 }
 
@@ -459,9 +445,11 @@ fn entries(root: &Section<'_>, reader: &Reader<'_>, key: &ClusterKey) -> Entries
 
         // Dropping the section reports its unknown keys.
         drop(section);
+        let camera =
+            camera.and_then(|(path, single)| Camera::new(name.clone()?, path, single, key));
         match (name, camera) {
             (Some(name), Some(camera)) if reader.error_count() == noted => {
-                all.cameras.insert(name, Arc::new(camera.hashed(key)));
+                all.cameras.insert(name, camera);
             }
             (Some(name), _) => {
                 all.cameras.remove(&name);
@@ -476,7 +464,7 @@ fn entries(root: &Section<'_>, reader: &Reader<'_>, key: &ClusterKey) -> Entries
 }
 
 /// Parses one entry. The name is returned even if the rest of the entry is invalid.
-fn camera(section: &Section<'_>) -> (Option<StreamName>, Option<Camera>) {
+fn camera(section: &Section<'_>) -> (Option<StreamName>, Option<(Fields, bool)>) {
     let name = section
         .key(
             "name",
@@ -484,10 +472,11 @@ fn camera(section: &Section<'_>) -> (Option<StreamName>, Option<Camera>) {
              from `A-Z a-z 0-9 . _ - /`.",
         )
         .required("site/cam1", path_name);
-    (name.clone(), named_camera(section, name))
+    (name, camera_path(section))
 }
 
-fn named_camera(section: &Section<'_>, name: Option<StreamName>) -> Option<Camera> {
+/// Returns the camera's path, and whether the camera accepts only one connection.
+fn camera_path(section: &Section<'_>) -> Option<(Fields, bool)> {
     section.about(
         "A camera that the fleet pulls. Define it in the fleet settings or in an \
          [inventory](cameras.md), not in `agent.toml`.",
@@ -527,46 +516,32 @@ fn named_camera(section: &Section<'_>, name: Option<StreamName>) -> Option<Camer
         );
     }
 
-    let transport = section
-        .key(
-            "transport",
-            "The RTSP transport. Use `udp` only for cameras that do not support TCP.",
-        )
-        .choice(&[("tcp", "tcp"), ("udp", "udp")]);
-    let fingerprint = section
-        .key(
-            "fingerprint",
-            "The SHA-256 fingerprint of the camera's certificate, for `rtsps://` with a \
-             self-signed certificate.",
-        )
-        .optional("33949e05...", |text| {
-            let fits = text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-            if fits {
-                Ok(text.to_owned())
-            } else {
-                Err(
-                    "must be the certificate's SHA-256 fingerprint, as 64 hexadecimal digits"
-                        .into(),
-                )
-            }
-        });
-
-    let default = "as `pathDefaults`";
-    let absolute_timestamp = section
-        .key(
-            "absolute_timestamp",
-            "Use the camera's clock instead of the node's (`useAbsoluteTimestamp`).",
-        )
-        .otherwise(default)
-        .optional_flag();
-    let record = section
-        .key(
-            "record",
-            "Whether the node records this camera. Without a recording, workers cannot recover \
-             frames missed during a crash.",
-        )
-        .otherwise(default)
-        .optional_flag();
+    let address = [
+        ("url", url.map(String::from)),
+        ("user", user),
+        ("password", password),
+    ];
+    let mut camera = Fields::from_iter(address.map(|(key, text)| (key.to_owned(), text.into())));
+    for setting in SETTINGS {
+        let key = section.key(setting.key, setting.meaning);
+        let value = match setting.kind {
+            Kind::Choice(all) => Some(
+                key.choice(&Vec::from_iter(all.iter().map(|it| (*it, *it))))
+                    .into(),
+            ),
+            Kind::Flag => key
+                .otherwise("as `pathDefaults`")
+                .optional_flag()
+                .map(Value::from),
+            Kind::Fingerprint => key.optional("33949e05...", |text| {
+                let why = "must be the certificate's SHA-256 fingerprint, as 64 hexadecimal digits";
+                Some(text.into())
+                    .filter(|it| setting.kind.is_stored(it))
+                    .ok_or(why.into())
+            }),
+        };
+        camera.extend(value.map(|value| (setting.key.to_owned(), value)));
+    }
 
     let single_connection = section
         .key(
@@ -575,22 +550,7 @@ fn named_camera(section: &Section<'_>, name: Option<StreamName>) -> Option<Camer
              a gap when it moves to another node.",
         )
         .flag(false);
-    Some(Camera {
-        name: name?,
-        url: url?,
-        credentials: user
-            .zip(password)
-            .map(|(user, password)| Credentials { user, password }),
-        transport,
-        fingerprint,
-        absolute_timestamp,
-        record,
-        single_connection,
-        extra: paths::Extra::default(),
-        hash: String::new(),
-        credentials_hash: None,
-        settings_hash: String::new(),
-    })
+    Some((to_path(&camera)?, single_connection))
 }
 
 /// Parses a stream name that is also a plain path in `mediamtx.yml`, rather than a regular
@@ -611,66 +571,6 @@ pub fn path_name(text: &str) -> Result<StreamName, String> {
         _ => return Ok(name),
     };
     Err(format!("{text:?} cannot be a path in MediaMTX: {why}"))
-}
-
-/// Escapes a user or password for a MediaMTX source URL. [`Url`] encodes everything except percent
-/// signs, because it assumes that its input may already be encoded.
-///
-/// MediaMTX 1.19.1 to 1.20 reject a source with an empty user or password. An empty value is
-/// therefore written as `$MTX_QUERY`. That placeholder passes the check, and expands to nothing for
-/// a source that is not on demand.
-fn escape_userinfo(text: &str) -> String {
-    match text {
-        "" => NO_QUERY.to_owned(),
-        text => text.replace('%', "%25").replace(NO_QUERY, "%24MTX_QUERY"),
-    }
-}
-
-const NO_QUERY: &str = "$MTX_QUERY";
-
-/// Returns, for each percent sign, whether two hexadecimal digits follow it.
-fn escapes(text: &str) -> impl Iterator<Item = bool> {
-    let digits = |settings_hash: &str| {
-        settings_hash.len() >= 2
-            && settings_hash
-                .bytes()
-                .take(2)
-                .all(|byte| byte.is_ascii_hexdigit())
-    };
-    text.split('%').skip(1).map(digits)
-}
-
-/// Parses a camera URL. Errors do not repeat the text, because it may contain a password.
-fn camera_url(text: &str) -> Result<Url, String> {
-    let invalid_url = || {
-        "is not a valid camera URL; use rtsp://HOST:PORT/PATH, or an RTSPS, RTMP, HLS, SRT or \
-         WHEP URL"
-            .to_owned()
-    };
-    let url = Url::parse(text.trim()).map_err(|_| invalid_url())?;
-    if !mtxfleet_paths::keys::is_network_source(url.as_str())
-        || url.host_str().is_none_or(str::is_empty)
-    {
-        return Err(invalid_url());
-    }
-    if url.fragment().is_some() {
-        return Err("contains #, which ends a URL; write %23 instead".into());
-    }
-
-    // MediaMTX rejects a path whose source has an invalid escape.
-    if escapes(url.path()).any(|is_escape| !is_escape) {
-        return Err(
-            "contains a % that is not part of an escape such as %20; write %25 instead".into(),
-        );
-    }
-    if !url.username().is_empty() || url.password().is_some() {
-        return Err(
-            "contains credentials; set user and password instead, which keeps them out of logs"
-                .into(),
-        );
-    }
-
-    Ok(url)
 }
 
 /// The result of loading the camera inventory.

@@ -1,16 +1,18 @@
-//! The sections `[paths]` and `[path_defaults]` of the fleet settings, which have the keys of
-//! MediaMTX's paths.
+//! The streams of the fleet settings. In memory, each is a path with MediaMTX's keys, whether it is
+//! stored in `[paths]`, as a `[[camera]]` or in both.
 //!
 //! A path that pulls a source all the time becomes a camera, which one node owns. Every other path
 //! is written to the `mediamtx.yml` of all ingestion nodes. `keys` says which values a fleet
 //! accepts, and `hooks` adapts the hook commands.
 
+pub mod camera;
 pub mod hooks;
 pub mod keys;
+pub mod pattern;
+pub mod source;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use regex_lite::Regex;
 use serde_json::Value;
 
 /// The settings of one path.
@@ -24,6 +26,8 @@ pub const NODE_KEY: &str = "node";
 pub struct Paths {
     pub defaults: Fields,
     pub paths: BTreeMap<String, Fields>,
+    /// The paths that are stored as a `[[camera]]`. They cannot be pinned.
+    pub cameras: BTreeSet<String>,
 }
 
 /// The path that applies to a stream.
@@ -35,33 +39,49 @@ pub struct Match<'a> {
 }
 
 impl Paths {
-    /// Reads the two sections from the text of the fleet settings.
+    /// Reads the paths and cameras from the text of the fleet settings.
     ///
     /// # Errors
     /// Fails if a section is not made of tables.
     pub fn parse(settings: &str) -> Result<Self, String> {
         // The agent's own parser reports syntax errors.
-        let Some(settings) = settings
-            .contains("path")
-            .then(|| settings.parse::<toml::Table>().ok())
-            .flatten()
-        else {
-            return Ok(Self::default());
+        Self::of(&mut toml::from_str(settings).unwrap_or_default())
+    }
+
+    /// Like [`Self::parse`], but takes the sections out of parsed settings.
+    pub fn of(settings: &mut Fields) -> Result<Self, String> {
+        let table = |value| match value {
+            Some(Value::Object(table)) => Ok(table),
+            None => Ok(Fields::new()),
+            _ => Err(
+                "write each path as a table, such as [paths.gate], and the defaults as [path_defaults]",
+            ),
         };
-        let section = |key: &str| {
-            settings
-                .get(key)
-                .cloned()
-                .unwrap_or_else(|| toml::Table::new().into())
+        let mut all = Self {
+            defaults: table(settings.remove("path_defaults"))?,
+            ..Self::default()
         };
-        let invalid = |_| {
-            "write each path as a table, such as [paths.gate], and the defaults as [path_defaults]"
-                .to_owned()
-        };
-        Ok(Self {
-            defaults: section("path_defaults").try_into().map_err(invalid)?,
-            paths: section("paths").try_into().map_err(invalid)?,
-        })
+        for (name, path) in table(settings.remove("paths"))? {
+            all.paths.insert(name, table(Some(path))?);
+        }
+
+        // The inventory reports invalid cameras.
+        let cameras = settings.get("camera").and_then(Value::as_array);
+        for entry in cameras.into_iter().flatten() {
+            let own = entry.as_object().and_then(camera::to_path);
+            if let Some((name, own)) = entry["name"]
+                .as_str()
+                .filter(|name| !is_pattern(name))
+                .zip(own)
+            {
+                let mut path = keys::with_current_names(all.paths.remove(name).unwrap_or_default());
+                path.remove(NODE_KEY);
+                path.extend(own);
+                all.paths.insert(name.to_owned(), path);
+                all.cameras.insert(name.to_owned());
+            }
+        }
+        Ok(all)
     }
 
     /// Returns the settings of a path on top of the defaults.
@@ -70,6 +90,9 @@ impl Paths {
         fields.extend(keys::with_current_names(
             self.paths.get(name).cloned().unwrap_or_default(),
         ));
+        if self.cameras.contains(name) {
+            fields.remove(NODE_KEY);
+        }
         fields
     }
 
@@ -84,8 +107,9 @@ impl Paths {
             return Some(plain(name.as_str()));
         }
 
-        let by_pattern = self.paths.keys().find_map(|name| {
-            let found = Regex::new(name.strip_prefix('~')?).ok()?.captures(stream)?;
+        let mut patterns = self.paths.keys().filter(|name| !is_catch_all(name));
+        let by_pattern = patterns.find_map(|name| {
+            let found = pattern::compile(name.strip_prefix('~')?)?.captures(stream)?;
             Some(Match {
                 name,
                 groups: found
@@ -137,7 +161,7 @@ pub fn matches(name: &str, stream: &str) -> bool {
     name == stream
         || is_catch_all(name)
         || name.strip_prefix('~').is_some_and(|pattern| {
-            Regex::new(pattern).is_ok_and(|pattern| pattern.is_match(stream))
+            pattern::compile(pattern).is_some_and(|pattern| pattern.is_match(stream))
         })
 }
 
@@ -164,10 +188,11 @@ pub fn is_pulled(name: &str, fields: &Fields) -> bool {
 }
 
 /// Whether the path produces a stream on every node that has it, so that it must be pinned to one.
-pub fn needs_node(fields: &Fields) -> bool {
+/// A fleet that is not on a network has only one machine.
+pub fn needs_node(fields: &Fields, is_on_network: bool) -> bool {
     match source(fields) {
         "publisher" => is_set(fields, "runOnInit") || is_set(fields, "alwaysAvailable"),
-        other => !keys::is_network_source(other),
+        other => !keys::is_network_source(other) || is_on_network && source::is_local(other),
     }
 }
 
@@ -194,9 +219,9 @@ mod tests {
         let paths = Paths::parse(
             r#"
             [paths]
-            all_others = {}
+            "~^.*$" = {}
             gate = { source = "rtmp://a/b" }
-            "~^ch(\\d)$" = { source = "rtsp://a/$G1", sourceOnDemand = true }
+            '~^\Qc\E\pL(?P<n>\d)$' = { source = "rtsp://a/$G1", sourceOnDemand = true }
             feed = { source = "udp://:1234", node = "m1" }
         "#,
         )

@@ -1,6 +1,6 @@
 //! Disconnects the sessions at this node's MediaMTX whose access was revoked, for every protocol.
 //! The rule is in [`mtxfleet_auth::revocation`]. The task polls MediaMTX only for a short time
-//! after a change of the users.
+//! after a change of the users or the deletion of a path.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -66,6 +66,7 @@ impl Revoker {
 
             tokio::select! {
                 changed = self.access.changed() => if changed.is_err() { return },
+                () = self.revocations.stream_ended.notified() => {}
                 () = tokio::time::sleep(POLL_INTERVAL), if !is_settled => {}
             }
         }

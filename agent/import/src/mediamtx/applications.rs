@@ -2,7 +2,7 @@
 
 use mediamtx_config::Map;
 use mtxfleet_paths::keys::{self, lists};
-use mtxfleet_paths::{Fields, NODE_KEY, Paths, needs_node};
+use mtxfleet_paths::{Fields, NODE_KEY, Paths};
 
 use super::listeners::{Listeners, origins};
 use super::paths::Path;
@@ -78,13 +78,7 @@ pub(super) fn import(root: &Map, old: &[Path<'_>], listeners: &Listeners, source
             continue;
         }
 
-        let effective = paths
-            .defaults
-            .clone()
-            .into_iter()
-            .chain(fields.clone())
-            .collect();
-        if !path.is_camera() && (needs_node(&effective) || path.has_local_source()) {
+        if path.needs_node() {
             fields.insert(NODE_KEY.to_owned(), "".into());
             pinned.push(path.name);
         }
@@ -113,38 +107,28 @@ pub(super) fn import(root: &Map, old: &[Path<'_>], listeners: &Listeners, source
             .push(("applications.unlisted_paths", false.into()));
     }
 
-    let players = origins(root, [("hls", listeners.hls), ("webrtc", listeners.webrtc)]);
-    if !players.is_empty() {
-        source
-            .settings
-            .push(("access.origins", players.into_iter().collect()));
-    }
-    // The two ports share one list. The API's must not get wider.
-    source.applications.origins = origins(
-        root,
-        [
-            ("api", listeners.api),
-            (
-                "playback",
-                listeners.playback.filter(|_| listeners.api.is_none()),
-            ),
-        ],
-    )
-    .into_iter()
-    .map(str::to_owned)
-    .collect();
+    let players = [("hls", listeners.hls), ("webrtc", listeners.webrtc)];
+    let servers = [("api", listeners.api), ("playback", listeners.playback)];
+    source
+        .settings
+        .extend(origins(root, players).map(|all| ("access.origins", all.into_iter().collect())));
+    source.applications.origins = origins(root, servers)
+        .into_iter()
+        .flatten()
+        .map(str::to_owned)
+        .collect();
     source.applications.paths = paths;
 
-    for pair in [
-        [("hls", listeners.hls), ("webrtc", listeners.webrtc)],
-        [("api", listeners.api), ("playback", listeners.playback)],
-    ] {
+    for (pair, key) in [(players, "access"), (servers, "applications")] {
         if pair.iter().all(|(_, listener)| listener.is_some())
             && origins(root, [pair[0]]) != origins(root, [pair[1]])
         {
             source.notes.push(format!(
-                "{}AllowOrigins and {}AllowOrigins differ, but the fleet has one list for both.",
-                pair[0].0, pair[1].0
+                "{}AllowOrigins and {}AllowOrigins differ, but the fleet has one list for both. \
+                 It allows only {:?}. Add other sites to {key}.origins.",
+                pair[0].0,
+                pair[1].0,
+                origins(root, pair).unwrap_or_default()
             ));
         }
     }

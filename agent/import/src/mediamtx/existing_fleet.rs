@@ -128,7 +128,10 @@ impl ExistingFleet {
             .iter()
             .filter(|camera| camera.fields.iter().any(|(key, _)| *key == "url"));
         let cameras = BTreeSet::from_iter(pulled.map(|camera| &camera.name));
-        let fleet = Paths::parse(&self.settings.to_string()).unwrap_or_default();
+        // Cameras are updated separately.
+        let mut settings = self.settings.clone();
+        settings.remove("camera");
+        let fleet = Paths::parse(&settings.to_string()).unwrap_or_default();
         let is_allowed = |key: &str, value: &_| keys::is_allowed(key, value, &self.allowed_values);
         let mut changed = Paths::default();
         let mut patterns = Vec::new();

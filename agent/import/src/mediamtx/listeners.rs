@@ -217,31 +217,31 @@ pub fn parse(address: &str) -> Option<Listener> {
     })
 }
 
-/// Returns the web origins whose pages may use any of these listeners.
+/// Returns the web origins whose pages may use all of these listeners, or `None` if none is on.
 pub(super) fn origins(
     root: &Map,
     listeners: impl IntoIterator<Item = (&'static str, Option<Listener>)>,
-) -> Vec<&str> {
-    let mut origins = Vec::new();
-    for (protocol, _) in listeners
-        .into_iter()
-        .filter(|(_, listener)| listener.is_some())
-    {
-        match (
-            root.get(&format!("{protocol}AllowOrigin")),
-            root.get(&format!("{protocol}AllowOrigins")),
-        ) {
-            (None, None) => origins.push("*"),
-            (None, several) => origins.extend(
-                list(several, "")
-                    .unwrap_or_default()
-                    .iter()
-                    .filter_map(|origin| text(Some(origin))),
-            ),
-            (one, _) => origins.extend(text(one)),
-        }
-    }
+) -> Option<Vec<&str>> {
+    let of = |(protocol, listener): (_, Option<_>)| {
+        let [one, several] = ["", "s"].map(|end| root.get(&format!("{protocol}AllowOrigin{end}")));
+        listener.map(|_| match (one, several) {
+            (None, None) => vec!["*"],
+            (None, _) => list(several, "")
+                .unwrap_or_default()
+                .iter()
+                .filter_map(|it| text(Some(it)))
+                .collect(),
+            _ => Vec::from_iter(text(one)),
+        })
+    };
+    let lists = Vec::from_iter(listeners.into_iter().filter_map(of));
+    let mut origins = lists.concat();
+    origins.retain(|origin| {
+        lists
+            .iter()
+            .all(|list| list.contains(origin) || list.contains(&"*"))
+    });
     origins.sort_unstable();
     origins.dedup();
-    origins
+    (!lists.is_empty()).then_some(origins)
 }

@@ -1,6 +1,7 @@
 //! Turns the paths that have an RTSP `source` into pulled cameras.
 
 use mediamtx_config::{Map, Yaml};
+use mtxfleet_paths::{Fields, needs_node, pattern};
 
 use super::surroundings::Surroundings;
 use super::{flag, is_set, text};
@@ -52,7 +53,7 @@ impl<'a> Path<'a> {
 
     /// Whether the entry matches many streams.
     pub(super) fn is_pattern(&self) -> bool {
-        self.name.starts_with('~') || ["all", "all_others", "pathDefaults"].contains(&self.name)
+        mtxfleet_paths::is_pattern(self.name) || self.name == "pathDefaults"
     }
 
     pub(super) fn is_published(&self) -> bool {
@@ -60,19 +61,30 @@ impl<'a> Path<'a> {
             .is_none_or(|source| source == "publisher")
     }
 
-    /// Whether the source is on `localhost`, which machines that join cannot reach.
-    pub(super) fn has_local_source(&self) -> bool {
-        self.is_on_network && self.text("source").is_some_and(super::is_local)
+    /// Whether the path can run on only one node.
+    pub(super) fn needs_node(&self) -> bool {
+        needs_node(&self.fields(), self.is_on_network)
+    }
+
+    fn fields(&self) -> Fields {
+        let mut fields = self.root.map("pathDefaults").to_json();
+        fields.extend(
+            self.own
+                .to_json()
+                .into_iter()
+                .filter(|(_, value)| !value.is_null()),
+        );
+        fields
     }
 
     pub(super) fn is_camera(&self) -> bool {
         let scheme = self
             .text("source")
-            .and_then(|source| source.split_once("://"))
-            .map(|(scheme, _)| scheme);
-        let stays_a_path =
-            self.get("sourceOnDemand").is_some_and(is_set) || self.has_local_source();
-        matches!(scheme, Some("rtsp" | "rtsps")) && !self.is_pattern() && !stays_a_path
+            .and_then(|source| source.split_once("://"));
+        matches!(scheme, Some(("rtsp" | "rtsps", _)))
+            && !self.is_pattern()
+            && !self.get("sourceOnDemand").is_some_and(is_set)
+            && !self.needs_node()
     }
 
     pub(super) fn is_recorded(&self) -> bool {
@@ -107,6 +119,11 @@ pub(super) fn all<'a>(
     }
 
     let paths = root.map("paths");
+    errors.extend(
+        paths
+            .entries()
+            .filter_map(|(name, _)| pattern::check(name).err()),
+    );
     for (name, _) in paths.entries().filter(|(_, value)| !is_mapping(value)) {
         errors.push(format!(
             "paths.{name}: must be a mapping; put the camera's URL in an indented `source:` line"

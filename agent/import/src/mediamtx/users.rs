@@ -4,6 +4,7 @@
 use mediamtx_config::{Map, Network, Yaml};
 use mtxfleet_auth::settings::{name as check_user_name, streams as check_streams};
 use mtxfleet_config::password;
+use mtxfleet_paths::pattern::{compile, portable};
 
 use super::listeners::is_on;
 use super::paths::Path;
@@ -50,7 +51,7 @@ pub(super) fn import(root: &Map, paths: &[Path<'_>], source: &mut Source) {
         "Every node must be able to reach the authentication server at the URL above.".to_owned(),
     );
 
-    let is_plain = |url: &str| url.starts_with("http://") && !super::is_local(url);
+    let is_plain = |url: &str| url.starts_with("http://") && !mtxfleet_paths::source::is_local(url);
     if source.settings.iter().any(|(key, url)| {
         ["access.http", "access.jwks"].contains(key) && url.as_str().is_some_and(is_plain)
     }) {
@@ -410,7 +411,11 @@ fn convert(account: &Account<'_>, skipped: &mut Vec<String>) -> Result<Option<Us
 /// Converts a permission's path to a stream pattern of the fleet.
 fn pattern(path: &str) -> Option<String> {
     let pattern = match path.strip_prefix('~') {
-        Some(regex) => wildcard(regex).unwrap_or_else(|| path.to_owned()),
+        Some(regex) => wildcard(regex).or_else(|| {
+            compile(regex)
+                .and(portable(regex))
+                .map(|regex| format!("~{regex}"))
+        })?,
         None if path.is_empty() => "*".to_owned(),
         // MediaMTX compares such a path literally, so it grants nothing.
         None if path.contains('*') => return None,
@@ -467,7 +472,7 @@ mod tests {
     proptest! {
         #[test]
         fn converted_pattern_matches_the_same_streams(regex in r"\^?(a|/|\.\*|\\\.|\.|\*|\(\.\*\)){1,4}\$?", stream in "[ab./]{1,4}") {
-            let matches = |regex: &str| regex_lite::Regex::new(regex).is_ok_and(|regex| regex.is_match(&stream));
+            let matches = |regex: &str| compile(regex).is_some_and(|regex| regex.is_match(&stream));
             let converted = pattern(&format!("~{regex}")).map(|pattern| check_streams(&pattern).expect("valid"));
             let is_allowed = converted.is_some_and(|path| path.strip_prefix('~').map_or(path.is_empty() || path == stream, matches));
             prop_assert_eq!(is_allowed, matches(&regex));

@@ -62,7 +62,13 @@ pub(super) struct Header {
 
 pub(super) fn is_url(cell: &str) -> bool {
     cell.split_once("://").is_some_and(|(scheme, _)| {
-        scheme.trim().to_ascii_lowercase().starts_with("rtsp") && !scheme.trim().contains(' ')
+        let scheme = scheme.trim().to_ascii_lowercase();
+        // A column with http:// is more likely the camera's web page.
+        ["rtsp", "rtmp", "srt", "whep"]
+            .iter()
+            .any(|start| scheme.starts_with(start))
+            && !scheme.contains(' ')
+            || scheme.starts_with("http") && cell.contains(".m3u8")
     })
 }
 

@@ -151,6 +151,16 @@ impl Host {
         self.app.balancers.list()
     }
 
+    /// Stops reporting a camera as missing.
+    pub async fn forget(&self, stream: StreamName) {
+        let (answer, _) = tokio::sync::oneshot::channel();
+        _ = self
+            .app
+            .requests
+            .send(crate::HttpRequest::Forget { stream, answer })
+            .await;
+    }
+
     pub fn client_address(request: &Parts) -> Option<IpAddr> {
         request
             .extensions

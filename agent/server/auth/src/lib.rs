@@ -17,7 +17,6 @@ mod external;
 mod external_networks;
 #[doc(hidden)]
 pub mod fuzzing;
-mod go_regex;
 mod grant;
 mod jwt;
 pub mod password;

@@ -7,7 +7,7 @@
 //! Clients that were admitted by a token or an authentication server match no grant, and stay
 //! connected.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -38,6 +38,8 @@ const PROPAGATION_MARGIN: Duration = Duration::from_secs(10);
 /// How long the agent remembers that a user's permission was withdrawn. A balancer that reaches no
 /// agent for less than this time still learns of it afterwards.
 const RETENTION: Duration = Duration::from_secs(24 * 3600);
+
+const ENDED_STREAM_RETENTION: Duration = Duration::from_secs(600);
 
 const MAX_WITHDRAWN: usize = 10_000;
 const MAX_ENDED: usize = 10_000;
@@ -134,6 +136,15 @@ pub struct Ledger {
     granted: BTreeSet<Grant>,
     /// The permissions that were recently withdrawn from users, oldest first.
     withdrawn: Vec<Withdrawal>,
+    #[serde(skip)]
+    ended_streams: BTreeMap<String, EndedStream>,
+}
+
+/// A stream whose name no longer means the same camera.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct EndedStream {
+    at: UnixMillis,
+    noticed: UnixMillis,
 }
 
 impl Ledger {
@@ -183,6 +194,11 @@ impl Ledger {
         self.withdrawn
             .iter()
             .map(settled)
+            .chain(
+                self.ended_streams
+                    .values()
+                    .map(|it| after(it.noticed, PROPAGATION_MARGIN).min(now)),
+            )
             .max()
             .map_or(0, |at| at.0)
     }
@@ -192,6 +208,13 @@ impl Ledger {
     pub fn is_revoked(&self, session: &Session<'_>, now: UnixMillis, delay: Duration) -> bool {
         if session.user == FLEET_USER {
             return false;
+        }
+        if self
+            .ended_streams
+            .get(session.stream)
+            .is_some_and(|it| session.started <= it.at && after(it.noticed, delay) <= now)
+        {
+            return true;
         }
         let has_ticket = split_ticket_user(session.user).1.is_some();
         let mut due = self
@@ -245,6 +268,7 @@ const fn after(at: UnixMillis, duration: Duration) -> UnixMillis {
 pub struct Revocations {
     ledger: Mutex<Ledger>,
     progress: Mutex<Progress>,
+    pub stream_ended: tokio::sync::Notify,
 }
 
 #[derive(Debug, Default)]
@@ -259,6 +283,15 @@ struct Progress {
 impl Revocations {
     pub fn ledger(&self) -> MutexGuard<'_, Ledger> {
         self.ledger.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Revokes the stream's sessions that had started by `at`.
+    pub fn end_stream(&self, stream: &str, at: UnixMillis) {
+        let noticed = mtxfleet_sys::clock::Clock::wall();
+        let ended = &mut self.ledger().ended_streams;
+        ended.retain(|_, it| noticed.since(it.noticed) < ENDED_STREAM_RETENTION);
+        ended.insert(stream.to_owned(), EndedStream { at, noticed });
+        self.stream_ended.notify_one();
     }
 
     pub fn record_ended(&self, session: EndedSession) {

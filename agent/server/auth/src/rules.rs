@@ -3,7 +3,7 @@
 
 use mediamtx_config::Network;
 
-use super::{AuthRequest, go_regex};
+use super::AuthRequest;
 
 /// Permission to perform one action on some paths.
 #[derive(Debug, Clone, Default)]
@@ -23,7 +23,9 @@ impl Permission {
 /// starts a regular expression.
 pub(super) fn path_matches(path: &str, stream: &str) -> bool {
     match path.strip_prefix('~') {
-        Some(pattern) => go_regex::compile(pattern).is_some_and(|regex| regex.is_match(stream)),
+        Some(pattern) => {
+            mtxfleet_paths::pattern::compile(pattern).is_some_and(|regex| regex.is_match(stream))
+        }
         None => path.is_empty() || path == stream,
     }
 }

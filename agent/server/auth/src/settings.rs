@@ -166,12 +166,17 @@ pub fn access(section: &Section<'_>, is_strict: bool) -> Option<Access> {
     );
 
     let http_url = |text: &str| match http_url(text)? {
-        url if is_strict && url.scheme() == "http" && !is_loopback(&url) => Err(
-            "must use https:// for another machine, because an attacker on the network could \
+        url if is_strict
+            && url.scheme() == "http"
+            && !mtxfleet_paths::source::is_local(url.as_str()) =>
+        {
+            Err(
+                "must use https:// for another machine, because an attacker on the network could \
              read credentials or forge the response; on a private network, set \
              applications.plain_http_auth = true"
-                .to_owned(),
-        ),
+                    .to_owned(),
+            )
+        }
         url => Ok(url),
     };
     let origins = section
@@ -308,14 +313,6 @@ pub fn access(section: &Section<'_>, is_strict: bool) -> Option<Access> {
     })
 }
 
-fn is_loopback(url: &Url) -> bool {
-    let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
-    host == "localhost"
-        || host
-            .parse::<std::net::IpAddr>()
-            .is_ok_and(|address| address.is_loopback())
-}
-
 /// Parses an origin as browsers send it. MediaMTX also accepts a `*` wildcard in the host.
 fn origin(text: &str) -> Result<String, String> {
     let site = ["https://", "http://"]
@@ -435,7 +432,11 @@ fn user(
     if ips.is_empty() && !networks.is_empty() {
         section.refuse(
             "networks",
-            "contains only load balancer addresses, so it can never match a client",
+            format!(
+                "contains only load balancer addresses, so it can never match a client; give {} \
+                 other networks with `mtxfleet settings edit`",
+                name.as_deref().unwrap_or("this entry")
+            ),
         );
         return None;
     }
@@ -479,10 +480,13 @@ fn user(
 /// Fails if the pattern is invalid.
 pub fn streams(pattern: &str) -> Result<String, String> {
     if let Some(regex) = pattern.strip_prefix('~') {
-        let invalid = |error| format!("{pattern:?} is not a valid regular expression: {error}");
-        return regex_lite::Regex::new(regex)
-            .map(|_| pattern.to_owned())
-            .map_err(invalid);
+        return match mtxfleet_paths::pattern::portable(regex) {
+            Some(portable) if portable == regex => Ok(pattern.to_owned()),
+            Some(portable) => Err(format!(
+                "older agents reject {pattern}; write ~{portable} instead"
+            )),
+            None => Err(format!("{pattern:?} is not a valid regular expression")),
+        };
     }
 
     let fits = |c: char| c.is_ascii_alphanumeric() || "_-./*".contains(c);

@@ -3,9 +3,8 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use mtxfleet_config_reader::{ClusterKey, units};
+use mtxfleet_config_reader::units;
 use mtxfleet_import::mediamtx::retention::duration;
-use mtxfleet_node::inventory::{Inventory, MARK_KEY};
 use mtxfleet_paths::{CATCH_ALL, Fields, NODE_KEY, Paths, keys};
 use mtxfleet_wire::{Role, SettingsId};
 use serde_json::Value;
@@ -27,7 +26,7 @@ pub(crate) struct Cache {
 pub(crate) struct Configured {
     pub version: Option<SettingsId>,
     pub text: String,
-    /// Includes the cameras and the implicit catch-all path.
+    /// Includes the implicit catch-all path.
     pub paths: Paths,
     /// The keys of `[recording]` and `[[recording.camera]]`, under MediaMTX's names.
     retentions: Paths,
@@ -65,8 +64,7 @@ impl Control {
         {
             return Ok(Arc::clone(cached));
         }
-        let configured =
-            Configured::parse(version, text, &settings.key).map_err(Error::unavailable)?;
+        let configured = Configured::parse(version, text).map_err(Error::unavailable)?;
         Ok(Arc::clone(cached.insert(Arc::new(configured))))
     }
 
@@ -85,28 +83,28 @@ impl Control {
                 &Call::Get("/v3/config/pathdefaults/get".to_owned()),
             )
             .await?;
-        let defaults: Arc<Fields> =
-            Arc::new(serde_json::from_value(answer).map_err(Error::unavailable)?);
+        let mut defaults: Fields = serde_json::from_value(answer).map_err(Error::unavailable)?;
+        // MediaMTX has the adapted hooks, but an application knows the original ones.
+        let mut hooks = self
+            .overrides()
+            .unwrap_or_default()
+            .settings()
+            .map("pathDefaults")
+            .to_json();
+        hooks.retain(|key, _| key.starts_with("runOn"));
+        defaults.extend(hooks.clone());
+        defaults.extend(keys::with_current_names(hooks));
+        let defaults = Arc::new(defaults);
         *lock(&self.configured.defaults) = Some((Instant::now(), Arc::clone(&defaults)));
         Ok(defaults)
     }
 }
 
 impl Configured {
-    fn parse(version: Option<SettingsId>, text: String, key: &ClusterKey) -> anyhow::Result<Self> {
-        let settings: Value = toml::from_str(&text)?;
-        let mut paths = Paths::parse(&text).map_err(anyhow::Error::msg)?;
-        if settings["camera"].is_array() {
-            for (name, camera) in Inventory::from_settings(&text, key)?.cameras {
-                let mut fields: Fields = serde_json::from_value(camera.path_settings(""))?;
-                fields.remove(MARK_KEY);
-                paths
-                    .paths
-                    .entry(name.to_string())
-                    .or_default()
-                    .extend(fields);
-            }
-        }
+    pub(crate) fn parse(version: Option<SettingsId>, text: String) -> anyhow::Result<Self> {
+        let mut settings: Value = toml::from_str(&text)?;
+        let mut paths = Paths::of(settings.as_object_mut().unwrap_or(&mut Fields::new()))
+            .map_err(anyhow::Error::msg)?;
         if paths.catch_all().is_none() && settings["applications"]["unlisted_paths"] != false {
             paths.paths.insert(CATCH_ALL.to_owned(), Fields::new());
         }
@@ -131,6 +129,7 @@ impl Configured {
             paths: of_cameras
                 .map(|camera| (crate::reply::text(camera, "name").to_owned(), rule(camera)))
                 .collect(),
+            ..Paths::default()
         };
         Ok(Self {
             version,

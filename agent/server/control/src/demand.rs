@@ -54,7 +54,11 @@ impl Control {
         loop {
             let wanted = tokio::select! {
             Some(stream) = async { missing.as_mut()?.recv().await.ok() } => vec![stream],
-            _ = ticks.tick() => { self.demand.update(None); self.in_need_of_an_owner() }
+            _ = ticks.tick() => {
+                self.demand.update(None);
+                self.expect_drained_cameras();
+                self.in_need_of_an_owner()
+            }
             };
             asked.retain(|_, at| at.elapsed() < HOLD_TIME / 4);
             for stream in wanted {

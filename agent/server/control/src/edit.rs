@@ -2,13 +2,15 @@
 
 use std::time::Duration;
 
-use mtxfleet_config::edit::{is_named, item_at, set_path, tables};
+use mtxfleet_config::edit::{is_named, item_at, set_path, store_path, tables};
 use mtxfleet_import::mediamtx::retention::duration;
 use mtxfleet_node::inventory::{MARK_KEY, path_name};
-use mtxfleet_paths::{Fields, NODE_KEY, Paths, is_catch_all, is_pattern, keys, needs_node};
+use mtxfleet_paths::{
+    Fields, NODE_KEY, Paths, is_catch_all, is_pattern, is_set, keys, needs_node, pattern, source,
+};
 use mtxfleet_wire::NodeId;
 use serde::{Deserialize, Serialize};
-use toml_edit::{DocumentMut, Item, Table, value};
+use toml_edit::{DocumentMut, Table, value};
 
 use crate::configured::Configured;
 use crate::reply::Error;
@@ -42,31 +44,29 @@ impl Edit {
         allowed: &[String],
     ) -> Result<Self, Error> {
         let name = self.name.as_deref().unwrap_or_default();
-        if self.name.is_some()
-            && !is_pattern(name)
-            && matches!(self.verb, Verb::Add | Verb::Replace)
-        {
-            path_name(name).map_err(Error::bad)?;
+        if self.name.is_some() && matches!(self.verb, Verb::Add | Verb::Replace) {
+            let checked = if is_pattern(name) {
+                pattern::check(name)
+            } else {
+                path_name(name).map(drop)
+            };
+            checked.map_err(Error::bad)?;
         }
 
         // An editor sends back every key that it has read. Drop those that only repeat a default of
         // the node.
         let inherited = configured.show(built_in, if self.verb == Verb::Patch { name } else { "" });
-        let is_local = |key: &str, value| {
+        let is_local = |key: &str, value: &_| {
             keys::is_restricted(key, value)
                 || key.starts_with("rpiCamera")
                 || is_pattern(name) && is_retention(key)
         };
-        let repeated: Vec<String> = self
-            .fields
-            .iter()
-            .filter(|(key, value)| is_local(key, value) && inherited.get(*key) == Some(value))
-            .map(|(key, _)| key.clone())
-            .collect();
         self.fields.retain(|key, value| {
-            !value.is_null()
-                && !["name", MARK_KEY].contains(&key.as_str())
-                && !repeated.contains(key)
+            let is_repeated = inherited.get(keys::current_name(key)) == Some(value)
+                || key == "recordPath" && value.as_str().is_some_and(is_stock_record_path);
+            !(value.is_null()
+                || ["name", MARK_KEY].contains(&key.as_str())
+                || is_local(key, value) && is_repeated)
         });
 
         for (key, value) in &self.fields {
@@ -94,11 +94,26 @@ impl Edit {
                 )));
             }
         }
+
+        // The placeholder for an empty value would be replaced with a reader's query.
+        let given = if self.fields.contains_key("source") {
+            &self.fields
+        } else {
+            &inherited
+        };
+        if is_set(&self.fields, "sourceOnDemand")
+            && let Some((_, Some((user, password)))) = source::split(source(given))
+            && (user.is_empty() || password.is_empty())
+        {
+            return Err(Error::bad(
+                "an on-demand source needs both a user and a password, or neither",
+            ));
+        }
         Ok(self)
     }
 
     /// Applies the edit to `paths`, which show the current settings. Nothing changes if it fails.
-    pub(crate) fn apply(&self, paths: &mut Paths) -> Result<(), Error> {
+    pub(crate) fn apply(&self, paths: &mut Paths, is_on_network: bool) -> Result<(), Error> {
         let fields = match (&self.name, self.verb) {
             (None, _) => &mut paths.defaults,
             (Some(name), Verb::Add) if paths.paths.contains_key(name) => {
@@ -122,37 +137,30 @@ impl Edit {
         if self.verb == Verb::Replace {
             fields.clear();
         }
+        let needed_node = needs_node(fields, is_on_network);
         fields.extend(
             self.fields
                 .clone()
                 .into_iter()
                 .filter(|(key, _)| !is_retention(key)),
         );
-        if let Some(node) = self.node.as_ref().filter(|_| needs_node(fields)) {
-            fields.entry(NODE_KEY).or_insert(node.as_str().into());
+        match (needed_node, needs_node(fields, is_on_network), &self.node) {
+            _ if self.fields.contains_key(NODE_KEY) => {}
+            (false, true, Some(node)) => _ = fields.entry(NODE_KEY).or_insert(node.as_str().into()),
+            (true, false, _) => _ = fields.remove(NODE_KEY),
+            _ => {}
         }
         Ok(())
     }
 
-    /// Writes the result of [`Self::apply`] into the settings. A camera becomes a path.
+    /// Writes the result of [`Self::apply`] into the settings.
     pub(crate) fn store(&self, paths: &Paths, settings: &mut DocumentMut) -> anyhow::Result<()> {
         self.store_retention(settings)?;
         let Some(name) = self.name.as_deref() else {
             return set_path(settings, None, &paths.defaults);
         };
 
-        if settings.contains_key("camera") {
-            tables(settings, "camera")?.retain(|camera| !is_named(camera, name));
-        }
-        match paths.paths.get(name) {
-            Some(fields) => set_path(settings, Some(name), fields)?,
-            None => {
-                _ = settings
-                    .get_mut("paths")
-                    .and_then(Item::as_table_like_mut)
-                    .map(|all| all.remove(name))
-            }
-        }
+        store_path(settings, paths, name)?;
         if self.verb == Verb::Delete && is_catch_all(name) {
             *item_at(settings, "applications.unlisted_paths")? = value(false);
         }
@@ -204,6 +212,11 @@ impl Edit {
         all.extend(Some(table).filter(|table| table.len() > 1));
         Ok(())
     }
+}
+
+/// An application that sends MediaMTX's default has not chosen a directory.
+fn is_stock_record_path(path: &str) -> bool {
+    path.trim_start_matches("./").trim_end_matches("_%z") == "recordings/%path/%Y-%m-%d_%H-%M-%S-%f"
 }
 
 fn is_retention(key: &str) -> bool {

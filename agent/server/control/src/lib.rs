@@ -2,27 +2,33 @@
 //!
 //! | Job | Modules |
 //! |---|---|
-//! | Ports, access and routes | `server`, `v3`, `playback`, `reply` |
+//! | Ports, access and routes | `server`, `origins`, `v3`, `global`, `playback`, `reply` |
 //! | Requests between agents | `peers` |
 //! | Reading and changing paths | `configured`, `edit`, `writer` |
 //! | Lists for the whole fleet | `streams`, `sessions`, `own_connections`, `recordings`, `metrics` |
-//! | Behaviour of paths | `demand`, `hooks`, `remux` |
+//! | Behaviour of paths | `demand`, `presence`, `changes`, `hooks`, `remux` |
 #![expect(missing_debug_implementations, reason = "the parts hold secrets")]
 
+mod changes;
 mod configured;
 mod demand;
 mod edit;
+mod global;
 pub mod hooks;
 mod metrics;
+mod origins;
 mod own_connections;
 mod peers;
 mod playback;
+mod presence;
 mod recordings;
 mod remux;
 mod reply;
 mod server;
 mod sessions;
 mod streams;
+#[cfg(test)]
+mod tests;
 mod v3;
 mod writer;
 
@@ -50,6 +56,9 @@ pub struct Parts {
     pub versions: mpsc::Sender<(&'static str, Vec<Arc<Version>>)>,
 }
 
+/// This node's paths, after the configuration and the overrides from which they were made.
+type LocalPaths = (Arc<Config>, Document, Arc<Paths>);
+
 struct Control {
     parts: Parts,
     client: reqwest::Client,
@@ -60,6 +69,10 @@ struct Control {
     balancers: sessions::Balancers,
     streams: streams::Cache,
     demand: demand::Demand,
+    expected: presence::Expected,
+    /// The settings whose changes have been acted on.
+    noticed: Mutex<Option<Arc<configured::Configured>>>,
+    local_paths: Mutex<Option<LocalPaths>>,
 }
 
 /// Starts all tasks. `missing` reports the streams that a distribution node's viewers are waiting
@@ -81,11 +94,15 @@ pub fn start(
         configured: Default::default(),
         balancers: Default::default(),
         streams: Default::default(),
+        expected: Default::default(),
+        noticed: Default::default(),
+        local_paths: Default::default(),
         demand: demand::Demand::new(warmer),
     });
 
     server::start(&control);
     tokio::spawn(Arc::clone(&control).write_batches(queue));
+    tokio::spawn(Arc::clone(&control).follow_changes());
     remux::start(&control)?;
     tokio::spawn(control.follow_demand(missing));
     Ok(())
@@ -96,11 +113,17 @@ impl Control {
         Arc::clone(&self.parts.config.borrow())
     }
 
-    fn local_paths(&self) -> Result<Paths, reply::Error> {
-        Ok((self.parts.local_paths)(
-            &self.config(),
-            &self.overrides().map_err(reply::Error::unavailable)?,
-        ))
+    fn local_paths(&self) -> Result<Arc<Paths>, reply::Error> {
+        let config = self.config();
+        let overrides = self.overrides().map_err(reply::Error::unavailable)?;
+        let mut cached = lock(&self.local_paths);
+        cached
+            .take_if(|(of, own, _)| !Arc::ptr_eq(of, &config) || !own.has_settings_of(&overrides));
+        let (.., paths) = cached.get_or_insert_with(|| {
+            let paths = (self.parts.local_paths)(&config, &overrides);
+            (config, overrides, Arc::new(paths))
+        });
+        Ok(Arc::clone(paths))
     }
 
     fn overrides(&self) -> anyhow::Result<Document> {

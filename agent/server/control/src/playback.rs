@@ -3,14 +3,16 @@
 use std::ops::Range;
 
 use axum::Json;
-use axum::body::Body;
+use axum::body::{Body, Bytes};
 use axum::extract::State;
 use axum::http::request::Parts;
 use axum::http::{StatusCode, header};
 use axum::response::{AppendHeaders, IntoResponse};
+use futures::StreamExt as _;
 use mtxfleet_import::mediamtx::retention::duration;
+use mtxfleet_mp4::progressive::{Indexer, Remuxer};
 use mtxfleet_node::inventory::path_name;
-use mtxfleet_recordings::{Fleet, Playback};
+use mtxfleet_recordings::{Fleet, Media, Playback};
 use mtxfleet_sys::rfc3339;
 use mtxfleet_wire::{StreamName, UnixMillis};
 use serde_json::{Value, json};
@@ -75,6 +77,11 @@ pub(crate) async fn list(
         .get(header::HOST)
         .and_then(|host| host.to_str().ok())
         .unwrap_or_default();
+    let is_https = request
+        .headers
+        .get("x-forwarded-proto")
+        .is_some_and(|it| it == "https");
+    let scheme = if is_https { "https" } else { "http" };
     let parts = ranges.iter().flat_map(|range| {
         range
             .clone()
@@ -84,7 +91,7 @@ pub(crate) async fn list(
     let entries = parts.map(|(start, millis)| {
         let start = UnixMillis(start).to_rfc3339();
         let seconds = millis as f64 / 1e3;
-        let url = format!("http://{host}/get?duration={seconds}&path={stream}&start={start}");
+        let url = format!("{scheme}://{host}/get?duration={seconds}&path={stream}&start={start}");
         json!({ "start": start, "duration": seconds, "url": url })
     });
     Ok((
@@ -110,20 +117,44 @@ pub(crate) async fn get(
         serde_json::from_value(json!({ "start": query.get("start"), "duration": seconds }))
             .map_err(Error::bad)?;
 
-    match control
+    let play = async || match control
         .parts
         .host
         .recordings()
         .play(&fleet, &stream, &wanted)
         .await?
     {
-        Playback::Media(media, headers) => Ok((
-            [(header::CONTENT_TYPE, "video/mp4")],
-            AppendHeaders(headers),
-            Body::from_stream(media),
-        )),
+        Playback::Media(media, headers) => Ok((media, headers)),
         Playback::Index(_) => Err(Error::bad("invalid query")),
+    };
+    let (mut media, headers) = play().await?;
+    let mut length = None;
+    if query.get("format") == Some("mp4") {
+        let (head, mut remuxer) = index(media).await.map_err(Error::unavailable)?;
+        length = Some([(
+            header::CONTENT_LENGTH,
+            head.len() + remuxer.remaining_bytes(),
+        )]);
+        let data = play().await?.0.map(move |chunk| remuxer.push(&chunk?));
+        media = futures::stream::iter([Ok(head)]).chain(data).boxed();
     }
+    Ok((
+        [
+            (header::CONTENT_TYPE, "video/mp4"),
+            (header::ACCEPT_RANGES, "none"),
+        ],
+        length,
+        AppendHeaders(headers),
+        Body::from_stream(media),
+    ))
+}
+
+async fn index(mut media: Media) -> std::io::Result<(Bytes, Remuxer)> {
+    let mut indexer = Indexer::new()?;
+    while let Some(chunk) = media.next().await {
+        indexer.push(&chunk?)?;
+    }
+    indexer.finish()
 }
 
 async fn admit(control: &Control, request: &Parts) -> Result<(Query, StreamName, Fleet), Error> {

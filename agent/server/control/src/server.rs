@@ -6,20 +6,19 @@ use std::time::Duration;
 
 use axum::body::{Body, Bytes};
 use axum::extract::{Request, State};
+use axum::http::StatusCode;
 use axum::http::request::Parts;
-use axum::http::{HeaderValue, Method, StatusCode, header};
-use axum::middleware::{Next, from_fn_with_state};
-use axum::response::{IntoResponse as _, Response};
+use axum::middleware::from_fn_with_state;
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use mtxfleet_api::host::Host;
-use mtxfleet_wire::CLIENT_LIST_PATH;
+use mtxfleet_wire::{CLIENT_LIST_PATH, PRESENCE_PATH};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::net::TcpListener;
 
-use crate::reply::Error;
-use crate::{Control, hooks, peers, playback};
+use crate::reply::{Error, Query};
+use crate::{Control, hooks, origins, peers, playback, presence};
 
 pub(crate) type Shared = State<Arc<Control>>;
 type Answer = Result<Json<Value>, Error>;
@@ -38,6 +37,7 @@ pub(crate) fn start(control: &Arc<Control>) {
     let on_agent = Router::new()
         .route(peers::PATH, post(from_agent))
         .route(CLIENT_LIST_PATH, post(from_balancer))
+        .route(PRESENCE_PATH, get(presence::answer))
         .route(hooks::STREAM_PATH, get(hooks::of_stream))
         .route(hooks::CLIENTS_PATH, get(hooks::of_clients))
         .fallback(|control, request| api(control, request, false));
@@ -65,7 +65,10 @@ pub(crate) fn start(control: &Arc<Control>) {
     ] {
         let Some(address) = address else { continue };
         let router = router
-            .layer(from_fn_with_state(Arc::clone(control), allow_origins))
+            .layer(from_fn_with_state(
+                Arc::clone(control),
+                origins::add_headers,
+            ))
             .with_state(Arc::clone(control));
         let host = control.parts.host.clone();
         tokio::spawn(async move { host.serve(bind(address).await, router).await });
@@ -112,7 +115,7 @@ async fn metrics(State(control): Shared, head: Parts) -> Result<String, Error> {
         &control.config().applications.anonymous_metrics,
     )
     .await?;
-    control.metrics().await
+    control.metrics(Query::parse(head.uri.query())).await
 }
 
 async fn admit(
@@ -170,48 +173,4 @@ async fn read(body: Body, max_bytes: usize) -> Result<Bytes, Error> {
                 ),
             )
         })
-}
-
-async fn allow_origins(State(control): Shared, request: Request, next: Next) -> Response {
-    let origins = &control.config().applications.origins;
-    let named = request
-        .headers()
-        .get(header::ORIGIN)
-        .filter(|origin| origins.iter().any(|allowed| allowed == *origin))
-        .cloned();
-    let origin = named.or_else(|| {
-        origins
-            .iter()
-            .any(|allowed| allowed == "*")
-            .then(|| HeaderValue::from_static("*"))
-    });
-
-    let response = match *request.method() {
-        Method::OPTIONS => (
-            StatusCode::NO_CONTENT,
-            [
-                (
-                    header::ACCESS_CONTROL_ALLOW_METHODS,
-                    "OPTIONS, GET, POST, PATCH, DELETE",
-                ),
-                (
-                    header::ACCESS_CONTROL_ALLOW_HEADERS,
-                    "Authorization, Content-Type",
-                ),
-            ],
-        )
-            .into_response(),
-        _ => next.run(request).await,
-    };
-    let headers = origin.map(|origin| {
-        [
-            (header::ACCESS_CONTROL_ALLOW_ORIGIN, origin),
-            (
-                header::ACCESS_CONTROL_ALLOW_CREDENTIALS,
-                HeaderValue::from_static("true"),
-            ),
-            (header::VARY, HeaderValue::from_static("Origin")),
-        ]
-    });
-    (headers, response).into_response()
 }

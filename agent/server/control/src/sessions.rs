@@ -22,7 +22,7 @@ const REPORTING_TIME: Duration = Duration::from_secs(600);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_BALANCERS: usize = 64;
 /// The balancer does not measure these for its viewers, but typed clients need the fields.
-const RTSP_COUNTERS: &str = "inboundBytes inboundRTPPackets inboundRTPPacketsLost inboundRTPPacketsInError \
+pub(crate) const RTSP_COUNTERS: &str = "inboundBytes inboundRTPPackets inboundRTPPacketsLost inboundRTPPacketsInError \
      inboundRTPPacketsJitter inboundRTCPPackets inboundRTCPPacketsInError outboundBytes \
      outboundRTPPackets outboundRTPPacketsReportedLost outboundRTPPacketsDiscarded \
      outboundRTCPPackets bytesReceived bytesSent rtpPacketsReceived rtpPacketsSent \
@@ -96,9 +96,25 @@ pub(crate) struct Session {
     pub kind: Kind,
     pub place: Place,
     pub item: Value,
+    /// The sessions with which a balancer republishes this camera. Hooks get their IDs.
+    republished: Vec<Self>,
 }
 
 impl Session {
+    fn has_id(&self, id: &str) -> bool {
+        self.item["id"] == id
+            || self.connection_id() == id
+            || self.republished.iter().any(|it| it.has_id(id))
+    }
+
+    pub(crate) fn item_of(self, list: &str) -> Value {
+        if list.starts_with("rtsp") && list.ends_with("conns") {
+            self.connection()
+        } else {
+            self.item
+        }
+    }
+
     pub(crate) fn stream(&self) -> &str {
         text(&self.item, "path")
     }
@@ -238,6 +254,7 @@ impl Control {
                     kind: *kind,
                     place: Place::Node(node.clone()),
                     item,
+                    republished: Vec::new(),
                 }));
             }
         }
@@ -303,26 +320,20 @@ impl Control {
             .await?
             .into_iter()
             .filter(|session| session.kind == kind);
-        Ok(sessions
-            .map(|session| {
-                if list == kind.list {
-                    session.item
-                } else {
-                    session.connection()
-                }
-            })
-            .collect())
+        Ok(sessions.map(|session| session.item_of(list)).collect())
+    }
+
+    pub(crate) async fn session(&self, kind: Kind, id: &str) -> Result<Session, Error> {
+        uuid::Uuid::parse_str(id).map_err(Error::bad)?;
+        let mut sessions = self.sessions(&kind.with_variants()).await?.into_iter();
+        sessions
+            .find(|session| session.has_id(id))
+            .ok_or_else(|| kind.not_found())
     }
 
     pub(crate) async fn kick(&self, kind: Kind, id: &str) -> Reply {
-        uuid::Uuid::parse_str(id).map_err(Error::bad)?;
-        let session = self
-            .sessions(&kind.with_variants())
-            .await?
-            .into_iter()
-            .find(|session| session.item["id"] == id)
-            .ok_or_else(|| kind.not_found())?;
-
+        let session = self.session(kind, id).await?;
+        let id = text(&session.item, "id");
         match &session.place {
             Place::Balancer(name) => {
                 self.balancers.0.send_modify(|reports| {
@@ -377,7 +388,8 @@ fn add_client(sessions: &mut Vec<Session>, balancer: &str, client: &ListedClient
             && session.stream() == client.stream
             && matches!(session.place, Place::Node(_))
     };
-    let mut item = sessions.extract_if(.., is_republished).last().map_or_else(
+    let republished: Vec<Session> = sessions.extract_if(.., is_republished).collect();
+    let mut item = republished.last().map_or_else(
         || {
             let mut item =
                 json!({ "query": "", "userAgent": "", "transport": "TCP", "profile": "AVP" });
@@ -386,7 +398,7 @@ fn add_client(sessions: &mut Vec<Session>, balancer: &str, client: &ListedClient
                 .for_each(|key| item[key] = 0.into());
             item
         },
-        |session| session.item,
+        |session| session.item.clone(),
     );
 
     let state = if client.publishes { "publish" } else { "read" };
@@ -408,5 +420,6 @@ fn add_client(sessions: &mut Vec<Session>, balancer: &str, client: &ListedClient
         kind: if client.is_rtmp { RTMP } else { RTSP },
         place: Place::Balancer(balancer.to_owned()),
         item,
+        republished,
     });
 }

@@ -4,7 +4,6 @@ use axum::http::request::Parts;
 use mtxfleet_paths::Fields;
 use mtxfleet_wire::Role;
 use percent_encoding::percent_decode_str;
-use serde_json::json;
 
 use crate::Control;
 use crate::edit::{Edit, Verb};
@@ -33,21 +32,8 @@ impl Control {
             ("GET", ["paths", "list", ""]) => self.list_streams(&query).await,
             ("GET", ["paths", "get", name]) => self.stream(name).await,
             ("GET", ["paths", "forward", verb @ ("list" | "get")]) => {
-                let call = Call::Get(format!(
-                    "/v3/paths/forward/{verb}?{}",
-                    request.uri.query().unwrap_or_default()
-                ));
-                let answers = self
-                    .ask_all(Some(Role::Ingestion), &call)
-                    .await?
-                    .into_iter()
-                    .filter(|(_, answer)| !answer.is_null());
-                let owner = answers.max_by_key(|(node, _)| {
-                    self.claim(node, query.get("path").unwrap_or_default())
-                });
-                owner
-                    .map(|(_, answer)| answer)
-                    .ok_or_else(|| Error::not_found("path not found"))
+                self.forwards(verb, request.uri.query().unwrap_or_default())
+                    .await
             }
             ("GET", ["hlsmuxers", verb @ ("list" | "get"), name]) => {
                 let muxers = self.hls_muxers().await?;
@@ -69,14 +55,7 @@ impl Control {
                 ("GET", Some(kind), "list") => {
                     query.page(self.listed(kind, list).await?, |item| item)
                 }
-                ("GET", Some(kind), "get") => {
-                    uuid::Uuid::parse_str(id).map_err(Error::bad)?;
-                    self.listed(kind, list)
-                        .await?
-                        .into_iter()
-                        .find(|item| item["id"] == id)
-                        .ok_or_else(|| kind.not_found())
-                }
+                ("GET", Some(kind), "get") => Ok(self.session(kind, id).await?.item_of(list)),
                 ("POST", Some(kind), "kick") => self.kick(kind, id).await,
                 _ => Err(Error::not_found("not found")),
             },
@@ -153,6 +132,25 @@ impl Control {
         .await
     }
 
+    pub(crate) async fn forwards(&self, verb: &str, query: &str) -> Reply {
+        let call = Call::Get(format!("/v3/paths/forward/{verb}?{query}"));
+        let query = Query::parse(Some(query));
+        let path = query.get("path").unwrap_or_default();
+        mtxfleet_node::inventory::path_name(path).map_err(Error::bad)?;
+        if verb == "get" {
+            uuid::Uuid::parse_str(query.get("id").unwrap_or_default()).map_err(Error::bad)?;
+        }
+        let answers = self
+            .ask_all(Some(Role::Ingestion), &call)
+            .await?
+            .into_iter()
+            .filter(|(_, answer)| !answer.is_null());
+        let owner = answers.max_by_key(|(node, _)| self.claim(node, path));
+        owner
+            .map(|(_, answer)| answer)
+            .ok_or_else(|| Error::not_found("path not found"))
+    }
+
     pub(crate) async fn hls_muxers(&self) -> Result<Vec<serde_json::Value>, Error> {
         let answers = self
             .ask_all(
@@ -167,17 +165,6 @@ impl Control {
         muxers.sort_by_key(|muxer| text(muxer, "path").to_owned());
         muxers.dedup_by(|a, b| a["path"] == b["path"]);
         Ok(muxers)
-    }
-
-    /// Returns the settings of one node, without the fleet's internal users.
-    async fn global(&self) -> Reply {
-        let call = Call::Get("/v3/config/global/get".to_owned());
-        let mut settings = match self.ask_any(Role::Distribution, &call).await {
-            Err(_) => self.ask_any(Role::Ingestion, &call).await?,
-            Ok(settings) => settings,
-        };
-        settings["authInternalUsers"] = json!([]);
-        Ok(settings)
     }
 }
 

@@ -12,6 +12,7 @@ use axum::http::StatusCode;
 use futures::future::join_all;
 use mediamtx_config::Document;
 use mtxfleet_api::fleet_settings::{SettingsRefusal, exchange};
+use mtxfleet_fleet_settings::CONTROL_API;
 use mtxfleet_mediamtx::file::{Refusal, accepts};
 use mtxfleet_paths::{Fields, NODE_KEY, Paths, is_pattern, is_pulled, keys};
 use mtxfleet_wire::{
@@ -92,11 +93,15 @@ impl Control {
 
     pub(crate) async fn write_batches(self: Arc<Self>, mut queue: mpsc::Receiver<Queued>) {
         let mut last: Option<Instant> = None;
+        let mut has_many_clients = false;
         while let Some(first) = queue.recv().await {
             let is_bulk = last.is_some_and(|last| last.elapsed() < BULK_INTERVAL);
-            sleep(BATCH_DELAY).await;
+            if has_many_clients {
+                sleep(BATCH_DELAY).await;
+            }
             let more = std::iter::from_fn(|| queue.try_recv().ok()).take(MAX_BATCH);
             let (edits, senders): (Vec<Edit>, Vec<_>) = [first].into_iter().chain(more).unzip();
+            has_many_clients = edits.len() > 1;
 
             let replies = match self.commit(&edits).await {
                 Ok(replies) => replies,
@@ -132,13 +137,19 @@ impl Control {
     /// wins.
     async fn commit(&self, edits: &[Edit]) -> Result<Vec<Reply>, Error> {
         let mut lost = Vec::new();
+        let is_on_network = !self
+            .config()
+            .node
+            .advertise
+            .parse()
+            .is_ok_and(|ip: std::net::IpAddr| ip.is_loopback());
         for _ in 0..MAX_ATTEMPTS {
             let current = self.configured()?;
             let mut paths = current.paths.clone();
             let mut settings: DocumentMut = current.text.parse().map_err(Error::unavailable)?;
             let mut replies = Vec::new();
             for edit in edits {
-                let applied = edit.apply(&mut paths);
+                let applied = edit.apply(&mut paths, is_on_network);
                 if applied.is_ok() {
                     edit.store(&paths, &mut settings).map_err(Error::bad)?;
                 }
@@ -165,7 +176,7 @@ impl Control {
             let command = SettingsCommand {
                 from: current.version.clone(),
                 text: settings.to_string(),
-                by: "the control API".to_owned(),
+                by: CONTROL_API.to_owned(),
                 why: format!("changed {}", mtxfleet_import::abbreviate(&names)),
                 settles: lost.clone(),
             };
@@ -324,7 +335,7 @@ impl Control {
         };
         self.parts
             .versions
-            .send(("the control API", versions))
+            .send((CONTROL_API, versions))
             .await
             .map_err(Error::unavailable)?;
 

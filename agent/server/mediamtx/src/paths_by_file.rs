@@ -30,17 +30,6 @@ const FILE_THRESHOLD: usize = 5_000;
 /// `mediamtx.file`. That much work takes several seconds through MediaMTX's API.
 const WARNING_THRESHOLD: usize = 10 * FILE_THRESHOLD;
 
-/// The names of all settings that the agent gives a camera's path, except its ownership label
-/// [`MARK_KEY`]. See `Camera::path_settings`.
-const SETTINGS: [&str; 6] = [
-    "source",
-    "sourceOnDemand",
-    "rtspTransport",
-    "sourceFingerprint",
-    "useAbsoluteTimestamp",
-    "record",
-];
-
 /// How long to wait for MediaMTX to reload its file. MediaMTX starts reloading 10 ms after a
 /// change, but takes longer on a busy machine.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(5);
@@ -230,7 +219,7 @@ impl MediaMtx {
             mark.is_some_and(|mark| mark.starts_with(MARK)) && cameras.contains(name.as_str())
         });
         let as_added = |(name, mut path): (String, listing::PathSettings)| {
-            path.retain(|key, _| key == MARK_KEY || SETTINGS.contains(&key.as_str()));
+            path.retain(|key, _| key == MARK_KEY || mtxfleet_paths::camera::stores(key));
             (name, serde_json::Value::Object(path).to_string())
         };
 

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use mediamtx_config::{Expiry, Retention, overridden_stream, override_path};
 use mtxfleet_node::server::sample::{OwnFile, Retentions, ServerProblem};
+use mtxfleet_paths::pattern::compile;
 use mtxfleet_wire::UnixMillis;
-use regex_lite::Regex;
 
 use crate::MediaMtx;
 use crate::listing::is_wildcard;
@@ -89,7 +89,7 @@ impl Rules {
 fn may_match(path: &str, stream: &str) -> bool {
     match (overridden_stream(path), path.strip_prefix('~')) {
         (Some(name), _) => name == stream,
-        (None, Some(pattern)) => Regex::new(pattern).map_or(true, |regex| regex.is_match(stream)),
+        (None, Some(pattern)) => compile(pattern).is_none_or(|regex| regex.is_match(stream)),
         (None, None) => path == stream || is_wildcard(path),
     }
 }
@@ -128,7 +128,7 @@ impl MediaMtx {
                 .map(|expiry| expiry.of_path(&path.name));
             // The agent must not apply a short retention to a stream that the path may not match.
             let is_understood = path.name.strip_prefix('~').is_none_or(|pattern| {
-                overridden_stream(&path.name).is_some() || Regex::new(pattern).is_ok()
+                overridden_stream(&path.name).is_some() || compile(pattern).is_some()
             });
             // A file from before 0.3.0 may inherit MediaMTX's defaults by accident. The API does not
             // show whether an operator chose them, so the agent never enforces them.

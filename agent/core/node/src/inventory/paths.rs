@@ -1,28 +1,23 @@
 //! Adds the `[paths]` of the fleet settings to the inventory.
 
-use std::sync::Arc;
+use mtxfleet_config_reader::ClusterKey;
+use mtxfleet_paths::{Fields, Paths};
 
-use mtxfleet_config_reader::{ClusterKey, Credentials};
-use mtxfleet_paths::{Fields, NODE_KEY, Paths, keys, source};
-use percent_encoding::percent_decode_str;
-use url::Url;
+use super::{Camera, Entries, FLEET_SETTINGS_LABEL, Inventory, path_name};
 
-use super::{Camera, Entries, FLEET_SETTINGS_LABEL, Inventory, MARK_KEY, path_name};
-
-/// Further settings of a camera's path. They may contain passwords.
+/// The settings of a camera's path. They may contain passwords.
 #[derive(Clone, Default, PartialEq, Eq)]
-pub(super) struct Extra(pub Fields);
+pub(super) struct PathSettings(pub Fields);
 
-impl std::fmt::Debug for Extra {
+impl std::fmt::Debug for PathSettings {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_list().entries(self.0.keys()).finish()
     }
 }
 
 impl Inventory {
-    /// Adds the pulled paths as cameras. The path with a camera's name, and the defaults, apply to
-    /// that camera. `for_node` adapts a path's settings to this node, which must not change the
-    /// inventory's hash.
+    /// Makes a camera of each pulled path. `for_node` adapts a path's settings to this node, which
+    /// must not change the inventory's hash.
     #[must_use]
     pub fn with_paths(
         mut self,
@@ -30,25 +25,14 @@ impl Inventory {
         for_node: impl Fn(Fields) -> Fields,
         key: &ClusterKey,
     ) -> Self {
-        if *paths == Paths::default() {
-            return self;
-        }
-
-        for (name, camera) in &mut self.cameras {
-            let own = camera.path_settings("");
-            let mut fields = paths.effective(name.as_str());
-            fields.retain(|key, _| own.get(key).is_none() && key != NODE_KEY);
-            *camera = camera.with_extra(fields, key);
-        }
         for name in paths.pulled().filter_map(|name| path_name(name).ok()) {
-            let fields = paths.effective(name.as_str());
-            match Camera::of_path(name.clone(), &fields) {
-                Some(camera) => {
-                    _ = self
-                        .cameras
-                        .entry(name)
-                        .or_insert_with(|| camera.with_extra(fields, key))
-                }
+            let single = self
+                .cameras
+                .get(&name)
+                .is_some_and(|it| it.single_connection);
+            let camera = Camera::new(name.clone(), paths.effective(name.as_str()), single, key);
+            match camera.filter(|_| !self.invalid.contains(&name)) {
+                Some(camera) => _ = self.cameras.insert(name, camera),
                 None => _ = self.invalid.insert(name),
             }
         }
@@ -62,55 +46,14 @@ impl Inventory {
         };
         let mut inventory = Self::of(entries, FLEET_SETTINGS_LABEL, key);
         for camera in inventory.cameras.values_mut() {
-            let local = for_node(camera.extra.0.clone());
-            if local != camera.extra.0 {
-                *camera = camera.with_extra(local, key);
+            let local = for_node(camera.path.0.clone());
+            if local != camera.path.0
+                && let Some(adapted) =
+                    Camera::new(camera.name.clone(), local, camera.single_connection, key)
+            {
+                *camera = adapted;
             }
         }
         inventory
-    }
-}
-
-impl Camera {
-    fn with_extra(&self, mut fields: Fields, key: &ClusterKey) -> Arc<Self> {
-        fields.remove(MARK_KEY);
-        Arc::new(
-            Self {
-                extra: Extra(keys::for_mediamtx(fields)),
-                ..self.clone()
-            }
-            .hashed(key),
-        )
-    }
-
-    /// Returns what the agent needs to probe a path's source.
-    fn of_path(name: mtxfleet_wire::StreamName, fields: &Fields) -> Option<Self> {
-        let mut url = Url::parse(source(fields)).ok()?;
-        let decode = |text: &str| percent_decode_str(text).decode_utf8_lossy().into_owned();
-        let credentials = url.password().map(|password| Credentials {
-            user: decode(url.username()),
-            password: decode(password),
-        });
-        url.set_username("").and(url.set_password(None)).ok()?;
-
-        let text = |key: &str| fields.get(key)?.as_str().filter(|text| !text.is_empty());
-        Some(Self {
-            name,
-            url,
-            credentials,
-            transport: if text("rtspTransport") == Some("udp") {
-                "udp"
-            } else {
-                "tcp"
-            },
-            fingerprint: text("sourceFingerprint").map(str::to_owned),
-            absolute_timestamp: None,
-            record: None,
-            extra: Extra::default(),
-            single_connection: false,
-            hash: String::new(),
-            credentials_hash: None,
-            settings_hash: String::new(),
-        })
     }
 }

@@ -11,6 +11,7 @@
 
 mod compose;
 pub mod paths;
+mod rejected;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -63,6 +64,7 @@ pub struct ServerFileWriter {
     clock: Clock,
     /// The last text that was validated, and the result.
     last_validation: Option<(String, Result<(), Refusal>)>,
+    rejected: rejected::Rejected,
     /// Warnings about operator settings that conflict with the fleet's requirements.
     warnings: Vec<String>,
     /// A keyed hash of the operator's settings, which other nodes compare with theirs.
@@ -116,6 +118,7 @@ impl ServerFileWriter {
             pulls,
             clock,
             last_validation: None,
+            rejected: Default::default(),
             warnings: Vec::new(),
             own_settings: None,
             down: 0,
@@ -261,7 +264,21 @@ impl ServerFileWriter {
         let hash = shared.map(|shared| self.config().cluster.key.inventory_hash(shared.as_bytes()));
         self.warnings = warnings;
         self.own_settings = Some(hash.unwrap_or_default());
-        self.change_to(document, old).await
+        let empty = Document::default();
+        let before = old.as_ref().unwrap_or(&empty);
+        loop {
+            let mut usable = document.clone();
+            self.warnings
+                .extend(self.rejected.revert(&mut usable, before));
+            let outcome = self.change_to(usable, old.clone()).await;
+            let is_refused = outcome
+                .as_ref()
+                .is_err_and(|error| matches!(error.downcast_ref(), Some(Refusal::Refused(_))));
+            let program = &self.config().mediamtx.rendered.program;
+            if !is_refused || !self.rejected.search(program, &document, before).await {
+                return outcome;
+            }
+        }
     }
 
     /// Updates only the users and the cleaner. Even if the rest of the new file is invalid, a
@@ -323,18 +340,12 @@ impl ServerFileWriter {
         // reported now.
         let complete = with_cameras(&document, &cameras)?;
 
-        // If only the users have changed, skip validation of the paths that MediaMTX is already
-        // running with, because users do not affect paths. With thousands of cameras, validating
-        // the paths would take longer than everything else.
-        let differs_in_users_only = |old: &&Document| {
-            without_cameras(old)
-                .with_users_of(&document)
-                .is_some_and(|old| old.has_settings_of(&document))
-        };
+        // Skip the paths that MediaMTX is already running with, unless a change can affect them.
+        // With thousands of cameras, validating them would take longer than everything else.
         let accepted = old
             .as_ref()
             .filter(|_| matches!(server_state, ServerState::Up(_)))
-            .filter(differs_in_users_only);
+            .filter(|old| document.keeps_paths_valid(old));
 
         if !is_same {
             let untested = accepted.map(|old| complete.without_paths_of(old));

@@ -15,12 +15,7 @@ pub(super) fn add(document: &mut Document, config: &Config) -> Option<String> {
     let paths = &applications.paths;
 
     if config.node.role == Role::Ingestion {
-        let mut names: Vec<&str> = paths
-            .paths
-            .keys()
-            .filter(|name| !applications.cameras.contains(*name))
-            .map(String::as_str)
-            .collect();
+        let mut names: Vec<&str> = paths.paths.keys().map(String::as_str).collect();
         match paths.catch_all() {
             // MediaMTX needs a matching path to list and expire recordings, so the catch-all stays.
             None if !applications.unlisted_paths => {
@@ -100,10 +95,7 @@ pub(super) fn adapt_hooks(document: &mut Document, config: &Config, overrides: &
     };
     document.replace_texts(&|key, command| hooks::adapt(&wrapper, key, command));
 
-    if in_effect(config, overrides)
-        .values()
-        .any(|(key, value)| hooks::OF_CLIENTS.contains(&key.as_str()) && keys::is_on(value))
-    {
+    if has_client_hooks(config, overrides) {
         // MediaMTX starts the runner, so that hooks run as its user and not as the agent's.
         let mut path = without_stream();
         path.insert(
@@ -117,6 +109,12 @@ pub(super) fn adapt_hooks(document: &mut Document, config: &Config, overrides: &
         path.insert("runOnInitRestart".to_owned(), true.into());
         document.set_fleet_paths([(RUNNER_PATH.to_owned(), path)]);
     }
+}
+
+pub fn has_client_hooks(config: &Config, overrides: &Document) -> bool {
+    in_effect(config, overrides)
+        .values()
+        .any(|(key, value)| hooks::OF_CLIENTS.contains(&key.as_str()) && keys::is_on(value))
 }
 
 /// Returns `None` if MediaMTX runs the hooks unchanged.
@@ -154,6 +152,7 @@ pub fn in_effect(config: &Config, overrides: &Document) -> Paths {
             .iter()
             .map(|(name, fields)| (name.clone(), local(fields)))
             .collect(),
+        ..Paths::default()
     };
     paths.defaults.extend(local(&fleet.defaults));
     paths.defaults.extend(
@@ -161,13 +160,6 @@ pub fn in_effect(config: &Config, overrides: &Document) -> Paths {
             .filter(|(key, _)| key.starts_with("runOn"))
             .map(|(key, value)| (key.to_owned(), value.to_json())),
     );
-    for camera in config.applications.cameras.iter() {
-        paths
-            .paths
-            .entry(camera.clone())
-            .or_default()
-            .insert("sourceOnDemand".to_owned(), false.into());
-    }
     for (name, _) in own.map("paths").entries() {
         paths
             .paths

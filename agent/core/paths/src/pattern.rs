@@ -1,5 +1,5 @@
-//! Compiles the regular expression of a permission with the meaning that it has in MediaMTX, which
-//! uses Go's syntax.
+//! Compiles the regular expression of a path or a permission with the meaning that it has in
+//! MediaMTX, which uses Go's syntax.
 //!
 //! Rust's syntax is close to Go's, but each accepts expressions that the other refuses or reads
 //! differently, such as `\Qa\E`, `(?x)`, `a**` and `\<`. The expression is therefore translated
@@ -18,8 +18,28 @@ const POSIX_CLASSES: [&str; 14] = [
 
 /// Returns `None` if Go refuses the expression, or if it uses rare syntax such as octal escapes or
 /// Unicode scripts.
-pub(crate) fn compile(pattern: &str) -> Option<Regex> {
+pub fn compile(pattern: &str) -> Option<Regex> {
     Regex::new(&Translator { rest: pattern }.translate()?).ok()
+}
+
+/// Checks the name of a path or the stream of a permission, in which `~` starts an expression.
+///
+/// # Errors
+/// Fails if [`compile`] refuses the expression.
+pub fn check(name: &str) -> Result<(), String> {
+    match name.strip_prefix('~').map(compile) {
+        Some(None) => Err(format!(
+            "{name} is not a regular expression in Go's syntax, or it uses an octal escape or a \
+             rare Unicode class; list the characters instead, as in [a-z]"
+        )),
+        _ => Ok(()),
+    }
+}
+
+/// Returns a spelling of a permission's expression that agents of all releases accept.
+pub fn portable(pattern: &str) -> Option<String> {
+    let regex = Regex::new(pattern).ok().or_else(|| compile(pattern))?;
+    Some(regex.as_str().to_owned())
 }
 
 struct Translator<'a> {
@@ -97,10 +117,10 @@ impl<'a> Translator<'a> {
             let name = self.until(">")?;
             let is_valid =
                 !name.is_empty() && name.bytes().all(|c| c.is_ascii_alphanumeric() || c == b'_');
-            return is_valid.then(|| "(?:".to_owned());
+            return is_valid.then(|| "(".to_owned());
         }
         if !self.eat("?") {
-            return Some("(?:".to_owned());
+            return Some("(".to_owned());
         }
 
         let start = self.rest;
@@ -154,7 +174,12 @@ impl<'a> Translator<'a> {
     /// Reads a class such as `\d`, and returns it in a form that is valid between brackets.
     fn escaped_class(&mut self) -> Option<&'static str> {
         self.eat_any(&[r"\d", r"\D", r"\s", r"\S", r"\w", r"\W"])
-            .or_else(|| self.eat_any(&[r"\pL", r"\p{L}"]).and(Some("A-Za-z")))
+            .or_else(|| {
+                self.eat_any(&[r"\pL", r"\p{L}", r"\p{Latin}"])
+                    .and(Some("A-Za-z"))
+            })
+            .or_else(|| self.eat_any(&[r"\PL", r"\P{L}"]).and(Some("[:^alpha:]")))
+            .or_else(|| self.eat_any(&[r"\PN", r"\P{N}"]).and(Some(r"\D")))
             .or_else(|| self.eat_any(&[r"\p{Lu}"]).and(Some("A-Z")))
             .or_else(|| self.eat_any(&[r"\p{Ll}"]).and(Some("a-z")))
             .or_else(|| {
@@ -220,8 +245,11 @@ impl<'a> Translator<'a> {
 /// Escapes a character. The long s and the Kelvin sign are refused, because only Go folds them to
 /// ASCII letters.
 fn literal(character: char) -> Option<String> {
-    (!matches!(character, '\u{17f}' | '\u{212a}'))
-        .then(|| format!(r"\x{{{:x}}}", u32::from(character)))
+    match character {
+        '\u{17f}' | '\u{212a}' => None,
+        _ if character.is_ascii_alphanumeric() => Some(character.into()),
+        _ => Some(format!(r"\x{{{:x}}}", u32::from(character))),
+    }
 }
 
 #[cfg(test)]

@@ -1,0 +1,115 @@
+//! Disconnects the clients of a stream whose path was deleted or now has another source. They would
+//! otherwise wait for the stream, and get the video of the next camera with that name.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use mtxfleet_node::inventory::path_name;
+use mtxfleet_paths::{Paths, is_pattern, source};
+use tokio::time::Instant;
+
+use crate::configured::Configured;
+use crate::reply::Error;
+use crate::{Control, lock};
+
+/// Limits the work during a bulk change.
+const MIN_INTERVAL: Duration = Duration::from_millis(200);
+/// A camera that is still live this long after its path was deleted matches another path.
+const DISCONNECT_TIME: Duration = Duration::from_secs(30);
+
+impl Control {
+    pub(crate) async fn follow_changes(self: Arc<Self>) {
+        let mut history = self.parts.host.settings().history.clone();
+        loop {
+            // A node without settings has nothing to compare.
+            _ = self.notice_changes();
+            tokio::time::sleep(MIN_INTERVAL).await;
+            if history.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Acts on the differences since the last call, and returns the newest settings.
+    pub(crate) fn notice_changes(&self) -> Result<Arc<Configured>, Error> {
+        let mut noticed = lock(&self.noticed);
+        let new = self.configured()?;
+        let Some(old) = noticed
+            .replace(Arc::clone(&new))
+            .filter(|old| old.version != new.version)
+        else {
+            return Ok(new);
+        };
+        self.expect_new_cameras(&old.paths, &new.paths);
+        self.forget_deleted(&old.paths, &new.paths);
+
+        // A node that was down or cut off learns of changes late. It must spare the clients that have
+        // connected since, so only the time of the earliest change is safe.
+        let settings = self.parts.host.settings();
+        let history = Arc::clone(&settings.history.borrow());
+        if let Some(first) = history
+            .lineage()
+            .find(|it| it.from.is_some() && it.from == old.version)
+        {
+            let now = self.parts.host.now();
+            let live = now.streams.iter().flat_map(|(_, reports)| reports.iter());
+            // Other streams come from an inventory or from overrides, whatever pattern they match.
+            let live = live.filter(|it| it.pushed || old.paths.is_on_demand(it.name.as_str()));
+            let listed = old
+                .paths
+                .paths
+                .keys()
+                .filter(|name| !is_pattern(name))
+                .map(String::as_str);
+            for stream in listed.chain(live.map(|it| it.name.as_str())) {
+                if has_ended(stream, &old.paths, &new.paths) {
+                    lock(&self.expected)
+                        .retain(|name, _| name != stream || new.paths.paths.contains_key(name));
+                    settings.revocations.end_stream(stream, first.at);
+                }
+            }
+        }
+        Ok(new)
+    }
+
+    /// A camera whose path was deleted is not missing.
+    fn forget_deleted(&self, old: &Paths, new: &Paths) {
+        let published = old.paths.keys().filter(|name| {
+            !new.paths.contains_key(*name) && source(&old.effective(name)) == "publisher"
+        });
+        for stream in published.filter_map(|name| path_name(name).ok()) {
+            let host = self.parts.host.clone();
+            tokio::spawn(async move {
+                let is_live = || {
+                    host.now()
+                        .streams
+                        .iter()
+                        .flat_map(|(_, reports)| reports.iter())
+                        .any(|it| it.name == stream && it.owned)
+                };
+                let deadline = Instant::now() + DISCONNECT_TIME;
+                while is_live() {
+                    if Instant::now() > deadline {
+                        return;
+                    }
+                    tokio::time::sleep(MIN_INTERVAL).await;
+                }
+                host.forget(stream).await;
+            });
+        }
+    }
+}
+
+/// New credentials do not make a source another camera.
+pub(crate) fn has_ended(stream: &str, old: &Paths, new: &Paths) -> bool {
+    let [old, new] = [old, new].map(|paths| {
+        let own = &paths.paths[paths.find(stream)?.name];
+        Some(source(if own.contains_key("source") {
+            own
+        } else {
+            &paths.defaults
+        }))
+    });
+    let address = |text: &str| source::split(text).map_or(text.to_owned(), |(url, _)| url.into());
+    old.is_some() && old != new && old.map(address) != new.map(address)
+}

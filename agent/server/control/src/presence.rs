@@ -1,0 +1,100 @@
+//! Tells a balancer whether this ingestion node has a stream or expects it, so that a viewer of an
+//! offline camera need not wait.
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::State;
+use axum::http::request::Parts;
+use mtxfleet_node::inventory::path_name;
+use mtxfleet_paths::is_pulled;
+use mtxfleet_wire::{Liveness, MemberView, NodeState, Presence, Role, StreamName};
+use tokio::time::Instant;
+
+use crate::peers::{has_role, is_in};
+use crate::reply::{Error, Query};
+use crate::server::Shared;
+use crate::{Control, lock};
+
+/// How long a node may need to connect to a camera that was added or changed.
+const CONNECT_TIME: Duration = Duration::from_secs(3);
+/// How long a camera that a drain disconnects may need to reach another node.
+const RECONNECT_TIME: Duration = Duration::from_secs(10);
+
+/// Until when each stream is expected.
+pub(crate) type Expected = Mutex<BTreeMap<String, Instant>>;
+
+pub(crate) async fn answer(
+    State(control): Shared,
+    request: Parts,
+) -> Result<Json<Presence>, Error> {
+    let query = Query::parse(request.uri.query());
+    let stream = path_name(query.get("stream").unwrap_or_default()).map_err(Error::bad)?;
+    control.presence(stream).await.map(Json)
+}
+
+impl Control {
+    async fn presence(&self, stream: StreamName) -> Result<Presence, Error> {
+        let now = self.parts.host.now();
+        let is_drained = |member: &MemberView| is_in(member, NodeState::Offline);
+        match self.local_streams(Some(stream.clone())).await {
+            Ok(found) if !found.is_empty() => return Ok(Presence::Here),
+            Err(error) if !is_drained(&now.node) => return Err(error),
+            _ => {}
+        }
+
+        // MediaMTX may outlive its agent, and a dead node's cameras are about to move.
+        let has_failed = |it: &MemberView| {
+            has_role(it, Role::Ingestion) && it.liveness != Liveness::Alive && !is_drained(it)
+        };
+        let stream = stream.as_str();
+        let newest = self.notice_changes()?;
+        Ok(
+            if now.fleet.members.iter().any(has_failed)
+                || newest.paths.is_on_demand(stream)
+                || self.local_paths()?.is_on_demand(stream)
+            {
+                Presence::Possible
+            } else if lock(&self.expected)
+                .get(stream)
+                .is_some_and(|until| Instant::now() < *until)
+            {
+                Presence::Coming
+            } else {
+                Presence::Absent
+            },
+        )
+    }
+
+    pub(crate) fn expect_new_cameras(
+        &self,
+        old: &mtxfleet_paths::Paths,
+        new: &mtxfleet_paths::Paths,
+    ) {
+        let changed = new.paths.iter().filter(|(name, path)| {
+            old.paths.get(*name) != Some(path) && is_pulled(name, &new.effective(name))
+        });
+        self.expect(changed.map(|(name, _)| name.clone()), CONNECT_TIME);
+    }
+
+    pub(crate) fn expect_drained_cameras(&self) {
+        let now = self.parts.host.now();
+        let own = now
+            .streams
+            .iter()
+            .filter(|(node, _)| *node == now.node.node && is_in(&now.node, NodeState::Draining));
+        self.expect(
+            own.flat_map(|(_, reports)| reports.iter())
+                .map(|it| it.name.to_string()),
+            RECONNECT_TIME,
+        );
+    }
+
+    fn expect(&self, streams: impl Iterator<Item = String>, time: Duration) {
+        let mut expected = lock(&self.expected);
+        expected.retain(|_, until| Instant::now() < *until);
+        expected.extend(streams.map(|stream| (stream, Instant::now() + time)));
+    }
+}

@@ -1,0 +1,175 @@
+"""Stages everyday events at MediaMTX and at a fleet, and compares what clients see."""
+
+import base64
+import http.client
+import os
+import re
+import signal
+import time
+import unittest
+import uuid
+from pathlib import Path
+
+from tests.lab.case import main
+from tests.lab.programs import FFMPEG, TO_HASHES, execute, hashes, plays, run, transport_options
+from tests.lab.waiting import wait_for
+from tests.lab.web import request
+from tests.up.applications import LOGIN, Fleet, api
+
+PORTS = {"rtmp": 1935, "hls": 8888, "webrtc": 8889, "srt": 8890, "playback": 9996, "metrics": 9998}
+# A distribution node would make the viewer wait for 10 s.
+MAX_REFUSAL_SECONDS = 8
+SPECIFICATION = os.environ.get("MEDIAMTX_OPENAPI")
+
+
+def exchange(host, port, path, method="GET", **headers):
+    """Returns the response without following a redirect."""
+    connection = http.client.HTTPConnection(host, port, timeout=30)
+    connection.request(method, path, b"", {name.replace("_", "-"): value for name, value in headers.items()})
+    response = connection.getresponse()
+    connection.close()
+    return response
+
+
+class Both(Fleet):
+    def setUp(self):
+        super().setUp()
+        self.single = f"{self.network}.100"
+        self.server(self.single, **self.settings(self.single))
+        self.host, _ = self.fleet(**self.settings(f"{self.network}.1"))
+        self.hosts = self.single, self.host
+
+    def settings(self, host):
+        hook = f"sh -c 'echo $MTX_SOURCE_ID >{self.directory}/{host}.id'"
+        return {
+            **dict.fromkeys(PORTS, True),
+            **{f"{name}Address": f"{host}:{port}" for name, port in PORTS.items()},
+            "webrtcLocalUDPAddress": f"{host}:8189",
+            "readTimeout": "25s",
+            "apiAllowOrigins": ["https://*.example.com"],
+            "pathDefaults": {"record": True, "recordPath": f"{self.directory}/{host}/%path/%Y-%m-%d_%H-%M-%S-%f"},
+            "paths": {"cam": {"runOnAvailable": hook}, "all": {}},
+        }
+
+    def compare(self, observe):
+        with self.subTest(observe.__name__):
+            self.maxDiff = None
+            self.assertEqual(observe(self.host), observe(self.single))
+
+    def start_cameras(self):
+        cameras = [self.publish(f"rtsp://{host}:8554/cam") for host in self.hosts]
+        return cameras, [self.watch(f"rtsp://{host}:8554/cam") for host in self.hosts]
+
+
+class Events(Both):
+    def test_events_equal_those_at_mediamtx(self):
+        self.assertEqual(self.metric_names(self.single) - self.metric_names(self.host), set())
+        self.source = self.camera()
+        cameras, viewers = self.start_cameras()
+        for observe in self.offline, self.ports, self.publisher_of_hook, self.headers, self.deleted, self.recording:
+            self.compare(observe)
+
+        for action, seconds in (signal.SIGSTOP, 9), (signal.SIGCONT, 2):
+            for camera in cameras:
+                camera.send_signal(action)
+            time.sleep(seconds)
+        for viewer in viewers:
+            self.assert_every_frame(viewer)
+
+        wait_for("the end of the stall", lambda: "camera_gone" not in self.health())
+        api(self.host, "config/paths/delete/cam", "DELETE")
+        cameras[1].kill()
+        time.sleep(13)
+        wait_for("no report of the deleted camera", lambda: "camera_gone" not in self.health())
+
+        self.check_that_a_rejected_path_blocks_no_other()
+        self.machines[0].mtxfleet("require-auth", "--yes")
+        wait_for("401 instead of 404", lambda: request(f"http://{self.host}:8888/typo/index.m3u8")[0] == 401)
+
+    def health(self):
+        return str(request(f"http://{self.host}:8780/v1/health"))
+
+    def metric_names(self, host):
+        return set(re.findall(r"(?m)^\w+", request(f"http://{host}:9998/metrics")[1].decode()))
+
+    def offline(self, host):
+        def refusal(url):
+            started = time.monotonic()
+            done = execute(*FFMPEG, *transport_options(url, "tcp"), "-i", url)
+            return time.monotonic() - started < MAX_REFUSAL_SECONDS and ["404" in done.stderr]
+
+        urls = "rtsp://{}:8554/typo", "rtmp://{}/typo", "srt://{}:8890?streamid=read:typo&connect_timeout=9000"
+        # On an overloaded machine an agent can answer late, and the viewer then waits.
+        refusals = [wait_for(url, lambda url=url: refusal(url.format(host))) for url in urls]
+        offer = "POST", b"v=0\r\n", None, {"Content-Type": "application/sdp"}
+        for call in (f"http://{host}:8888/typo/index.m3u8",), (f"http://{host}:8889/typo/whep", *offer):
+            refusals.append(wait_for(call[0], lambda call=call: (reply := request(*call))[0] == 404 and reply))
+        return refusals
+
+    def ports(self, host):
+        settings = api(host, "config/global/get")[1]
+        return {name: (settings[name], settings[f"{name}Address"].split(":")[-1]) for name in (*PORTS, "rtsp", "api")}
+
+    def publisher_of_hook(self, host):
+        file = self.directory / f"{host}.id"
+        session = wait_for("the hook", lambda: file.exists() and file.read_text().strip())
+        return api(host, f"rtspsessions/get/{session}")[1].get("path")
+
+    def headers(self, host):
+        login = "Basic " + base64.b64encode(LOGIN.encode()).decode()
+        reply = exchange(host, 9997, "/v3/info", Origin="https://app.example.com", Authorization=login)
+        redirects = [exchange(host, 8888, path, X_Forwarded_Server="apache") for path in ("/cam", "/cam/index.m3u8")]
+        return (
+            [reply.headers[name] for name in ("Server", "Content-Type", "Access-Control-Allow-Origin")],
+            [redirect.headers["Location"].split("&")[0] for redirect in redirects],
+        )
+
+    def deleted(self, host):
+        api(host, "config/paths/add/slot", "POST", {"source": self.source, "rtspTransport": "tcp"})
+        viewer = self.watch(f"rtsp://{host}:8554/slot")
+        api(host, "config/paths/delete/slot", "DELETE")
+        viewer.wait(20)
+        return plays(f"rtsp://{host}:8554/slot")
+
+    def recording(self, host):
+        listing = f"http://{host}:9996/list?path=cam"
+        entry = wait_for("8 s of video", lambda: (first := request(listing)[1][0])["duration"] > 8 and first)
+        video = request(re.sub(r"duration=[^&]*", "duration=6&format=mp4", entry["url"]))[1]
+        (file := self.directory / "clip.mp4").write_bytes(video)
+        frames = hashes(run(*FFMPEG, "-xerror", "-i", file, *TO_HASHES))
+        return round(len(set(frames)) / 10), b"moof" in video, video.index(b"moov") < video.index(b"mdat")
+
+    def check_that_a_rejected_path_blocks_no_other(self):
+        first = self.machines[0]
+        paths = "\n[paths.odd]\nrtspUDPReadBufferSize = 1.9e19\n[paths.later]\n"
+        (file := self.directory / "settings.toml").write_text(first.mtxfleet("settings", "show") + paths)
+        first.execute(self.program, "settings", "edit", "--from", file)
+        wait_for("the valid path", lambda: "later" in (first.files / "mediamtx.yml").read_text())
+        wait_for("the report", lambda: "path odd" in self.health())
+
+
+@unittest.skipUnless(SPECIFICATION, "set MEDIAMTX_OPENAPI to api/openapi.yaml in MediaMTX's source")
+class Specification(Both):
+    def test_every_route_answers_as_at_mediamtx(self):
+        def shape(value):
+            if isinstance(value, dict):
+                return {key: shape(item) for key, item in value.items() if key == "items"}, sorted(value)
+            return [shape(item) for item in value] if isinstance(value, list) else None
+
+        self.start_cameras()
+        routes = re.findall(r"(?m)^  /v3/(\S+):\n    (\w+):", Path(SPECIFICATION).read_text())
+        self.assertGreater(len(routes), 40)
+        routes.sort(key=lambda pair: pair[1] != "get")
+        # Both servers lack TLS and MoQ here, and the manual lists the refresh as refused.
+        for route, method in (pair for pair in routes if not re.match("rtspss|rtspsc|rtmps|moq|auth", pair[0])):
+            name = "spare" if method != "get" else "cam"
+            call = route.format(name=name, id=uuid.uuid4()), method.upper(), None if method == "get" else {}
+            with self.subTest(route):
+                self.maxDiff = None
+                replies = [api(host, *call) for host in self.hosts]
+                self.assertEqual(*[(status, shape(body)) for status, body in replies])
+                time.sleep(0.1)
+
+
+if __name__ == "__main__":
+    main()
