@@ -214,6 +214,16 @@ impl Publishing {
         })
     }
 
+    /// Like [`Self::ranked`], but waits briefly if no node is open. The balancer learns of a started
+    /// node only at its next poll, and a camera that is refused may never try again.
+    pub(crate) async fn ranked_for_new(&self, path: &str) -> Vec<Node> {
+        const NODE_WAIT: std::time::Duration = std::time::Duration::from_secs(2);
+        let mut nodes = self.settings.nodes.clone();
+        let has_open = nodes.wait_for(|nodes| !choice::ranked(nodes, path, |_| 0).is_empty());
+        drop(tokio::time::timeout(NODE_WAIT, has_open).await);
+        self.ranked(path)
+    }
+
     pub(crate) async fn connect(&self, node: &Node, client: SocketAddr) -> io::Result<Connection> {
         let socket = node::open(
             node.rtsp,

@@ -272,7 +272,7 @@ async fn connect_to_best(
     path: &str,
     client: SocketAddr,
 ) -> Option<(Node, Connection)> {
-    for node in publishing.ranked(path) {
+    for node in publishing.ranked_for_new(path).await {
         match publishing.connect(&node, client).await {
             Ok(connection) => return Some((node, connection)),
             Err(error) => {

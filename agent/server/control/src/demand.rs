@@ -38,9 +38,20 @@ impl Demand {
 
 impl Control {
     pub(crate) fn start_here(&self, stream: StreamName) -> Result<bool, Error> {
-        let is_on_demand = self.local_paths()?.is_on_demand(stream.as_str());
+        let is_on_demand = self.local_paths()?.is_on_demand(stream.as_str())
+            || self.will_be_on_demand(stream.as_str());
         self.demand.update(is_on_demand.then_some(stream));
         Ok(is_on_demand)
+    }
+
+    /// During a bulk change, the configuration lags behind the settings.
+    fn will_be_on_demand(&self, stream: &str) -> bool {
+        !self.config().applications.paths.paths.contains_key(stream)
+            && self.configured().is_ok_and(|newest| {
+                let path = newest.paths.paths.get(stream);
+                path.is_some_and(|it| !it.contains_key(mtxfleet_paths::NODE_KEY))
+                    && newest.paths.is_on_demand(stream)
+            })
     }
 
     pub(crate) async fn follow_demand(

@@ -461,3 +461,15 @@ async fn camera_is_held_under_the_decoded_name_that_the_node_authorized() {
 
     assert_eq!(publishing.settings.sessions.list()[0].0.stream, "cam1");
 }
+
+#[tokio::test]
+async fn camera_waits_for_a_node_that_is_about_to_open() {
+    let nodes = watch::Sender::default();
+    let (_publishing, mut camera, _served) = connect_among(nodes.subscribe());
+    let opening = async {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        nodes.send_replace(Arc::new(vec![node(ACCEPTS).await]));
+    };
+    let (answer, ()) = tokio::join!(ask(&mut camera, "OPTIONS"), opening);
+    assert!(answer.contains("200 OK"), "{answer}");
+}

@@ -226,7 +226,10 @@ async fn connect_to_best(
     client: SocketAddr,
     hello: &[u8],
 ) -> Option<Connection> {
-    for node in publishing.ranked(&client.ip().to_canonical().to_string()) {
+    for node in publishing
+        .ranked_for_new(&client.ip().to_canonical().to_string())
+        .await
+    {
         match greet(publishing, &node, client, hello).await {
             Ok(connection) => return Some(connection),
             Err(error) => {
