@@ -157,13 +157,15 @@ pub fn apply_cameras(
             })
         });
 
-        let entries: Vec<CameraEntry> = entries.collect();
+        let mut entries: Vec<CameraEntry> = entries.collect();
         if entries.is_empty() {
             continue;
         }
         let known = changes.len();
         let current = if key == "camera" {
-            cameras(document)?
+            let current = cameras(document)?;
+            record_by_default(&mut entries, &current, document);
+            current
         } else {
             tables(document, key)?.clone()
         };
@@ -189,6 +191,31 @@ pub fn apply_cameras(
     }
 
     Ok(())
+}
+
+/// A camera records by default, although the path defaults of a migrated server usually do not.
+fn record_by_default(entries: &mut [CameraEntry], current: &ArrayOfTables, settings: &DocumentMut) {
+    let records = |path: Option<&Item>| path?.get("record")?.as_bool();
+    if records(settings.get("path_defaults")) != Some(false) {
+        return;
+    }
+
+    for entry in entries {
+        let given = entry.fields.iter().find(|(key, _)| *key == "record");
+        let is_reset = given.is_some_and(|(_, value)| value.is_none());
+        let path = settings.get("paths").and_then(|all| all.get(&entry.name));
+        let old = current
+            .iter()
+            .find(|it| text(it, "name") == Some(&entry.name));
+        let gets_default = match old {
+            Some(old) => is_reset && old.contains_key("record"),
+            None => (is_reset || given.is_none()) && records(path).is_none(),
+        };
+        if gets_default {
+            entry.fields.retain(|(key, _)| *key != "record");
+            entry.set("record", Some(true));
+        }
+    }
 }
 
 fn upsert(

@@ -163,6 +163,19 @@ fn missing_keys_have_the_defaults_of_the_server_that_read_the_file() {
 }
 
 #[test]
+fn new_cameras_record_although_the_path_defaults_do_not() {
+    let fleet = "[path_defaults]\nrecord = false\n[paths.old]\nsource = 'rtsp://10.0.0.1/a'\n";
+    let file = "name,url,record\nnew,rtsp://10.0.0.2/a,\noff,rtsp://10.0.0.3/a,no\nold,rtsp://10.0.0.1/a,\n";
+    let (settings, _) = import(fleet, file).expect("valid");
+    let (settings, _) = import(&settings, "name,url\nbare,rtsp://10.0.0.4/a\n").expect("valid");
+
+    let paths = mtxfleet_paths::Paths::parse(&settings).expect("valid");
+    let records = ["new", "bare", "off", "old"].map(|name| paths.effective(name)["record"] == true);
+    assert_eq!(records, [true, true, false, false]);
+    assert_eq!(import(&settings, file).expect("valid").1, [""; 0]);
+}
+
+#[test]
 fn credentials_in_paths_become_users() {
     let file = "paths:\n  a: {readUser: anna, readPass: x, publishIPs: [10.0.0.7]}\n  b: {readUser: anna, readPass: x}\n";
     let (_, changes) = import("", file).expect("valid");

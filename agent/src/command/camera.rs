@@ -102,11 +102,12 @@ impl Add {
                 !has(&cameras(document)?, name),
                 "camera {name} already exists; run `mtxfleet camera remove {name}` first"
             );
-            insert(&entry, document)
+            let note = earlier_retention(document, name).filter(|_| self.retention.is_none());
+            insert(&entry, document).map(|()| note.unwrap_or_default())
         };
 
-        let ((), rollout) = change(&api, &format!("camera {name} added"), add).await?;
-        print_text(format!("{answer}\nAdded camera {name}. {rollout}\n"))?;
+        let (note, rollout) = change(&api, &format!("camera {name} added"), add).await?;
+        print_text(format!("{answer}\nAdded camera {name}. {rollout}\n{note}"))?;
 
         let urls = super::urls::of_fleet(&api).await?;
         let rtsp = urls.watch.map(|base| format!("  {base}{name}\n"));
@@ -164,6 +165,20 @@ impl Add {
         entry.fields.retain(|(_, value)| value.is_some());
         Ok(entry)
     }
+}
+
+/// Describes a retention that the name already has, such as that of a removed camera.
+fn earlier_retention(document: &DocumentMut, name: &str) -> Option<String> {
+    let overrides = document
+        .get("recording")?
+        .get("camera")?
+        .as_array_of_tables()?;
+    let own = overrides.iter().find(|it| text(it, "name") == Some(name))?;
+    Some(format!(
+        "The name {name} already had the retention {}, which still applies. To change it, run \
+         `mtxfleet settings edit`.\n",
+        text(own, "retention")?
+    ))
 }
 
 fn insert(entry: &CameraEntry, document: &mut DocumentMut) -> anyhow::Result<()> {
@@ -276,6 +291,15 @@ mod tests {
             let fields = ["url", "user", "password"].map(|key| settings["camera"][0][key].as_str());
             assert_eq!(fields, ["rtsp://10.1.1.20/a", "admin", password].map(Some));
         }
+    }
+
+    #[test]
+    fn a_retention_that_the_name_already_has_is_reported() {
+        let settings = "[[recording.camera]]\nname = 'yard'\nretention = '1m'"
+            .parse()
+            .expect("TOML");
+        assert!(earlier_retention(&settings, "yard").is_some_and(|it| it.contains("retention 1m")));
+        assert_eq!(earlier_retention(&settings, "gate"), None);
     }
 
     #[test]
