@@ -133,8 +133,12 @@ class Leaving(NetworkCase):
         first.mtxfleet("user", "remove", "nvr")
         second.join(first).interrupt()
         self.assertIn(second.address, first.mtxfleet("settings", "show"))
+        first.mtxfleet("backup", backup := self.directory / "backup.json")
         first.mtxfleet("forget", "m2")
         self.assertNotIn(second.address, first.mtxfleet("settings", "show"))
+        # The address is taken, so the restore stops after it has read the backup.
+        output = Namespaced(self, 3).try_up("--restore", backup, "--address", first.address)
+        self.assertRegex(output, f"WARNING: .*{second.address}.* claim any client")
 
 
 class OneWay(NetworkCase):

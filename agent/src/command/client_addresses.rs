@@ -135,11 +135,28 @@ pub(super) async fn update_restored(
         return Ok(());
     }
     let balancers = balancers_beside_nodes(api).await?;
+    let known = [balancers.clone(), listed(current).unwrap_or_default()].concat();
+    warn_about_restored(restored, &known);
     add_balancers(restored, &balancers)?;
     if listed(restored).map(Network::merge) != listed(current).map(Network::merge) {
         eprintln!("note: {ADVICE}");
     }
     Ok(())
+}
+
+/// Names the addresses that earlier settings trust again. They stay in the list, because any of
+/// them may be a separate balancer that still runs.
+pub(super) fn warn_about_restored(restored: &DocumentMut, known: &[Network]) {
+    let trusted = Network::subtract(&listed(restored).unwrap_or_default(), known);
+    let remote = trusted.iter().filter(|address| !address.is_loopback());
+    let addresses = Vec::from_iter(remote.map(Network::to_string)).join(", ");
+    if !addresses.is_empty() {
+        eprintln!(
+            "WARNING: the restored settings let {addresses} claim any client's address. Remove each \
+             address that is no longer a balancer from access.balancers with `mtxfleet settings \
+             edit`, and then run `mtxfleet apply`."
+        );
+    }
 }
 
 fn listed(settings: &DocumentMut) -> Option<Vec<Network>> {

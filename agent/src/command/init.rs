@@ -221,6 +221,9 @@ impl Init {
             settings.set_default("cluster.starts_strict", true)?;
         }
 
+        if let Some(Ok(settings)) = restored.as_ref().map(|backup| backup.settings.parse()) {
+            super::client_addresses::warn_about_restored(&settings, &[]);
+        }
         let first = match &restored {
             Some(backup) => Some(InitialSettings::restored(
                 mtxfleet_config_reader::renamed::to_former(&backup.settings),

@@ -186,6 +186,7 @@ impl Invitation {
             .and_then(|node| node.own_settings)
             .or(profile.overrides);
         let settings = mtxfleet_config_reader::renamed::to_former(&backup.settings);
+        client_addresses::warn_about_restored(&settings.parse().unwrap_or_default(), &[]);
         Ok(Self {
             keys,
             profile,
