@@ -82,7 +82,8 @@ class Moves(Clients):
         preview = "8 clients would follow.*\n  viewer of rtmp at .* would have to reconnect"
         wait_for("the preview", lambda: re.search(preview, first.mtxfleet("drain", "--machine", "--dry-run")))
 
-        self.assertRegex(self.move("--machine"), "8 clients followed.* m2 .*\n  viewer of rtmp at .* was disconnected")
+        self.assertNotIn("Losses are unknown", output := self.move("--machine"))
+        self.assertRegex(output, "8 clients followed.* m2 .*\n  viewer of rtmp at .* was disconnected")
         tunnelled.wait(10)
         self.assertFalse(any(harm([], [elsewhere]).values()))
         elsewhere.stop()

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use mtxfleet_wire::{LegEnd, LegId, LegNotice, LegOutcome, MoveReason};
+use mtxfleet_wire::{LegEnd, LegId, LegNotice, LegOutcome, MoveReason, Phase};
 
 use crate::action::Action;
 use crate::drain::{Drain, MAX_CANDIDATES};
@@ -102,6 +102,14 @@ impl Drain {
         }
 
         let listed: BTreeSet<&LegId> = legs.iter().map(|leg| &leg.leg).collect();
+        // The first sample can predate the drain, and list the legs of a balancer that has just handed
+        // its viewers over. They are gone before they get the notice, so this drain did not move them.
+        if self.phase == Phase::PreNotification {
+            self.legs.retain(|id, leg| {
+                leg.acknowledged || listed.contains(id) || leg.worker.balancer().is_none()
+            });
+        }
+
         let mut unnotified = Vec::new();
         for (id, leg) in &mut self.legs {
             leg.retry_if_due(seen.now);

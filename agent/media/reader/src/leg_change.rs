@@ -299,6 +299,19 @@ impl LegChange {
         }
     }
 
+    /// Returns the report that a drain still expects if the stream closes now.
+    pub(crate) fn closing_report(&mut self) -> Option<Action> {
+        let (drain, leg) = self.acknowledged.take_if(|(drain, leg)| {
+            self.current.as_ref() == Some(leg) && !self.memory.is_over(drain)
+        })?;
+        Some(Action::Moved {
+            drain,
+            new_leg: leg.clone(),
+            leg,
+            to: None,
+        })
+    }
+
     /// Takes the actions that were queued since the last call.
     pub(crate) fn actions(&mut self) -> Vec<Action> {
         std::mem::take(&mut self.actions)

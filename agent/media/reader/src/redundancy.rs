@@ -235,6 +235,12 @@ impl LegChanges {
         self.first.last_errors()
     }
 
+    pub(crate) fn closing_report(&mut self) -> Option<Action> {
+        self.first
+            .closing_report()
+            .or_else(|| self.second.as_mut()?.closing_report())
+    }
+
     pub(crate) fn actions(&mut self) -> Vec<Action> {
         let mut actions = self.first.actions();
         actions.extend(

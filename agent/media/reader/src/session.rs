@@ -389,7 +389,7 @@ impl Session {
             Action::Close { leg } => self.close(&leg),
             Action::Acknowledge { drain, leg } => {
                 tracing::info!(%drain, %leg, "this leg's node is about to drain");
-                let counters = self.assembly.as_ref().map(Assembly::counters);
+                let counters = Some(self.counters());
                 self.report(WorkerReport::Acknowledged {
                     drain,
                     worker: self.settings.worker.clone(),
@@ -459,6 +459,7 @@ impl Session {
 
     /// Sends TEARDOWN on every leg. [`Leg::close`] bounds the wait.
     async fn shut_down(mut self) {
+        self.report_closing();
         self.opening.shutdown().await;
         for id in self
             .legs

@@ -982,3 +982,16 @@ fn cleanup_waits_for_the_late_report_of_a_balancer() {
     });
     assert_eq!(world.run().legs[0].lost_packets, Some(0));
 }
+
+#[test]
+fn balancer_leg_that_ends_before_its_notice_is_not_part_of_the_drain() {
+    let mut world = World::new(DrainSettings::default())
+        .with_worker("cam1", Behavior::Silent)
+        .with_worker("cam2", Behavior::Moves { after: 1 });
+    world.workers[0].leg.worker = "m1-7~balancer.cam1".parse().expect("valid");
+    world.poll();
+    world.workers.remove(0);
+
+    let legs = world.run().legs;
+    assert_eq!(Vec::from_iter(legs.iter().map(|leg| leg.stream.as_str())), ["cam2"]);
+}

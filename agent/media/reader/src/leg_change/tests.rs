@@ -177,6 +177,25 @@ fn notice_is_acknowledged_once_and_only_for_own_legs() {
 }
 
 #[test]
+fn closing_is_reported_only_for_a_working_leg_that_a_drain_waits_for() {
+    let mut script = Script::live(LIMITS);
+    assert_eq!(script.machine.closing_report(), None);
+    script.notice(1, "d1", "a", "1");
+    assert!(matches!(
+        script.machine.closing_report(),
+        Some(Action::Moved { to: None, .. })
+    ));
+
+    script.notice(2, "d2", "a", "1");
+    script.ended(3, "1");
+    assert_eq!(
+        script.machine.closing_report(),
+        None,
+        "its losses are unknown"
+    );
+}
+
+#[test]
 fn move_is_make_before_break() {
     let mut script = Script::live(LIMITS);
     assert_eq!(

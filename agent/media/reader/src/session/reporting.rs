@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use mtxfleet_wire::{NodeId, WorkerReport};
+use mtxfleet_wire::{NodeId, StitchCounters, WorkerReport};
 
 use super::Session;
 use crate::Status;
@@ -34,6 +34,7 @@ impl Session {
         // Replacing a lost leg must not overwrite a pending report, because a drain is waiting for
         // that report.
         if how != Action::Replaced || self.moved.is_none() {
+            self.report_move_early();
             let frames = self
                 .assembly
                 .as_ref()
@@ -43,6 +44,24 @@ impl Session {
                 at: self.now(),
                 frames,
             });
+        }
+    }
+
+    /// Sends the reports that a drain would otherwise miss because the stream closes.
+    pub(super) fn report_closing(&mut self) {
+        self.report_move_early();
+        while let Some(how) = self.leg_changes.closing_report() {
+            self.report_handover(how);
+        }
+    }
+
+    /// Reports a planned move without waiting for the next frame.
+    fn report_move_early(&mut self) {
+        if let Some(moved) = self
+            .moved
+            .take_if(|it| matches!(it.how, Action::Moved { .. }))
+        {
+            self.report_handover(moved.how);
         }
     }
 
@@ -66,9 +85,12 @@ impl Session {
             (frames > moved.frames && !filling) || now.saturating_sub(moved.at) >= longest
         };
 
-        let Some(Moved { how, .. }) = self.moved.take_if(done) else {
-            return;
-        };
+        if let Some(moved) = self.moved.take_if(done) {
+            self.report_handover(moved.how);
+        }
+    }
+
+    fn report_handover(&mut self, how: Action) {
         let Some(assembly) = &mut self.assembly else {
             return;
         };
@@ -121,6 +143,12 @@ impl Session {
         }
     }
 
+    pub(super) fn counters(&self) -> StitchCounters {
+        self.assembly
+            .as_ref()
+            .map_or_else(|| self.status.borrow().counters, Assembly::counters)
+    }
+
     pub(super) fn publish(&mut self, now: Duration) {
         let state = self.leg_changes.state();
         let delivers = matches!(state, State::Live | State::Moving);
@@ -133,10 +161,7 @@ impl Session {
             self.log_outage(now);
         }
 
-        let counters = self
-            .assembly
-            .as_ref()
-            .map_or_else(|| self.status.borrow().counters, Assembly::counters);
+        let counters = self.counters();
         let replay = self.replay.status(self.assembly.as_ref());
         let last_pause = self.last_pause;
         let leg = self.leg_changes.current();
