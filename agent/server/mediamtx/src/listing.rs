@@ -82,37 +82,10 @@ pub(super) async fn clients(
     client: &mut Client,
     protocol: Protocol,
 ) -> Result<Option<Vec<ClientSession>>, ServerProblem> {
-    let session = |RawClient {
-                       id,
-                       created,
-                       state,
-                       path,
-                       query,
-                       user,
-                       remote_addr,
-                   }| {
-        let state = match state.as_deref() {
-            Some("idle") => SessionState::Idle,
-            Some("publish") => SessionState::Publish,
-            _ => SessionState::Read,
-        };
-        let created = rfc3339::parse(&created).unwrap_or_default();
-        Ok(ClientSession {
-            protocol,
-            id,
-            created,
-            state,
-            stream: path,
-            query,
-            user,
-            address: remote_addr,
-        })
-    };
-
     read_all_pages(
         client,
         list(protocol),
-        |body| parse(body, session),
+        |body| parse_clients(protocol, body),
         |session| &session.id,
     )
     .await
@@ -424,6 +397,8 @@ struct RawClient {
     user: String,
     #[serde(default)]
     remote_addr: String,
+    /// Present only for WebRTC sessions.
+    peer_connection_established: Option<bool>,
 }
 
 #[derive(Deserialize)]
@@ -579,6 +554,28 @@ fn parse_paths(body: &[u8]) -> Parsed<PathSample> {
             )?,
             readers: path.readers.map_or(0, |readers| readers.len() as u32),
             name: path.name,
+        })
+    })
+}
+
+fn parse_clients(protocol: Protocol, body: &[u8]) -> Parsed<ClientSession> {
+    parse(body, |client: RawClient| {
+        let state = match client.state.as_deref() {
+            // MediaMTX lists a WebRTC client as reading or publishing even while it refuses it.
+            _ if client.peer_connection_established == Some(false) => SessionState::Idle,
+            Some("idle") => SessionState::Idle,
+            Some("publish") => SessionState::Publish,
+            _ => SessionState::Read,
+        };
+        Ok(ClientSession {
+            protocol,
+            id: client.id,
+            created: rfc3339::parse(&client.created).unwrap_or_default(),
+            state,
+            stream: client.path,
+            query: client.query,
+            user: client.user,
+            address: client.remote_addr,
         })
     })
 }

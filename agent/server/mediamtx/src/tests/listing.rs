@@ -133,6 +133,17 @@ fn moq_publisher_is_parsed_like_any_other() {
 }
 
 #[test]
+fn webrtc_client_is_idle_until_it_is_connected() {
+    for (is_connected, state) in [(false, SessionState::Idle), (true, SessionState::Publish)] {
+        let body = format!(
+            r#"{{"itemCount":1,"pageCount":1,"items":[{{"id":"a","state":"publish","peerConnectionEstablished":{is_connected}}}]}}"#
+        );
+        let clients = parse_clients(Protocol::WebRtc, body.as_bytes()).unwrap();
+        assert_eq!(clients.items[0].state, state);
+    }
+}
+
+#[test]
 fn text_with_escapes_is_unescaped() {
     let body =
         br#"{"itemCount":1,"pageCount":1,"items":[{"id":"a","state":"re\u0061d","path":"c\u002fm","query":"a=\"b\"&x",
