@@ -136,9 +136,13 @@ class Leaving(NetworkCase):
         first.mtxfleet("backup", backup := self.directory / "backup.json")
         first.mtxfleet("forget", "m2")
         self.assertNotIn(second.address, first.mtxfleet("settings", "show"))
-        # The address is taken, so the restore stops after it has read the backup.
-        output = Namespaced(self, 3).try_up("--restore", backup, "--address", first.address)
-        self.assertRegex(output, f"WARNING: .*{second.address}.* claim any client")
+
+        first.mtxfleet("restore", backup, "--yes")
+        self.assertNotIn(second.address, first.mtxfleet("settings", "show"))
+        restored = Namespaced(self, 3)
+        restored.logins = first.logins
+        settings = restored.up("--restore", backup).mtxfleet("settings", "show")
+        self.assertEqual([it.address in settings for it in (first, second, restored)], [False, False, True])
 
 
 class OneWay(NetworkCase):

@@ -326,6 +326,7 @@ impl EventLoop {
                         was_known,
                     })
                 });
+                self.adapters.fleet.names.forget_silent();
                 Event::ForgetRequested { stream }
             }
             HttpRequest::WorkerReport(report) => Event::WorkerReport {

@@ -31,6 +31,9 @@ pub struct Backup {
     /// made on another machine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<Node>,
+    /// The addresses of the balancers that shared no machine with a node, and may outlive the fleet.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub separate_balancers: Vec<std::net::IpAddr>,
 }
 
 /// What `mtxfleet init` needs to set up the first node again.

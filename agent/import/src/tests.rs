@@ -474,6 +474,14 @@ fn path_that_is_not_recording_keeps_its_own_retention() {
 }
 
 #[test]
+fn origin_that_a_wildcard_of_the_other_port_covers_is_kept() {
+    let file = "api: yes\nplayback: yes\napiAllowOrigins: ['https://*.a.example']\n\
+                playbackAllowOrigins: ['https://www.a.example', 'https://b.example']\npaths:\n  all:\n";
+    let source = crate::read(file.as_bytes(), &Default::default()).expect("valid");
+    assert_eq!(source.applications.origins, ["https://www.a.example"]);
+}
+
+#[test]
 fn ports_that_share_their_origins_get_the_narrower_list() {
     for (list, wanted) in [("['https://a']", &["https://a"][..]), ("[]", &[])] {
         let file = format!(

@@ -74,6 +74,7 @@ impl BackupArgs {
 
         let backup = Backup {
             created: Clock::wall().to_rfc3339(),
+            separate_balancers: Vec::from_iter(super::client_addresses::separate_balancers(&fleet)),
             fleet: fleet.cluster,
             settings_version: current.version.map(|version| version.version.to_string()),
             settings: settings.to_string(),

@@ -1,6 +1,7 @@
 //! Keeps `access.balancers` complete when access rules come from a file or from an earlier version.
 //! All clients of an unlisted balancer would have the permissions of its address.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 use anyhow::Context as _;
@@ -8,7 +9,7 @@ use mediamtx_config::Network;
 use mtxfleet_config::edit::item_at;
 use mtxfleet_import::Source;
 use mtxfleet_import::plan::Change;
-use mtxfleet_wire::Liveness;
+use mtxfleet_wire::{FleetView, Liveness};
 use toml_edit::{Array, DocumentMut, value};
 
 use super::api::Api;
@@ -125,7 +126,22 @@ pub(super) fn add_balancers(
     Ok(Some(list.to_string().trim().to_owned()))
 }
 
-/// Adds today's balancers to earlier settings that list balancers, and says what else they need.
+/// Returns the addresses of the running balancers that have a machine of their own.
+pub(super) fn separate_balancers(fleet: &FleetView) -> BTreeSet<IpAddr> {
+    let machines = BTreeSet::from_iter(fleet.members.iter().filter_map(|member| {
+        Some(member.facts.as_ref()?.gossip.parse::<SocketAddr>().ok()?.ip())
+    }));
+    polling_balancers(fleet)
+        .filter(|address| !address.is_loopback() && !machines.contains(address))
+        .collect()
+}
+
+fn polling_balancers(fleet: &FleetView) -> impl Iterator<Item = IpAddr> {
+    let alive = fleet.members.iter().filter(|it| it.liveness == Liveness::Alive);
+    alive.flat_map(|it| &it.load).flat_map(|load| load.balancers_at.clone())
+}
+
+/// Makes earlier settings that list balancers list today's balancers, and says what else they need.
 pub(super) async fn update_restored(
     api: &Api,
     restored: &mut DocumentMut,
@@ -134,20 +150,64 @@ pub(super) async fn update_restored(
     if listed(restored).is_none() {
         return Ok(());
     }
-    let balancers = balancers_beside_nodes(api).await?;
-    let known = [balancers.clone(), listed(current).unwrap_or_default()].concat();
-    warn_about_restored(restored, &known);
-    add_balancers(restored, &balancers)?;
+    let mut balancers = balancers_beside_nodes(api).await?;
+    let mut surviving = Vec::from_iter(polling_balancers(&api.fleet().await?));
+    if let Some(mut trusted) = listed(current) {
+        // Any host can poll an agent, so polling does not bring a removed address back.
+        surviving.retain(|address| trusted.iter().any(|it| it.contains(*address)));
+        // Only the current list includes the machines that are switched off.
+        trusted.retain(Network::is_single_address);
+        let expected = [listed(restored).unwrap_or_default(), balancers.clone()].concat();
+        for kept in Network::subtract(&trusted, &expected) {
+            eprintln!(
+                "note: {kept} stays in access.balancers. If it is not a balancer, remove it with \
+                 `mtxfleet settings edit`."
+            );
+        }
+        balancers.extend(trusted);
+    }
+    replace_balancers(restored, &balancers, &surviving)?;
+
     if listed(restored).map(Network::merge) != listed(current).map(Network::merge) {
         eprintln!("note: {ADVICE}");
     }
     Ok(())
 }
 
-/// Names the addresses that earlier settings trust again. They stay in the list, because any of
-/// them may be a separate balancer that still runs.
-pub(super) fn warn_about_restored(restored: &DocumentMut, known: &[Network]) {
-    let trusted = Network::subtract(&listed(restored).unwrap_or_default(), known);
+/// Lists `balancers` in restored settings, and removes every other host unless it is in `surviving`.
+/// A lost machine's address may belong to another host, which could then claim to be any client.
+pub(super) fn replace_balancers(
+    restored: &mut DocumentMut,
+    balancers: &[Network],
+    surviving: &[IpAddr],
+) -> anyhow::Result<()> {
+    let Some(mut lost) = listed(restored) else {
+        return Ok(());
+    };
+    lost.retain(|entry| {
+        entry.is_single_address()
+            && !entry.is_loopback()
+            && Network::intersect(&[*entry], balancers).is_empty()
+            && !surviving.iter().any(|address| entry.contains(*address))
+    });
+    for address in &lost {
+        remove_balancer(restored, *address)?;
+    }
+    if !lost.is_empty() {
+        eprintln!(
+            "note: the restored access.balancers omits {}, which may now be other hosts. A \
+             machine adds itself when it joins with `mtxfleet up`. Add any other balancer with \
+             `mtxfleet settings edit`.",
+            Vec::from_iter(lost.iter().map(Network::to_string)).join(", ")
+        );
+    }
+    add_balancers(restored, balancers).map(drop)
+}
+
+/// Names the addresses that a backup's settings trust. With `mtxfleet init`, the operator maintains
+/// that list, and its balancers usually outlive the nodes.
+pub(super) fn warn_about_restored(restored: &DocumentMut) {
+    let trusted = listed(restored).unwrap_or_default();
     let remote = trusted.iter().filter(|address| !address.is_loopback());
     let addresses = Vec::from_iter(remote.map(Network::to_string)).join(", ");
     if !addresses.is_empty() {
@@ -166,4 +226,24 @@ fn listed(settings: &DocumentMut) -> Option<Vec<Network>> {
             .filter_map(|entry| entry.as_str()?.parse().ok())
             .collect(),
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn networks(list: &str) -> Vec<Network> {
+        list.split(' ').map(|it| it.parse().unwrap()).collect()
+    }
+
+    #[test]
+    fn restore_trusts_no_lost_machine() {
+        let text = "access.balancers = ['10.0.0.1', '10.0.0.2', '10.0.0.9', '10.1.0.0/24']";
+        let mut settings = text.parse().unwrap();
+        let today = networks("10.0.0.2 10.0.0.4 10.0.0.5 10.0.0.4");
+        let polling = [[10, 0, 0, 9].into(), [10, 0, 0, 66].into()];
+
+        replace_balancers(&mut settings, &today, &polling).unwrap();
+        assert_eq!(listed(&settings).unwrap(), networks("10.0.0.2 10.0.0.9 10.1.0.0/24 10.0.0.4 10.0.0.5"));
+    }
 }

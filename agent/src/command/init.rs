@@ -222,7 +222,7 @@ impl Init {
         }
 
         if let Some(Ok(settings)) = restored.as_ref().map(|backup| backup.settings.parse()) {
-            super::client_addresses::warn_about_restored(&settings, &[]);
+            super::client_addresses::warn_about_restored(&settings);
         }
         let first = match &restored {
             Some(backup) => Some(InitialSettings::restored(

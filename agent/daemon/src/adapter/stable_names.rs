@@ -26,6 +26,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// A balancer is forgotten after this long without a poll. Balancers poll every second or two, so
 /// this outlasts a restart.
 const POLLER_TIMEOUT: Duration = Duration::from_secs(60);
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The maximum number of addresses to keep. A fleet has few balancers, but the agent-check port is
 /// unauthenticated.
 const MAX_ADDRESSES: usize = 16;
@@ -105,6 +106,11 @@ impl NameMonitor {
             *last = now;
             *consecutive = consecutive.saturating_add(1);
         }
+    }
+
+    /// Drops the balancers that have stopped polling, after the operator has forgotten one.
+    pub fn forget_silent(&mut self) {
+        self.pollers.retain(|_, (last_poll, _)| last_poll.elapsed() < MAX_POLL_INTERVAL);
     }
 
     /// Returns the address that identifies a poller. Loopback is replaced by this machine's
@@ -401,6 +407,10 @@ mod tests {
             1,
             "pollers are tracked without names, to compare them with the networks in [access]"
         );
+        let stopped = (Instant::now() - MAX_POLL_INTERVAL, MIN_POLLS);
+        nameless.pollers.insert([10, 0, 0, 4].into(), stopped);
+        nameless.forget_silent();
+        assert_eq!(nameless.current().pollers, [IpAddr::from([10, 0, 0, 3])]);
 
         for (from, watch) in [
             ([10, 0, 0, 3], "http://10.0.0.3:9888/"),

@@ -239,7 +239,7 @@ pub(super) fn origins(
     origins.retain(|origin| {
         lists
             .iter()
-            .all(|list| list.contains(origin) || list.contains(&"*"))
+            .all(|list| list.iter().any(|it| it == origin || *it == "*" || mtxfleet_auth::origin::matches(it, origin)))
     });
     origins.sort_unstable();
     origins.dedup();

@@ -19,6 +19,7 @@ mod external_networks;
 pub mod fuzzing;
 mod grant;
 mod jwt;
+pub mod origin;
 pub mod password;
 mod request;
 pub mod revocation;

@@ -186,7 +186,7 @@ pub fn access(section: &Section<'_>, is_strict: bool) -> Option<Access> {
              Use `*` for all. By default all origins are allowed, or none if the fleet is \
              `strict`.",
         )
-        .list(&["https://app.example"], origin);
+        .list(&["https://app.example"], crate::origin::parse);
 
     let balancers = section
         .key(
@@ -311,24 +311,6 @@ pub fn access(section: &Section<'_>, is_strict: bool) -> Option<Access> {
         external_networks: ExternalNetworks::default(),
         is_provisional: false,
     })
-}
-
-/// Parses an origin as browsers send it. MediaMTX also accepts a `*` wildcard in the host.
-fn origin(text: &str) -> Result<String, String> {
-    let site = ["https://", "http://"]
-        .iter()
-        .find_map(|scheme| text.strip_prefix(scheme))
-        .map(|site| site.trim_end_matches('/'));
-    if text == "*"
-        || site.is_some_and(|site| !site.is_empty() && !site.contains(['/', '?', '#', ' ']))
-    {
-        return Ok(text.trim_end_matches('/').to_owned());
-    }
-
-    Err(format!(
-        "{text:?} is not an origin; use a form such as https://app.example without a path, or * \
-         for all"
-    ))
 }
 
 fn user(

@@ -54,7 +54,7 @@ pub(crate) async fn add_headers(State(control): Shared, request: Request, next: 
             headers.insert(name, HeaderValue::from_static(value));
         }
     }
-    if allowed.iter().any(|pattern| matches(pattern, sent))
+    if allowed.iter().any(|pattern| mtxfleet_auth::origin::matches(pattern, sent))
         && let Some(origin) = origin
     {
         headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
@@ -62,18 +62,3 @@ pub(crate) async fn add_headers(State(control): Shared, request: Request, next: 
     response
 }
 
-/// As in MediaMTX, `*.example.com` includes `example.com`.
-pub(crate) fn matches(pattern: &str, origin: &str) -> bool {
-    let default_port = if pattern.starts_with("https:") {
-        ":443"
-    } else {
-        ":80"
-    };
-    let literal = pattern.trim_end_matches('/').trim_end_matches(default_port);
-    let regex = literal
-        .replace("*.", r"\E([\w.-]+\.)?\Q")
-        .replace('*', r"\E[\w.-]*\Q");
-    pattern != "*"
-        && mtxfleet_paths::pattern::compile(&format!(r"^\Q{regex}\E$"))
-            .is_some_and(|it| it.is_match(origin))
-}

@@ -97,6 +97,7 @@ proptest! {
             settings_version: None,
             settings: settings.clone(),
             node: None,
+            separate_balancers: Vec::new(),
         };
         for copy in [
             import("", &export(&settings, true)),
@@ -207,20 +208,3 @@ fn stream_ends_only_if_its_name_means_another_camera() {
     }
 }
 
-#[test]
-fn wildcard_origin_covers_only_its_domain() {
-    for (origin, is_allowed) in [
-        ("https://a.b.example.com", true),
-        ("https://example.com", true),
-        ("http://a.example.com", false),
-        ("https://badexample.com", false),
-        ("https://example.com.test", false),
-        ("https://a.example.com:8443", false),
-    ] {
-        assert_eq!(
-            crate::origins::matches("https://*.example.com:443", origin),
-            is_allowed,
-            "{origin}"
-        );
-    }
-}

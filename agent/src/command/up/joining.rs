@@ -134,8 +134,8 @@ impl Contacts {
 pub(super) struct Invitation {
     pub keys: InitKeys,
     pub profile: Profile,
-    /// The fleet settings, if this is a backup.
-    pub restored: Option<InitialSettings>,
+    /// The backup, if the machine restores a fleet instead of joining one.
+    pub restored: Option<Backup>,
     agents: Vec<String>,
 }
 
@@ -183,16 +183,28 @@ impl Invitation {
             serde_json::from_value(profile).context("the backup is damaged; use another copy")?;
         profile.overrides = backup
             .node
+            .take()
             .and_then(|node| node.own_settings)
             .or(profile.overrides);
-        let settings = mtxfleet_config_reader::renamed::to_former(&backup.settings);
-        client_addresses::warn_about_restored(&settings.parse().unwrap_or_default(), &[]);
         Ok(Self {
             keys,
             profile,
-            restored: Some(InitialSettings::restored(settings)),
+            restored: Some(backup),
             agents: Vec::new(),
         })
+    }
+
+    /// Returns the settings with which this machine starts a restored fleet.
+    pub(super) fn restored_settings(&self, machine: &Machine) -> anyhow::Result<Option<InitialSettings>> {
+        let Some(backup) = &self.restored else {
+            return Ok(None);
+        };
+        let mut settings = mtxfleet_config_reader::renamed::to_former(&backup.settings)
+            .parse()
+            .ok()
+            .context("the backup is damaged; use another copy")?;
+        client_addresses::replace_balancers(&mut settings, &machine.source_addresses()?, &backup.separate_balancers)?;
+        Ok(Some(InitialSettings::restored(settings.to_string())))
     }
 
     /// A restored fleet must not share its address with surviving machines, so it has no contacts.
@@ -396,7 +408,7 @@ mod tests {
                 .unwrap()
                 .restored
                 .unwrap()
-                .text
+                .settings
                 .contains("viewer")
         );
     }

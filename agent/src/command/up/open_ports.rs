@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use mediamtx_config::Network;
 use mtxfleet_config::edit::describe_permissions;
-use mtxfleet_import::Source;
+use mtxfleet_import::{Source, UserEntry};
 use mtxfleet_import::mediamtx::listeners::Listener;
 use mtxfleet_import::plan::describe_networks;
 
@@ -59,7 +59,8 @@ impl Ports<'_> {
                 "webrtc" if !has_pages => ("WebRTC", self.anonymous(STREAMS)),
                 "hls" => ("HLS, camera pages", self.anonymous([false, true, true])),
                 "webrtc" => ("WebRTC, camera pages", self.anonymous([true; 3])),
-                "srt" => ("SRT (UDP)", self.anonymous(STREAMS)),
+                // SRT has no PROXY protocol, so users with networks cannot use this port.
+                "srt" => ("SRT (UDP)", self.anonymous_among(STREAMS, |user| user.networks.is_empty())),
                 "playback" => ("playback", self.anonymous(RECORDINGS)),
                 "api" => (
                     "control API",
@@ -190,12 +191,16 @@ impl Ports<'_> {
 
     /// Describes what clients without credentials may do with streams and recordings at a port.
     fn anonymous(&self, offers: Offers) -> Vec<String> {
+        self.anonymous_among(offers, |_| true)
+    }
+
+    fn anonymous_among(&self, offers: Offers, applies: fn(&UserEntry) -> bool) -> Vec<String> {
         let mut allowed = Vec::new();
         for user in self
             .source
             .users
             .iter()
-            .filter(|user| user.credentials.is_none())
+            .filter(|user| user.credentials.is_none() && applies(user))
         {
             // The camera pages do not trust loopback for recordings.
             let [publish, watch, recordings] = offers;

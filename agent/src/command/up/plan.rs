@@ -124,7 +124,7 @@ impl Plan {
         }
 
         let initial = match &invitation {
-            Some(invitation) => invitation.restored.clone(),
+            Some(invitation) => invitation.restored_settings(&machine)?,
             None => is_new
                 .then(|| migration::initial_settings(&machine, migration.as_ref(), &layout))
                 .transpose()?,
