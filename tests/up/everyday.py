@@ -128,8 +128,9 @@ class Events(Both):
         api(host, "config/paths/add/slot", "POST", {"source": self.source, "rtspTransport": "tcp"})
         viewer = self.watch(f"rtsp://{host}:8554/slot")
         api(host, "config/paths/delete/slot", "DELETE")
+        still_plays = plays(f"rtsp://{host}:8554/slot")
         viewer.wait(20)
-        return plays(f"rtsp://{host}:8554/slot")
+        return still_plays
 
     def recording(self, host):
         listing = f"http://{host}:9996/list?path=cam"

@@ -129,7 +129,15 @@ pub(super) fn add_balancers(
 /// Returns the addresses of the running balancers that have a machine of their own.
 pub(super) fn separate_balancers(fleet: &FleetView) -> BTreeSet<IpAddr> {
     let machines = BTreeSet::from_iter(fleet.members.iter().filter_map(|member| {
-        Some(member.facts.as_ref()?.gossip.parse::<SocketAddr>().ok()?.ip())
+        Some(
+            member
+                .facts
+                .as_ref()?
+                .gossip
+                .parse::<SocketAddr>()
+                .ok()?
+                .ip(),
+        )
     }));
     polling_balancers(fleet)
         .filter(|address| !address.is_loopback() && !machines.contains(address))
@@ -137,8 +145,13 @@ pub(super) fn separate_balancers(fleet: &FleetView) -> BTreeSet<IpAddr> {
 }
 
 fn polling_balancers(fleet: &FleetView) -> impl Iterator<Item = IpAddr> {
-    let alive = fleet.members.iter().filter(|it| it.liveness == Liveness::Alive);
-    alive.flat_map(|it| &it.load).flat_map(|load| load.balancers_at.clone())
+    let alive = fleet
+        .members
+        .iter()
+        .filter(|it| it.liveness == Liveness::Alive);
+    alive
+        .flat_map(|it| &it.load)
+        .flat_map(|load| load.balancers_at.clone())
 }
 
 /// Makes earlier settings that list balancers list today's balancers, and says what else they need.
@@ -244,6 +257,9 @@ mod tests {
         let polling = [[10, 0, 0, 9].into(), [10, 0, 0, 66].into()];
 
         replace_balancers(&mut settings, &today, &polling).unwrap();
-        assert_eq!(listed(&settings).unwrap(), networks("10.0.0.2 10.0.0.9 10.1.0.0/24 10.0.0.4 10.0.0.5"));
+        assert_eq!(
+            listed(&settings).unwrap(),
+            networks("10.0.0.2 10.0.0.9 10.1.0.0/24 10.0.0.4 10.0.0.5")
+        );
     }
 }

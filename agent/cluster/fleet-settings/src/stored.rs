@@ -3,6 +3,7 @@
 use std::sync::OnceLock;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde_json::value::{RawValue, to_raw_value};
 
 use crate::Version;
 use crate::compat::hide;
@@ -10,8 +11,11 @@ use crate::compat::hide;
 /// The cache doubles the memory of a history, so it leaves out larger texts.
 const MAX_CACHED_BYTES: usize = 128 << 10;
 
-#[derive(Debug, Clone, Default, Eq)]
-pub(crate) struct Cache(OnceLock<Box<str>>);
+/// The stored text as a JSON string.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Cache(OnceLock<Box<RawValue>>);
+
+impl Eq for Cache {}
 
 impl PartialEq for Cache {
     fn eq(&self, _: &Self) -> bool {
@@ -23,7 +27,7 @@ impl PartialEq for Cache {
 struct Stored<'a> {
     #[serde(flatten, with = "Version")]
     version: &'a Version,
-    text: &'a str,
+    text: &'a RawValue,
 }
 
 impl Serialize for Version {
@@ -34,7 +38,9 @@ impl Serialize for Version {
         } else {
             &self.stored
         };
-        let text = cache.0.get_or_init(|| hide(&self.text).into());
+        let text = cache
+            .0
+            .get_or_init(|| to_raw_value(&hide(&self.text)).expect("any string is valid in JSON"));
         Stored {
             version: self,
             text,

@@ -21,6 +21,7 @@ pub mod copies;
 pub mod declared_file;
 pub mod loss;
 pub mod merge;
+mod pace;
 pub mod secret_store;
 
 use std::collections::BTreeMap;
@@ -49,6 +50,7 @@ use tokio::time::Instant;
 
 use self::disk::Saved;
 use self::merge::Merger;
+use self::pace::Pace;
 use mtxfleet_config::saved::declared::Declared;
 
 /// How long gossip takes to reveal all peers, counted from when this node finds its first peer.
@@ -60,8 +62,6 @@ const FETCH_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How often to retry settings that conflicted with this node's own file, which may have been
 /// corrected since.
 const RELOAD_RETRY_INTERVAL: Duration = Duration::from_secs(60);
-
-const BULK_RELOAD_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Ensures that the warning that this node keeps refusing all clients is logged only once.
 static STAYS_CLOSED: Once = Once::new();
@@ -100,13 +100,6 @@ pub struct SettingsReplicator {
     pub refused: Option<Instant>,
     pub merger: Merger,
     pub pace: Pace,
-}
-
-/// Lets the many versions of a bulk change through the control API share reloads.
-#[derive(Default)]
-pub struct Pace {
-    not_before: Option<Instant>,
-    postponed_to: Option<Instant>,
 }
 
 /// The result of fetching versions from a peer.
@@ -162,8 +155,8 @@ impl SettingsReplicator {
                                         another node: {error:#}"),
                     }
                 }
-                () = tokio::time::sleep_until(self.pace.postponed_to.unwrap_or_else(Instant::now)),
-                    if self.pace.postponed_to.is_some() => {
+                () = tokio::time::sleep_until(self.pace.due().unwrap_or_else(Instant::now)),
+                    if self.pace.due().is_some() => {
                     self.reload().await;
                     self.report().await;
                 }
@@ -455,11 +448,13 @@ impl SettingsReplicator {
             .history
             .newest()
             .is_some_and(|it| it.by == CONTROL_API);
-        if is_bulk && self.pace.not_before > Some(Instant::now()) {
-            self.pace.postponed_to = self.pace.not_before;
+        if is_bulk && self.pace.postpones(Instant::now()) {
             return;
         }
-        if before.as_deref() != self.saved.text() || self.refused.is_some() {
+        if before.as_deref() != self.saved.text()
+            || self.refused.is_some()
+            || self.pace.due().is_some()
+        {
             self.reload().await;
         }
         self.report().await;
@@ -476,10 +471,7 @@ impl SettingsReplicator {
 
     /// Reloads the configuration with the current settings, and records whether that failed.
     async fn reload(&mut self) {
-        self.pace = Pace {
-            not_before: Some(Instant::now() + BULK_RELOAD_INTERVAL),
-            postponed_to: None,
-        };
+        self.pace.reloaded();
         if !self.cluster.starts_closed && self.saved.text().is_some_and(closed::is_closed) {
             let marker = self.initial_file.with_file_name(disk::CLOSED_MARKER);
             if let Err(error) = tokio::fs::write(&marker, "").await {

@@ -6,7 +6,7 @@
 //! piece by piece, and refused if any piece is unknown. The result is exact only for ASCII text,
 //! which stream names are.
 
-use regex_lite::Regex;
+pub use regex_lite::Regex;
 
 /// Go's limit for a counted repetition, and for the product of nested ones.
 const MAX_REPETITIONS: u32 = 1000;

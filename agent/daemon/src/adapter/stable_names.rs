@@ -110,7 +110,8 @@ impl NameMonitor {
 
     /// Drops the balancers that have stopped polling, after the operator has forgotten one.
     pub fn forget_silent(&mut self) {
-        self.pollers.retain(|_, (last_poll, _)| last_poll.elapsed() < MAX_POLL_INTERVAL);
+        self.pollers
+            .retain(|_, (last_poll, _)| last_poll.elapsed() < MAX_POLL_INTERVAL);
     }
 
     /// Returns the address that identifies a poller. Loopback is replaced by this machine's

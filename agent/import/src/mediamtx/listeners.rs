@@ -237,9 +237,10 @@ pub(super) fn origins(
     let lists = Vec::from_iter(listeners.into_iter().filter_map(of));
     let mut origins = lists.concat();
     origins.retain(|origin| {
-        lists
-            .iter()
-            .all(|list| list.iter().any(|it| it == origin || *it == "*" || mtxfleet_auth::origin::matches(it, origin)))
+        lists.iter().all(|list| {
+            list.iter()
+                .any(|it| it == origin || *it == "*" || mtxfleet_auth::origin::matches(it, origin))
+        })
     });
     origins.sort_unstable();
     origins.dedup();

@@ -37,21 +37,21 @@ pub fn matches(pattern: &str, origin: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-#[test]
-fn wildcard_origin_covers_only_its_domain() {
-    for (origin, is_allowed) in [
-        ("https://a.b.example.com", true),
-        ("https://example.com", true),
-        ("http://a.example.com", false),
-        ("https://badexample.com", false),
-        ("https://example.com.test", false),
-        ("https://a.example.com:8443", false),
-    ] {
-        assert_eq!(
-            super::matches("https://*.example.com:443", origin),
-            is_allowed,
-            "{origin}"
-        );
+    #[test]
+    fn wildcard_origin_covers_only_its_domain() {
+        for (origin, is_allowed) in [
+            ("https://a.b.example.com", true),
+            ("https://example.com", true),
+            ("http://a.example.com", false),
+            ("https://badexample.com", false),
+            ("https://example.com.test", false),
+            ("https://a.example.com:8443", false),
+        ] {
+            assert_eq!(
+                super::matches("https://*.example.com:443", origin),
+                is_allowed,
+                "{origin}"
+            );
+        }
     }
-}
 }

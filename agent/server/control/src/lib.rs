@@ -30,6 +30,7 @@ mod streams;
 #[cfg(test)]
 mod tests;
 mod v3;
+mod validation;
 mod writer;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -66,6 +67,7 @@ struct Control {
     bodies: Semaphore,
     configured: configured::Cache,
     writes: mpsc::Sender<writer::Queued>,
+    accepted: validation::Accepted,
     balancers: sessions::Balancers,
     streams: streams::Cache,
     demand: demand::Demand,
@@ -92,6 +94,7 @@ pub fn start(
         writes,
         bodies: Semaphore::new(server::MAX_PARSED_BYTES),
         configured: Default::default(),
+        accepted: Default::default(),
         balancers: Default::default(),
         streams: Default::default(),
         expected: Default::default(),

@@ -54,11 +54,12 @@ pub(crate) async fn add_headers(State(control): Shared, request: Request, next: 
             headers.insert(name, HeaderValue::from_static(value));
         }
     }
-    if allowed.iter().any(|pattern| mtxfleet_auth::origin::matches(pattern, sent))
+    if allowed
+        .iter()
+        .any(|pattern| mtxfleet_auth::origin::matches(pattern, sent))
         && let Some(origin) = origin
     {
         headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
     }
     response
 }
-

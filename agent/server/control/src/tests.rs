@@ -207,4 +207,3 @@ fn stream_ends_only_if_its_name_means_another_camera() {
         assert_eq!(has_ended("gate", &before, &after), ends, "{new}");
     }
 }
-

@@ -10,11 +10,9 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use futures::future::join_all;
-use mediamtx_config::Document;
 use mtxfleet_api::fleet_settings::{SettingsRefusal, exchange};
 use mtxfleet_fleet_settings::CONTROL_API;
-use mtxfleet_mediamtx::file::{Refusal, accepts};
-use mtxfleet_paths::{Fields, NODE_KEY, Paths, is_pattern, is_pulled, keys};
+use mtxfleet_paths::is_pattern;
 use mtxfleet_wire::{
     Liveness, MemberView, NodeId, NodeState, Role, SettingsCommand, SettingsId, SettingsVersion,
 };
@@ -58,7 +56,13 @@ impl Control {
             .iter()
             .min_by_key(|member| is_in(member, NodeState::Offline))
             .ok_or_else(|| Error::unavailable("the agent is starting"))?;
-        self.ask(writer, &Call::Write(edit)).await
+
+        let running = self.running_stream(&edit).await;
+        let reply = self.ask(writer, &Call::Write(edit)).await?;
+        if let Some(running) = running {
+            self.wait_if_ended(running).await;
+        }
+        Ok(reply)
     }
 
     pub(crate) async fn enqueue(&self, edit: Edit) -> Reply {
@@ -220,55 +224,6 @@ impl Control {
             .await
             .map_err(Error::unavailable)?;
         replied.await.map_err(Error::unavailable)
-    }
-
-    /// Lets MediaMTX check the paths that the edits affect. It exits before it starts any of them.
-    async fn validate(&self, edits: &[Edit], paths: &Paths) -> Result<(), Error> {
-        let is_affected = |name: &&String| {
-            edits
-                .iter()
-                .any(|edit| edit.name.as_ref().is_none_or(|edited| edited == *name))
-        };
-        let for_mediamtx = |name: &str| {
-            let mut fields = keys::for_mediamtx(paths.effective(name));
-            fields.remove(NODE_KEY);
-            Value::from(fields)
-        };
-        let affected: Fields = paths
-            .paths
-            .keys()
-            .filter(is_affected)
-            .map(|name| (name.clone(), for_mediamtx(name)))
-            .collect();
-
-        let has_other_inventory = self
-            .parts
-            .host
-            .settings()
-            .own
-            .borrow()
-            .iter()
-            .any(|key| key == "cameras.file" || key == "cameras.redis");
-        if has_other_inventory
-            && affected
-                .keys()
-                .any(|name| is_pulled(name, &paths.effective(name)))
-        {
-            return Err(Error::unsupported(
-                "this fleet takes its cameras from cameras.file or Redis; add the source there",
-            ));
-        }
-
-        let file = Document::from_json(&Fields::from_iter([
-            ("pathDefaults".to_owned(), for_mediamtx("")),
-            ("paths".to_owned(), affected.into()),
-        ]));
-        accepts(&self.config().mediamtx.rendered.program, &file.to_string())
-            .await
-            .map_err(|refusal| match refusal {
-                Refusal::Refused(why) => Error::bad(why),
-                other => Error::unavailable(other),
-            })
     }
 
     /// Has the other nodes store a version. Returns false if one of them knows a version that wins

@@ -195,7 +195,10 @@ impl Invitation {
     }
 
     /// Returns the settings with which this machine starts a restored fleet.
-    pub(super) fn restored_settings(&self, machine: &Machine) -> anyhow::Result<Option<InitialSettings>> {
+    pub(super) fn restored_settings(
+        &self,
+        machine: &Machine,
+    ) -> anyhow::Result<Option<InitialSettings>> {
         let Some(backup) = &self.restored else {
             return Ok(None);
         };
@@ -203,7 +206,11 @@ impl Invitation {
             .parse()
             .ok()
             .context("the backup is damaged; use another copy")?;
-        client_addresses::replace_balancers(&mut settings, &machine.source_addresses()?, &backup.separate_balancers)?;
+        client_addresses::replace_balancers(
+            &mut settings,
+            &machine.source_addresses()?,
+            &backup.separate_balancers,
+        )?;
         Ok(Some(InitialSettings::restored(settings.to_string())))
     }
 

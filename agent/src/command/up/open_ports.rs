@@ -4,9 +4,9 @@ use std::net::SocketAddr;
 
 use mediamtx_config::Network;
 use mtxfleet_config::edit::describe_permissions;
-use mtxfleet_import::{Source, UserEntry};
 use mtxfleet_import::mediamtx::listeners::Listener;
 use mtxfleet_import::plan::describe_networks;
+use mtxfleet_import::{Source, UserEntry};
 
 use super::ROLES;
 use super::layout::Layout;
@@ -60,7 +60,10 @@ impl Ports<'_> {
                 "hls" => ("HLS, camera pages", self.anonymous([false, true, true])),
                 "webrtc" => ("WebRTC, camera pages", self.anonymous([true; 3])),
                 // SRT has no PROXY protocol, so users with networks cannot use this port.
-                "srt" => ("SRT (UDP)", self.anonymous_among(STREAMS, |user| user.networks.is_empty())),
+                "srt" => (
+                    "SRT (UDP)",
+                    self.anonymous_among(STREAMS, |user| user.networks.is_empty()),
+                ),
                 "playback" => ("playback", self.anonymous(RECORDINGS)),
                 "api" => (
                     "control API",

@@ -993,5 +993,8 @@ fn balancer_leg_that_ends_before_its_notice_is_not_part_of_the_drain() {
     world.workers.remove(0);
 
     let legs = world.run().legs;
-    assert_eq!(Vec::from_iter(legs.iter().map(|leg| leg.stream.as_str())), ["cam2"]);
+    assert_eq!(
+        Vec::from_iter(legs.iter().map(|leg| leg.stream.as_str())),
+        ["cam2"]
+    );
 }
