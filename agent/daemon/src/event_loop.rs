@@ -326,7 +326,6 @@ impl EventLoop {
                         was_known,
                     })
                 });
-                self.adapters.fleet.names.forget_silent();
                 Event::ForgetRequested { stream }
             }
             HttpRequest::WorkerReport(report) => Event::WorkerReport {

@@ -35,6 +35,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, ensure};
 use mtxfleet_config_reader::units;
+use mtxfleet_node::problems::kinds::BALANCER_MISSING;
 use mtxfleet_wire::{NodeId, NodeState, Role};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::Instant;
@@ -305,6 +306,15 @@ async fn start(plan: &mut Plan, supervisor: &mut impl Supervisor) -> anyhow::Res
         })
         .await?;
     }
+    // After a slow start, the next `mtxfleet status` would still report the balancer as missing.
+    api.wait_until_solved(|it| {
+        it.problem == BALANCER_MISSING.id
+            && it
+                .concerns
+                .iter()
+                .any(|subject| subject.name == plan.machine.name.as_str())
+    })
+    .await;
     Ok(())
 }
 

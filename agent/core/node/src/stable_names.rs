@@ -14,6 +14,8 @@ pub struct StableNames {
     pub expected_networks: Vec<Network>,
     /// The addresses from which load balancers poll this node.
     pub pollers: Vec<IpAddr>,
+    /// Those of `pollers` that have just stopped polling.
+    pub silent: Vec<IpAddr>,
     /// Where one of the load balancers serves its web player page.
     pub page: Option<Page>,
 }

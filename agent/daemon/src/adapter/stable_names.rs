@@ -26,7 +26,8 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// A balancer is forgotten after this long without a poll. Balancers poll every second or two, so
 /// this outlasts a restart.
 const POLLER_TIMEOUT: Duration = Duration::from_secs(60);
-const MAX_POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// A balancer that has not polled for this long may have given up its address.
+const SILENT_AFTER: Duration = Duration::from_secs(5);
 /// The maximum number of addresses to keep. A fleet has few balancers, but the agent-check port is
 /// unauthenticated.
 const MAX_ADDRESSES: usize = 16;
@@ -108,12 +109,6 @@ impl NameMonitor {
         }
     }
 
-    /// Drops the balancers that have stopped polling, after the operator has forgotten one.
-    pub fn forget_silent(&mut self) {
-        self.pollers
-            .retain(|_, (last_poll, _)| last_poll.elapsed() < MAX_POLL_INTERVAL);
-    }
-
     /// Returns the address that identifies a poller. Loopback is replaced by this machine's
     /// address.
     fn seen_at(&self, address: IpAddr) -> IpAddr {
@@ -155,7 +150,9 @@ impl NameMonitor {
             pollers.contains(&from).then_some(Page { at, ..page })
         });
 
+        let is_silent = |address: &IpAddr| self.pollers[address].0.elapsed() >= SILENT_AFTER;
         StableNames {
+            silent: pollers.iter().copied().filter(is_silent).collect(),
             resolved: lookups,
             expected_networks: self.configured.borrow().1.clone(),
             pollers,
@@ -408,10 +405,9 @@ mod tests {
             1,
             "pollers are tracked without names, to compare them with the networks in [access]"
         );
-        let stopped = (Instant::now() - MAX_POLL_INTERVAL, MIN_POLLS);
+        let stopped = (Instant::now() - SILENT_AFTER, MIN_POLLS);
         nameless.pollers.insert([10, 0, 0, 4].into(), stopped);
-        nameless.forget_silent();
-        assert_eq!(nameless.current().pollers, [IpAddr::from([10, 0, 0, 3])]);
+        assert_eq!(nameless.current().silent, [IpAddr::from([10, 0, 0, 4])]);
 
         for (from, watch) in [
             ([10, 0, 0, 3], "http://10.0.0.3:9888/"),

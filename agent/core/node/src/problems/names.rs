@@ -96,7 +96,9 @@ pub fn hiding_clients(view: View<'_>, names: &StableNames) -> Vec<ProblemReport>
             .any(|network| network.contains(**poller))
     };
     let found = |poller| kinds::CLIENTS_HIDDEN.found(poller, "not in access.balancers");
-    names.pollers.iter().filter(lets_in).map(found).collect()
+    // The remedy trusts the address, which is unsafe if its machine was removed or renumbered.
+    let polling = names.pollers.iter().filter(|it| !names.silent.contains(it));
+    polling.filter(lets_in).map(found).collect()
 }
 
 /// Whether both addresses have the same IP version and are both private or both public.
@@ -247,7 +249,8 @@ mod tests {
         let mut world = World::serving(Role::Distribution);
         world.node.settings.client_networks = vec!["10.0.0.0/30".parse().expect("a network")];
         world.apply(Event::Names(StableNames {
-            pollers: ["10.0.0.2", "10.0.0.4"].map(ip).into(),
+            pollers: ["10.0.0.1", "10.0.0.2", "10.0.0.4"].map(ip).into(),
+            silent: vec![ip("10.0.0.1")],
             ..StableNames::default()
         }));
         (0..10).for_each(|_| drop(world.after(1_000).apply(Event::Tick)));
