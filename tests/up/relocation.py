@@ -225,6 +225,22 @@ class Failures(Clients):
         sender.mtxfleet("undrain", sender.name, "--balancer")
         wait_for("keepalived", lambda: re.findall(r"Entering (\w+)", sender.log("keepalived"))[-1] == "BACKUP")
 
+    def test_unfinished_token_rotation(self):
+        self.start_fleet(3)
+        first, stale, third = self.fleet
+        (stale.files / "worker.token").write_text("a-token-that-was-replaced\n")
+        for host in first, third:
+            with (host.files / "worker.token").open("a") as tokens:
+                tokens.write("a-second-token\n")
+        self.start_clients(["tcp"])
+        records = f"curl -s http://{first.address}:8780/v1/workers"
+        wait_for("the balancer's clients", lambda: '"viewers":{"tcp":1}' in first.run(records))
+        for _ in range(4):
+            self.move()
+            self.assertIsNot(self.holder(), stale)
+            time.sleep(3)
+        self.assert_unharmed()
+
     def test_missing_capability(self):
         self.start_fleet(2)
         self.start_clients(["tcp"])

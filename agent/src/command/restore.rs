@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, ensure};
 use mtxfleet_api::fleet_settings::MAX_TEXT_BYTES;
+use mtxfleet_config::edit::item_at;
 use mtxfleet_config::saved::closed::keep_closed;
 use mtxfleet_config::saved::missing;
 use mtxfleet_import::backup;
@@ -119,9 +120,26 @@ fn with_current_tokens(backup: &str, current: &str) -> anyhow::Result<DocumentMu
     Ok(restored)
 }
 
+/// Keeps the current API tokens in a rollback, which would otherwise revive a revoked token and lock
+/// out the balancers that have the new one.
+pub(super) fn keep_tokens(restored: &mut DocumentMut, current: &DocumentMut) -> anyhow::Result<()> {
+    for key in ["token", "worker_token"] {
+        let Some(tokens) = current.get("http").and_then(|http| http.get(key)) else {
+            continue;
+        };
+        if missing::tokens(restored, key) != missing::tokens(current, key) {
+            item_at(restored, &format!("http.{key}"))?.clone_from(tokens);
+            eprintln!(
+                "note: http.{key} is not rolled back. To change it, run `mtxfleet settings edit`."
+            );
+        }
+    }
+    Ok(())
+}
+
 /// Lists the cameras, users and other keys that differ. Values are left out, because many are
 /// secret.
-fn differences(old: &toml::Table, new: &toml::Table) -> Vec<Change> {
+pub(super) fn differences(old: &toml::Table, new: &toml::Table) -> Vec<Change> {
     let old = entries(old);
     let new = entries(new);
     let change = |entry: &(&'static str, String)| {
@@ -239,5 +257,21 @@ mod tests {
             ["add gate", "remove yard", "change http.token", "change a"]
         );
         assert_eq!(restore(&once), once);
+    }
+
+    #[test]
+    fn rollback_does_not_revive_a_replaced_token() {
+        let mut earlier = "[http]\ntoken = 'old'\nworker_token = ['new', 'old']"
+            .parse()
+            .unwrap();
+        let current = "http = { token = 'new', worker_token = 'new' }"
+            .parse()
+            .unwrap();
+        keep_tokens(&mut earlier, &current).unwrap();
+
+        let restored = earlier.to_string().parse().unwrap();
+        for key in ["token", "worker_token"] {
+            assert_eq!(missing::tokens(&restored, key), ["new"]);
+        }
     }
 }

@@ -265,7 +265,10 @@ async fn restore(api: &Api, name: &str) -> anyhow::Result<()> {
     };
 
     let mut restored = old.text.parse()?;
+    super::restore::keep_tokens(&mut restored, &current.text.parse()?)?;
     super::client_addresses::update_restored(api, &mut restored, &current.text.parse()?).await?;
+    let changes =
+        super::restore::differences(&current.text.parse()?, &restored.to_string().parse()?);
     let why = format!("restored version {version}");
     submit(
         api,
@@ -277,7 +280,12 @@ async fn restore(api: &Api, name: &str) -> anyhow::Result<()> {
             if lost { vec![version] } else { Vec::new() },
         ),
     )
-    .await
+    .await?;
+    // A rollback can bring back a removed user.
+    if !changes.is_empty() {
+        eprint!("{}", super::import::changes_table(&changes, true));
+    }
+    Ok(())
 }
 
 async fn discard_lost(api: &Api) -> anyhow::Result<()> {

@@ -146,6 +146,9 @@ impl<'a> Heartbeat<'a> {
         )
         .await;
 
+        self.nodes
+            .is_reporting
+            .store(replies.iter().any(Result::is_ok), Relaxed);
         self.nodes.owners_change.store(
             replies.iter().flatten().any(|reply| reply.owners_change),
             Relaxed,

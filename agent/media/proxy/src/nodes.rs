@@ -56,6 +56,8 @@ pub(super) struct Nodes {
     pub(super) load: Load<SocketAddr>,
     /// Whether to send client addresses to nodes with the PROXY protocol.
     pub(super) send_proxy: bool,
+    /// Whether an agent accepted the last report, which requires a valid worker token.
+    pub(super) is_reporting: std::sync::atomic::AtomicBool,
     /// Set while some stream changes its owner without a drain.
     pub(super) owners_change: std::sync::atomic::AtomicBool,
     pub(super) tickets: Arc<Tickets>,
@@ -79,6 +81,7 @@ impl Nodes {
             with_viewer_rules: watch::Sender::default(),
             load: Load::default(),
             send_proxy,
+            is_reporting: false.into(),
             owners_change: false.into(),
             tickets: Arc::default(),
             publishing: std::sync::OnceLock::new(),

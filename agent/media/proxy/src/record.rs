@@ -5,9 +5,10 @@
 
 use std::time::Duration;
 
+use mtxfleet_connections::AgentClient;
 use mtxfleet_ingest::Publishing;
 use mtxfleet_sys::clock::Clock;
-use mtxfleet_wire::{BalancerRecord, ReportedRecords, StreamName, decode_text};
+use mtxfleet_wire::{BalancerRecord, ReportedRecords, StreamName};
 
 use crate::gate::Gate;
 use crate::process::RtspSettings;
@@ -27,12 +28,9 @@ pub(super) async fn report_while(
 ) {
     let new_client = || crate::agents::client().build().unwrap_or_default();
     let mut client = new_client();
+    let tokens = AgentClient::new(settings.worker_token_file.clone());
     let mut report = async || {
-        let token = settings
-            .worker_token_file
-            .as_ref()
-            .and_then(|file| std::fs::read(file).and_then(decode_text).ok());
-        let Some(token) = token else { return };
+        let Ok(token) = tokens.token() else { return };
 
         let body = ReportedRecords {
             records: Vec::new(),
@@ -40,7 +38,7 @@ pub(super) async fn report_while(
         };
         let request = client
             .post(format!("{agents}/v1/worker-records"))
-            .bearer_auth(token.trim());
+            .bearer_auth(token);
         if let Err(error) = request
             .json(&body)
             .send()

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::OwnedFd;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -28,6 +29,8 @@ use crate::health::Health;
 use crate::listeners;
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
+/// The sender waits 2 s for an answer.
+const LAST_CHOICE_DELAY: Duration = Duration::from_millis(750);
 const MAX_KEY_AGE: Duration = Duration::from_secs(5);
 const MAX_HANDSHAKES: usize = 512;
 const ADDRESS_POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -166,6 +169,11 @@ impl Receiver {
     }
 
     async fn receive(&self, link: &mut HandoverConnection, relocation: u64) -> io::Result<()> {
+        // Without the agents, viewers can lose frames here. That is still better than a disconnection,
+        // so answer late instead of refusing. The sender takes the first balancer that accepts.
+        if !self.shared.nodes.is_reporting.load(Relaxed) {
+            sleep(LAST_CHOICE_DELAY).await;
+        }
         self.check_ready().await?;
         let mover = self.shared.mover().await?;
         link.send_reply(&Ok(&self.name)).await?;
