@@ -67,7 +67,11 @@ class Operating(Case):
         new.logins = lost.logins
         wait_for("the camera with the old password", lambda: plays(new.url("viewer", "yard")))
 
-    def upgrade_mediamtx(self, machine):
+        # No other node can take the camera, so the drain must not wait for one.
+        self.upgrade_mediamtx(new, "--force")
+        wait_for("the camera after the upgrade", lambda: plays(new.url("viewer", "yard")))
+
+    def upgrade_mediamtx(self, machine, *options):
         program = machine.home / "bin/mediamtx"
         program.unlink()
         program.symlink_to("/bin/false")
@@ -75,7 +79,7 @@ class Operating(Case):
 
         shutil.copy(MEDIAMTX, machine.home / "new")
         (machine.home / "new").rename(program)
-        self.assertEqual(machine.mtxfleet("apply").count("is back in service"), 2)
+        self.assertEqual(machine.mtxfleet("apply", *options).count("is back in service"), 2)
         for role in "ingestion", "distribution":
             self.assertEqual((machine.files / f"logs/mediamtx-{role}.log").read_text().count("INF MediaMTX v"), 2)
 

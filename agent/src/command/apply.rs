@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use mtxfleet_wire::{
-    DrainCommand, DrainOutcome, DrainRecord, DrainRefusal, LoadReport, MemberView, NodeId,
-    NodeState, RequestedBy, ServerHealth,
+    DrainCommand, DrainOutcome, DrainRecord, DrainRefusal, FleetView, LoadReport, MemberView,
+    NodeId, NodeState, RequestedBy, ServerHealth,
 };
 
 use super::api::{AGENT_RESTART_TIMEOUT, AgentAccess, Api, POLL_INTERVAL, live_members, wait_for};
@@ -26,6 +26,10 @@ const REASON: &str = "mtxfleet apply";
 /// How long a drained node may take to apply its settings. The agent checks every 2 s whether it
 /// can write the file, and first validates the file with a second MediaMTX process.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The time limit for the drain of a role's only node. It refuses new clients meanwhile, and would
+/// wait for minutes for another node to take its cameras.
+const LAST_NODE_SECONDS: u32 = 20;
 
 /// How many times to poll for nodes with pending settings before concluding that there are none. An
 /// agent takes up to 5 s to notice a change.
@@ -154,6 +158,7 @@ impl Apply {
             ))?;
 
             let force = self.force;
+            let is_last = force && is_last_of_role(&agent.fleet().await?, node);
             let reason = REASON.to_owned();
             let ordered_by = RequestedBy::Apply;
             let order = DrainCommand {
@@ -161,6 +166,7 @@ impl Apply {
                 keep: true,
                 reason,
                 ordered_by,
+                within_seconds: is_last.then_some(LAST_NODE_SECONDS),
                 ..DrainCommand::default()
             };
             // The node may not know yet of a peer that has only just entered service.
@@ -236,6 +242,22 @@ impl Apply {
         }
         print_text(format!("{line}\n"))
     }
+}
+
+/// Whether no other node of this node's role is in service.
+fn is_last_of_role(fleet: &FleetView, node: &NodeId) -> bool {
+    let role = |member: &MemberView| member.facts.as_ref().map(|facts| facts.role);
+    let own = live_members(fleet)
+        .find(|it| it.node == *node)
+        .and_then(role);
+    !live_members(fleet).any(|other| {
+        other.node != *node
+            && role(other) == own
+            && other
+                .load
+                .as_ref()
+                .is_some_and(|load| load.state == NodeState::Active)
+    })
 }
 
 /// Returns true if the node has pending settings, or if an earlier run of this command may have
