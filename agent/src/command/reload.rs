@@ -1,16 +1,21 @@
 //! `mtxfleet reload` makes an agent reload its configuration, and prints which changes took effect.
 
+use std::time::Duration;
+
 use anyhow::Context as _;
 use mtxfleet_wire::ReloadView;
 
-use super::api::{AGENT_RESTART_TIMEOUT, NodeArgs, wait_for};
+use super::api::{AGENT_RESTART_TIMEOUT, NodeArgs, live_members, wait_for};
 use super::output::print_result;
+
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Requests the reload, and waits for the agent if a change makes it restart. An invalid file
 /// changes nothing.
 pub async fn run(flags: NodeArgs) -> anyhow::Result<()> {
     let agent = flags.agent().await?;
     let before = agent.started().await?;
+    let peers = live_members(&agent.fleet().await?).count();
     let view = agent.request_reload().await?;
     if !view.triggers_restart.is_empty() {
         // Look the agent up again on each poll, because a new cluster key changes its certificate.
@@ -34,6 +39,13 @@ pub async fn run(flags: NodeArgs) -> anyhow::Result<()> {
         wait_for(AGENT_RESTART_TIMEOUT, back)
             .await
             .with_context(timeout_error)?;
+
+        // The next command may ask this agent about another node.
+        _ = wait_for(DISCOVERY_TIMEOUT, async || {
+            let fleet = flags.agent().await.ok()?.fleet().await.ok()?;
+            (live_members(&fleet).count() >= peers).then_some(())
+        })
+        .await;
     }
 
     print_result(flags.json, &view, describe(&view))?;
