@@ -139,11 +139,17 @@ impl Frontends {
     /// Returns the URLs that commands print for this balancer.
     pub fn urls(&self) -> BalancerUrls {
         let url = |scheme: &str, bind: Option<SocketAddr>| {
-            Some(format!(
-                "{scheme}://{}:{}/",
-                self.host.as_ref()?,
-                bind?.port()
-            ))
+            let (host, bind) = (self.host.as_ref()?, bind?);
+            // A port on loopback is not reachable at the machine's address.
+            let is_address = host
+                .trim_matches(['[', ']'])
+                .parse::<std::net::IpAddr>()
+                .is_ok();
+            Some(if is_address && bind.ip().is_loopback() {
+                format!("{scheme}://{bind}/")
+            } else {
+                format!("{scheme}://{host}:{}/", bind.port())
+            })
         };
         BalancerUrls {
             publish: url("rtsp", self.ingestion),
