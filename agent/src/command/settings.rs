@@ -1,6 +1,7 @@
 //! `mtxfleet settings` shows, edits and rolls back the fleet settings. Any agent accepts a change
 //! and replicates it to the others.
 
+mod api_users;
 mod file;
 mod secrets;
 
@@ -131,7 +132,7 @@ async fn edit(api: &Api, file: Option<PathBuf>, force: bool, why: String) -> any
 
     let file = EditorFile::new(&text)?;
     loop {
-        let new = file.edit()?;
+        let new = api_users::follow_edit(&text, file.edit()?);
         if new == text {
             return print_text("No changes.\n");
         }

@@ -99,7 +99,7 @@ impl SettingsFile {
             {
                 Err(Exit::Refused.with(self.stale_message(base, current)))
             }
-            _ => text,
+            _ => Ok(super::api_users::follow_edit(&current.text, text?)),
         }
     }
 

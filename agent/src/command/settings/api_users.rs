@@ -1,0 +1,115 @@
+//! Applies a manual edit of a user to its permission for the control API. That permission is stored in
+//! another section, which older agents ignore and an operator can overlook.
+
+use mediamtx_config::Network;
+use mtxfleet_config::edit::{API_USERS, is_named, tables, text};
+use toml_edit::{Array, DocumentMut, Table, value};
+
+/// Returns the edited settings with the API's users updated. The agent reports any syntax error.
+pub(super) fn follow_edit(old: &str, new: String) -> String {
+    updated(old, &new).unwrap_or(new)
+}
+
+fn updated(old: &str, new: &str) -> Option<String> {
+    let mut old: DocumentMut = old.parse().ok()?;
+    let mut new: DocumentMut = new.parse().ok()?;
+    let [before, after] =
+        [&old, &new].map(|it| tables(&mut it.clone(), "access.user").ok().cloned());
+    let (before, after) = (before?, after?);
+    let earlier = tables(&mut old, API_USERS).ok()?;
+    let entries = tables(&mut new, API_USERS).ok()?;
+
+    let mut has_changed = false;
+    for entry in std::mem::take(entries) {
+        // An entry that the operator has edited too is left as it is.
+        if !earlier.iter().any(|it| rights(it) == rights(&entry)) {
+            entries.push(entry);
+            continue;
+        }
+        let name = text(&entry, "name")?;
+        let [before, after] =
+            [&before, &after].map(|all| Vec::from_iter(all.iter().filter(|it| is_named(it, name))));
+        let kept = follow(entry.clone(), &before, &after);
+        if kept.as_ref().map(rights) != Some(rights(&entry)) {
+            has_changed = true;
+            let verb = if kept.is_some() { "changes" } else { "removes" };
+            eprintln!("note: the edit of user {name} also {verb} its entry in {API_USERS}.");
+        }
+        entries.extend(kept);
+    }
+    has_changed.then(|| new.to_string())
+}
+
+/// Follows the change of one user's `[[access.user]]` tables. It never adds a network.
+fn follow(mut entry: Table, before: &[&Table], after: &[&Table]) -> Option<Table> {
+    if before.is_empty() {
+        return Some(entry);
+    }
+    let [old, new] =
+        [before, after].map(|all| Network::merge(all.iter().flat_map(|it| networks(it))));
+    if !Network::subtract(&old, &new).is_empty() {
+        let allowed =
+            Some(Network::intersect(&networks(&entry), &new)).filter(|it| !it.is_empty())?;
+        entry["networks"] = value(Array::from_iter(allowed.iter().map(Network::to_string)));
+    }
+
+    let [had_password, has_password] = [before, after].map(|all| {
+        all.iter()
+            .any(|it| text(it, "password") == text(&entry, "password"))
+    });
+    if had_password && !has_password {
+        entry["password"] = value(text(after.first()?, "password")?);
+    }
+    Some(entry)
+}
+
+fn rights(user: &Table) -> (Option<&str>, Option<&str>, Vec<Network>) {
+    (text(user, "name"), text(user, "password"), networks(user))
+}
+
+fn networks(user: &Table) -> Vec<Network> {
+    let listed = user
+        .get("networks")
+        .and_then(|it| it.as_array())
+        .into_iter()
+        .flatten();
+    let listed = Network::merge(listed.filter_map(|it| it.as_str()?.parse().ok()));
+    if listed.is_empty() {
+        Network::all().into()
+    } else {
+        listed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const USER: &str = "[[access.user]]\nname = 'eve'\npassword = 'old'\n";
+    const API: &str = "[[applications.api_user]]\nname = 'eve'\npassword = 'old'\n";
+
+    fn edit(new: &str) -> String {
+        follow_edit(&format!("{API}{USER}"), new.to_owned())
+    }
+
+    #[test]
+    fn api_permission_follows_a_removal_a_network_and_a_password() {
+        assert!(!edit(API).contains("eve"));
+        let limited = edit(&format!("{API}{USER}networks = ['10.9.0.0/24']"));
+        assert_eq!(limited.matches("10.9.0.0/24").count(), 2);
+        let renewed = edit(&format!("{API}{}", USER.replace("old", "new")));
+        assert_eq!(renewed.matches("new").count(), 2);
+    }
+
+    #[test]
+    fn other_edits_are_submitted_as_written() {
+        for new in [
+            format!("{API}{USER}watch = ['a']"),
+            format!("{API}networks = ['::1']"),
+            "[".to_owned(),
+        ] {
+            assert_eq!(edit(&new), new);
+        }
+        assert_eq!(follow_edit(API, API.to_owned()), API);
+    }
+}
