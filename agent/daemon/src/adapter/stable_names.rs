@@ -406,8 +406,8 @@ mod tests {
             "pollers are tracked without names, to compare them with the networks in [access]"
         );
         let stopped = (Instant::now() - SILENT_AFTER, MIN_POLLS);
-        nameless.pollers.insert([10, 0, 0, 4].into(), stopped);
-        assert_eq!(nameless.current().silent, [IpAddr::from([10, 0, 0, 4])]);
+        nameless.pollers.insert([10, 0, 0, 5].into(), stopped);
+        assert_eq!(nameless.current().silent, [IpAddr::from([10, 0, 0, 5])]);
 
         for (from, watch) in [
             ([10, 0, 0, 3], "http://10.0.0.3:9888/"),
