@@ -158,7 +158,7 @@ impl Up {
                 return Ok(());
             }
         }
-        let Some(_lock) = layout.lock()? else {
+        let Some(_lock) = layout.lock().await? else {
             ensure!(
                 !has_services,
                 "another `mtxfleet up` is running; wait until it ends"

@@ -3,6 +3,7 @@
 use std::fs::{self, File, TryLockError};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use mtxfleet_daemon::account::CONFIG_DIR;
@@ -10,6 +11,8 @@ use mtxfleet_wire::Role;
 
 /// `mtxfleet up` holds a lock on this file while it runs.
 const LOCK_FILE: &str = "up.lock";
+const LOCK_ATTEMPTS: u32 = 40;
+const LOCK_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The link in the default directory through which commands find a fleet that runs elsewhere.
 const RUNNING_LINK: &str = "running";
 /// The image lets any user create this directory, because a container's user may have no home.
@@ -94,7 +97,7 @@ impl Layout {
     }
 
     /// Returns `None` if another `mtxfleet up` uses these files.
-    pub(super) fn lock(&self) -> anyhow::Result<Option<File>> {
+    pub(super) async fn lock(&self) -> anyhow::Result<Option<File>> {
         let path = if self.has_services {
             "/run/mtxfleet-up.lock".into()
         } else {
@@ -102,11 +105,15 @@ impl Layout {
         };
         let file =
             File::create(&path).with_context(|| format!("cannot create {}", path.display()))?;
-        match file.try_lock() {
-            Ok(()) => Ok(Some(file)),
-            Err(TryLockError::WouldBlock) => Ok(None),
-            Err(TryLockError::Error(error)) => Err(error.into()),
+        // Other commands hold a shared lock for a moment, to find out whether the fleet runs.
+        for _ in 0..LOCK_ATTEMPTS {
+            match file.try_lock() {
+                Ok(()) => return Ok(Some(file)),
+                Err(TryLockError::WouldBlock) => tokio::time::sleep(LOCK_RETRY_DELAY).await,
+                Err(TryLockError::Error(error)) => return Err(error.into()),
+            }
         }
+        Ok(None)
     }
 
     /// Makes this user's commands find the fleet, unless they already find another one. Without a
@@ -138,4 +145,26 @@ pub(crate) fn running_directory() -> Option<PathBuf> {
             File::open(directory.join(LOCK_FILE))
                 .is_ok_and(|lock| matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock)))
         })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn command_that_looks_for_the_fleet_does_not_keep_it_from_starting() {
+        let directory = tempfile::tempdir().unwrap();
+        let layout = Layout {
+            has_services: false,
+            config: directory.path().to_owned(),
+            ..Layout::packaged()
+        };
+        let probe = File::create(layout.config.join(LOCK_FILE)).unwrap();
+        probe.lock_shared().unwrap();
+        // This task runs only once the first attempt has failed.
+        tokio::spawn(async move { probe.unlock().unwrap() });
+
+        let first = layout.lock().await.unwrap();
+        assert!(first.is_some() && layout.lock().await.unwrap().is_none());
+    }
 }
