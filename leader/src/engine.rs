@@ -7,11 +7,13 @@
 //!   largest need (or the CPU rule) above the size for the whole up window  -> grow immediately
 //!   largest need below the size for the whole down window                  -> shrink, one step at a time
 //!   any metric unknown                                                     -> do not shrink
+//!   the readers that caused the last launch are still there                -> drain only empty nodes
 //! ```
 //! The engine only computes counts. [`victim`] chooses which nodes to drain, and
 //! [`crate::Orchestrator`] builds the plan.
 
 mod cron;
+mod crowd;
 pub mod decision;
 pub mod policy;
 pub mod schedule;
@@ -23,6 +25,7 @@ use std::time::Duration;
 
 use mtxfleet_wire::{Mono, UnixMillis};
 
+use crowd::Crowd;
 pub use decision::{Decision, Reason, Rule};
 pub use mtxfleet_wire::OutcomeView as Outcome;
 pub use policy::{Lead, Metric, MetricRule, Policy, PolicyError};
@@ -56,8 +59,8 @@ struct Need {
     reason: Option<Reason>,
 }
 
-/// Makes scaling decisions for one role. Its only state is the recent samples, so a new engine
-/// makes the same decisions once its windows have filled.
+/// Makes scaling decisions for one role. A new engine makes the same decisions once its windows have
+/// filled, except that it does not know of an earlier crowd.
 #[derive(Debug, Clone)]
 pub struct Engine {
     policy: Policy,
@@ -75,6 +78,7 @@ pub struct Engine {
     last: Option<Mono>,
     /// Since when at least one node's metrics have been missing.
     missing_since: Option<Mono>,
+    crowd: Option<Crowd>,
 }
 
 impl Engine {
@@ -103,6 +107,7 @@ impl Engine {
             busy: None,
             last: None,
             missing_since: None,
+            crowd: None,
             policy,
         })
     }
@@ -190,6 +195,7 @@ impl Engine {
             decided
         };
 
+        self.follow_crowd(now, seen, outcome, &reasons);
         if !limits.schedules.is_empty() {
             reasons.push(Reason::Schedules {
                 names: limits.schedules,
@@ -224,6 +230,16 @@ impl Engine {
         self.down.clear();
         self.cpu_high.clear();
         self.busy = None;
+    }
+
+    fn follow_crowd(&mut self, now: Mono, seen: &Snapshot, outcome: Outcome, reasons: &[Reason]) {
+        if matches!(outcome, Outcome::Grow { .. }) && self.policy.lead.gain > 0.0 {
+            let new = reasons.iter().find_map(|it| Crowd::from_launch(now, it));
+            self.crowd = new.or(self.crowd);
+        }
+        let readers = seen.loads.get(&Metric::Readers).map_or(0.0, |it| it.known);
+        self.crowd
+            .take_if(|crowd| crowd.has_ended(now, readers, self.policy.down_window));
     }
 
     fn update_cpu_average(&mut self, now: Mono, seen: &Snapshot) {
@@ -450,9 +466,16 @@ impl Engine {
             );
         }
 
-        let drain = free
+        let mut drain = free
             .min((size - highest.min(size)).max(surplus))
             .min(size - min);
+        if let Some(crowd) = self.crowd {
+            drain = drain.min(seen.expendable.max(surplus));
+            if drain == 0 {
+                return nothing(Rule::Window, crowd.reason(now));
+            }
+        }
+
         let stay = f64::from(seen.serving.saturating_sub(drain).max(1));
         if let (Some(limit), Some(cpu)) = (self.policy.cpu_limit, seen.cpu) {
             let busy = cpu * f64::from(seen.serving);

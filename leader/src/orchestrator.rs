@@ -199,6 +199,7 @@ impl Orchestrator {
             wall,
             lead,
             recently_unhealthy,
+            expendable: victim::count_expendable(&nodes, self.policy().shrink_step),
             loads,
             ..Snapshot::of(&nodes, &self.policy().metrics)
         };

@@ -71,6 +71,9 @@ pub enum Reason {
     /// demand was higher at some point within it.
     #[error(fmt = down_window)]
     DownWindow { remaining: Duration, highest: u32 },
+    /// The surplus nodes have readers, and the rise for which they were launched has not receded.
+    #[error("keeping the nodes that have readers until fewer than {readers:.0} remain, for at most {} min", .remaining.as_secs().div_ceil(60))]
+    CrowdStays { readers: f64, remaining: Duration },
     #[error("launching {step} of {}, limited by grow_step", counted(.wanted, "node"))]
     StepLimited { wanted: u32, step: u32 },
     /// The current size matches the load.

@@ -96,6 +96,8 @@ pub struct Snapshot {
     /// The number of nodes that became unhealthy only recently. They still count towards the
     /// cluster's size, and their load is unknown.
     pub recently_unhealthy: u32,
+    /// See [`super::victim::count_expendable`].
+    pub expendable: u32,
     /// The total load for each metric of the policy. It includes the load of draining nodes,
     /// because other nodes must take it over.
     pub loads: BTreeMap<Metric, Load>,
@@ -108,8 +110,8 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
-    /// Counts `nodes` and sums the given metrics. The caller sets `wall`, `lead` and
-    /// `recently_unhealthy`.
+    /// Counts `nodes` and sums the given metrics. The caller sets `wall`, `lead`,
+    /// `recently_unhealthy` and `expendable`.
     pub fn of(nodes: &[NodeView], metrics: &[MetricRule]) -> Self {
         let loads = metrics
             .iter()

@@ -90,6 +90,50 @@ fn script(policy: Policy, steps: &[(u32, Snapshot)]) -> String {
 }
 
 #[test]
+fn nodes_that_were_launched_for_a_crowd_keep_their_viewers_while_it_stays() {
+    let mut engine = Engine::new(Policy {
+        metrics: plain().metrics,
+        cpu_limit: None,
+        ..distribution_orchestrator::policy()
+    })
+    .unwrap();
+    let (mut at, mut size) = (0, 2);
+    for readers in (30..=280).step_by(10) {
+        if let Outcome::Grow { launch, .. } =
+            feed(&mut engine, &mut at, 1, &seen(size, readers.into())).outcome
+        {
+            size += launch;
+        }
+    }
+    assert!(size > 4, "the forecast overshoots");
+
+    let peak = seen(size, 280.0);
+    let held = feed(&mut engine, &mut at, 30 * 12, &peak);
+    assert!(
+        matches!(held.reasons[0], Reason::CrowdStays { .. }),
+        "{held}"
+    );
+
+    let after = |minutes: u32, seen: &Snapshot| {
+        feed(&mut engine.clone(), &mut at.clone(), minutes * 12, seen).outcome
+    };
+    let shrink = Outcome::Shrink { drain: 1 };
+    assert_eq!(after(5, &seen(size, 100.0)), Outcome::Nothing);
+    assert_eq!(after(11, &seen(size, 100.0)), shrink);
+    assert_eq!(after(91, &peak), shrink);
+    assert_eq!(
+        after(
+            1,
+            &Snapshot {
+                expendable: 1,
+                ..peak
+            }
+        ),
+        shrink
+    );
+}
+
+#[test]
 fn golden_growth_and_shrinking_wait_for_their_windows() {
     let mut launching = seen(3, 450.0);
     launching.launching = 2;

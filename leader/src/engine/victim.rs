@@ -91,6 +91,17 @@ pub fn choose(nodes: &[NodeView], count: u32) -> Vec<(NodeId, VictimReason)> {
     chosen
 }
 
+/// Counts how many of the next `count` choices in a row are empty, or have to leave anyway.
+pub fn count_expendable(nodes: &[NodeView], count: u32) -> u32 {
+    choose(nodes, count)
+        .iter()
+        .filter_map(|(chosen, _)| nodes.iter().find(|node| node.node == *chosen))
+        .take_while(|node| {
+            node.to_move() == Some(0) || node.outdated || node.condition != Condition::Serving
+        })
+        .count() as u32
+}
+
 /// Whether a node is eligible to be drained.
 pub fn can_drain(node: &NodeView) -> bool {
     !node.protected && !matches!(node.condition, Condition::Draining { .. })
