@@ -30,7 +30,8 @@ pub const OVERLAP: Duration = Duration::from_secs(10);
 const HISTORY_FRAMES: usize = 2_000;
 
 /// The number of consecutive frames that must be equal in two recordings to join them there. One
-/// frame is not enough, because a still scene can repeat a frame byte for byte.
+/// frame is not enough, because a still scene can repeat a frame byte for byte. A shorter overlap
+/// counts only if its frames have not occurred before, or if the clocks confirm it.
 const MATCH_FRAMES: usize = 8;
 
 /// The number of frames at the end of a node's recording that may be damaged, because the camera's
@@ -333,14 +334,23 @@ impl Joiner {
                     .all(|(a, b)| a == b)
             };
             let candidates = (damaged + 1..=frames.len()).filter(matches);
-            let plausible =
-                candidates.filter(|count| clock_error(count) <= OVERLAP.as_nanos() as i128 + NANOS);
+            let plausible = candidates.filter(|count| {
+                let overlap = &hashes[..count - damaged];
+                let is_certain = overlap.len() >= MATCH_FRAMES
+                    || overlap.iter().any(|hash| self.has_written_once(*hash));
+                let skew = if is_certain { OVERLAP } else { Duration::ZERO };
+                clock_error(count) <= skew.as_nanos() as i128 + NANOS
+            });
             if let Some(count) = plausible.min_by_key(clock_error) {
                 return Some((count, shift_after(count)));
             }
         }
 
         None
+    }
+
+    fn has_written_once(&self, hash: u64) -> bool {
+        self.history.iter().filter(|known| **known == hash).count() == 1
     }
 
     /// Like [`Self::find_join`], for a recording that does not contain the output's last frames.

@@ -115,6 +115,21 @@ fn still_scene_is_joined_by_the_clocks() {
 }
 
 #[test]
+fn one_repeated_frame_does_not_hide_a_gap() {
+    let before = [frames(0..50), vec![0]].concat();
+    let after = [vec![0], frames(201..250)].concat();
+    let output = joined(&[(before.clone(), 0), (after.clone(), 200 * 40)]);
+    assert_eq!(numbers(&output), [before, after].concat());
+    assert_eq!(times(&output, 0)[51], 200 * 3_600);
+}
+
+#[test]
+fn overlap_of_one_distinct_frame_is_found_although_the_clocks_differ() {
+    let output = joined(&[(frames(0..51), 0), (frames(50..100), 7_000)]);
+    assert_eq!(numbers(&output), frames(0..100));
+}
+
+#[test]
 fn damaged_last_frame_does_not_repeat_the_overlap() {
     let damaged = [frames(0..99), vec![9_999]].concat();
     let output = joined(&[(damaged.clone(), 0), (frames(50..150), 2_000)]);
