@@ -10,11 +10,13 @@ mod expiry;
 mod fleet_paths;
 mod needs;
 mod recording;
+mod reserved;
 
 pub(crate) use cleaner::put_no_recording;
 pub use expiry::Expiry;
 pub use fleet_paths::FLEET_PATH_MARK;
 pub use needs::Need;
+pub use reserved::{WITHOUT_STREAM, is_reservation};
 
 /// Settings that the fleet depends on, each with the reason why it cannot be overridden. A `*`
 /// matches any prefix or suffix. Deprecated names are listed too.

@@ -36,7 +36,7 @@ pub use auth::{Action, Auth, Permission, User};
 pub use common::{Common, Credential, FleetWide, RtspEncryption};
 pub use distribution::{DistributionServer, Hls, WebRtc};
 pub use document::FLEET_PATH_MARK;
-pub use document::{Document, Expiry, Need};
+pub use document::{Document, Expiry, Need, WITHOUT_STREAM, is_reservation};
 pub use haproxy::{DistributionFrontends, Frontend, Haproxy, RtmpFrontends, Server, Tls};
 pub use ingestion::{IngestionServer, Recording};
 pub use network::Network;

@@ -82,6 +82,7 @@ class Events(Both):
         time.sleep(13)
         wait_for("no report of the deleted camera", lambda: "camera_gone" not in self.health())
 
+        self.check_that_no_node_lets_a_publisher_pose_as_a_camera()
         self.check_that_a_rejected_path_blocks_no_other()
         self.machines[0].mtxfleet("require-auth", "--yes")
         wait_for("401 instead of 404", lambda: request(f"http://{self.host}:8888/typo/index.m3u8")[0] == 401)
@@ -139,6 +140,18 @@ class Events(Both):
         (file := self.directory / "clip.mp4").write_bytes(video)
         frames = hashes(run(*FFMPEG, "-xerror", "-i", file, *TO_HASHES))
         return round(len(set(frames)) / 10), b"moof" in video, video.index(b"moov") < video.index(b"mdat")
+
+    def check_that_no_node_lets_a_publisher_pose_as_a_camera(self):
+        def is_accepted(machine):
+            url = f"rtsp://{machine.address}:18554/vault"
+            output = ("-t", "1", "-c", "copy", "-f", "rtsp", *transport_options(url, "tcp"), url)
+            return execute(*FFMPEG, "-i", self.video, *output).returncode == 0
+
+        api(self.host, "config/paths/add/vault", "POST", {"source": self.source})
+        wait_for("refusals", lambda: not any(map(is_accepted, self.machines)))
+        wait_for("the camera", lambda: plays(f"rtsp://{self.host}:8554/vault"))
+        api(self.host, "config/paths/delete/vault", "DELETE")
+        wait_for("the name to be free", lambda: all(map(is_accepted, self.machines)))
 
     def check_that_a_rejected_path_blocks_no_other(self):
         first = self.machines[0]

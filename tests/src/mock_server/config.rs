@@ -404,7 +404,8 @@ impl PathConf {
         let source = own
             .source
             .or_else(|| defaults.source.clone())
-            .filter(|source| source != "publisher");
+            // Unlike MediaMTX, the mock server accepts publishers on a redirecting path.
+            .filter(|source| source != "publisher" && source != "redirect");
 
         if let Some(source) = &source {
             ensure!(

@@ -367,7 +367,10 @@ impl Cameras {
         paths: &PullsReport,
     ) -> DesiredPulls {
         if view.state == NodeState::Offline {
-            return DesiredPulls::default();
+            return DesiredPulls {
+                inventory: self.inventory.clone(),
+                ..DesiredPulls::default()
+            };
         }
         let released: BTreeSet<StreamName> = drain.released().into_iter().collect();
         let Some(inventory) = &self.inventory else {
@@ -406,6 +409,7 @@ impl Cameras {
                 .map(|camera| camera.name.clone())
                 .collect(),
             keep: paths.ours.iter().filter(is_kept).cloned().collect(),
+            inventory: Some(Arc::clone(inventory)),
         }
     }
 

@@ -148,6 +148,8 @@ impl Server {
         self.update_kept(settings);
         self.sampled_at = Some(sample.at);
         self.paths = sample.paths;
+        // MediaMTX lists a path that refuses clients from the first request on.
+        self.paths.retain(|path| path.source != "redirect");
 
         // MediaMTX normally lists paths in this order already.
         self.paths.sort_by(|a, b| a.name.cmp(&b.name));
@@ -288,7 +290,7 @@ impl Server {
     }
 
     fn camera(&self, path: &PathSample) -> Option<ObservedCamera> {
-        if ["", "redirect"].contains(&path.source.as_str()) {
+        if path.source.is_empty() {
             return None;
         }
         let source = if path.is_pulled() {

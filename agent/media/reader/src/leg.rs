@@ -141,7 +141,8 @@ impl Leg {
             Err(LegError::Rtsp(error)) => match (error.status(), &leg.leg_credentials.login) {
                 (Some(401), None) => LegError::WantsCredentials,
                 (Some(401), Some(_)) => LegError::WrongCredentials,
-                (Some(404), _) => LegError::NotPublished,
+                // An ingestion node redirects the readers of a camera that it does not pull.
+                (Some(302 | 404), _) => LegError::NotPublished,
                 _ => error.into(),
             },
             Err(error) => error,

@@ -158,7 +158,13 @@ pub(super) fn marks(paths: Vec<ConfiguredPath>) -> Marks {
 pub(super) async fn configured(
     client: &mut Client,
 ) -> Result<Option<Vec<ConfiguredPath>>, ServerProblem> {
-    read_all_pages(client, "config/paths", parse_configured, |path| &path.name).await
+    let mut paths =
+        read_all_pages(client, "config/paths", parse_configured, |path| &path.name).await?;
+    // These only refuse publishers. They must not affect retentions, and a drain leaves them alone.
+    if let Some(paths) = &mut paths {
+        paths.retain(|path| !mediamtx_config::is_reservation(&path.name));
+    }
+    Ok(paths)
 }
 
 /// Fills `file` with the facts about MediaMTX's configuration that the fleet needs, and returns the

@@ -132,8 +132,8 @@ async fn responds_not_found(
 
     // MediaMTX returns 400 instead of 404 if no configured path matches the name. That happens if
     // the owner has a hand-written file without `all_others`, and the camera's path is temporarily
-    // removed for a camera probe.
-    Ok(matches!(answer.status, 404 | 400))
+    // removed for a camera probe. A generated file redirects in that case.
+    Ok(matches!(answer.status, 404 | 400 | 302))
 }
 
 #[cfg(test)]

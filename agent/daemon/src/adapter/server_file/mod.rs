@@ -241,6 +241,10 @@ impl ServerFileWriter {
             .expiry
             .send_replace(old.as_ref().and_then(Document::expiry).cloned());
         let disk = self.disk.as_ref().map(|disk| *disk.borrow());
+        let inventory = self
+            .pulls
+            .as_ref()
+            .map(|pulls| pulls.borrow().as_ref()?.inventory.clone());
 
         let compose = move || {
             let mut composed = compose(&config)?;
@@ -248,6 +252,18 @@ impl ServerFileWriter {
                 .for_each(|old| composed.keep_retentions_of(&old.with_own_retentions(), &config));
             if let Some(disk) = disk {
                 composed.adapt_to(disk, old.as_ref());
+            }
+            match (inventory, &old) {
+                (Some(Some(inventory)), _) => composed.document.reserve(
+                    inventory
+                        .cameras
+                        .keys()
+                        .chain(&inventory.invalid)
+                        .map(|name| name.as_str()),
+                ),
+                // The agent has not read the inventory yet.
+                (Some(None), Some(old)) => composed.document.keep_reservations_of(old),
+                _ => {}
             }
             anyhow::Ok((composed, old))
         };

@@ -53,13 +53,10 @@ pub(super) fn add(document: &mut Document, config: &Config) -> Option<String> {
 
 /// Returns the settings of a path that refuses publishers.
 fn without_stream() -> Fields {
-    [
-        ("source", "redirect"),
-        ("sourceRedirect", "/not-configured"),
-    ]
-    .into_iter()
-    .map(|(key, value)| (key.to_owned(), value.into()))
-    .collect()
+    mediamtx_config::WITHOUT_STREAM
+        .into_iter()
+        .map(|(key, value)| (key.to_owned(), value.into()))
+        .collect()
 }
 
 /// Drops the values that this node does not allow. Returns `None` if one of them is the source.
