@@ -227,6 +227,7 @@ impl Init {
         let first = match &restored {
             Some(backup) => Some(InitialSettings::restored(
                 mtxfleet_config_reader::renamed::to_former(&backup.settings),
+                backup.settings_version.as_deref(),
             )),
             None if initial.is_some() => initial,
             None => is_new_fleet

@@ -17,6 +17,7 @@
 
 mod branch;
 mod compat;
+mod initial;
 mod stored;
 
 use std::collections::BTreeSet;
@@ -27,6 +28,7 @@ use serde::{Deserialize, Serialize, Serializer};
 
 pub use branch::Branch;
 pub use compat::{NEWER_SECTIONS, ignored_by_older_agents, reveal};
+pub use initial::continuing;
 
 /// The number of versions that a history keeps.
 pub const MAX_VERSIONS: usize = 50;
@@ -129,6 +131,10 @@ impl History {
         }
 
         let number = newest.map_or(0, |newest| newest.number) + 1;
+        Ok(self.append(number, change, random, at))
+    }
+
+    fn append(&mut self, number: u64, change: Change, random: u32, at: UnixMillis) -> Arc<Version> {
         let version = Arc::new(Version {
             id: SettingsId::new(format!("{number}-{random:08x}"))
                 .expect("digits and a hyphen are valid"),
@@ -143,7 +149,7 @@ impl History {
         });
 
         self.put([Arc::clone(&version)]);
-        Ok(version)
+        version
     }
 
     /// Adds versions from a peer. Returns false if the history is unchanged.

@@ -232,18 +232,8 @@ impl SettingsReplicator {
     async fn begin(&mut self) {
         if let Ok(text) = std::fs::read_to_string(&self.initial_file) {
             let mut is_saved = true;
-            let mut history = self.saved.history.clone();
-            let by = "mtxfleet init".to_owned();
-            let change = Change {
-                text,
-                by,
-                why: "initial settings".to_owned(),
-                ..Change::default()
-            };
-
-            // This fails if the node already has a settings history. The initial settings are then
-            // not imported.
-            if history.change(change, random(), Clock::wall()).is_ok() {
+            if self.saved.history.newest().is_none() {
+                let history = History::starting_with(&text, random(), Clock::wall());
                 self.saved = Saved::of(history, false, &self.cluster.key);
                 is_saved = self.save().await;
             }

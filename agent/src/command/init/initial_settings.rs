@@ -89,9 +89,12 @@ impl InitialSettings {
     }
 
     /// Uses the settings from a backup.
-    pub(crate) const fn restored(text: String) -> Self {
+    pub(crate) fn restored(text: String, version: Option<&str>) -> Self {
         Self {
-            text,
+            text: match version {
+                Some(version) => mtxfleet_fleet_settings::continuing(version, &text),
+                None => text,
+            },
             credentials: Vec::new(),
             open: false,
             is_restored: true,

@@ -211,7 +211,10 @@ impl Invitation {
             &machine.source_addresses()?,
             &backup.separate_balancers,
         )?;
-        Ok(Some(InitialSettings::restored(settings.to_string())))
+        Ok(Some(InitialSettings::restored(
+            settings.to_string(),
+            backup.settings_version.as_deref(),
+        )))
     }
 
     /// A restored fleet must not share its address with surviving machines, so it has no contacts.

@@ -179,6 +179,29 @@ fn user_that_was_added_and_removed_on_the_winning_side_stays_removed_and_is_repo
 }
 
 #[test]
+fn machine_that_returns_after_a_restore_discards_no_change() {
+    let add =
+        |history: History, name| changed(&history, &format!("{}[paths.p{name}]\n", text(&history)));
+    let backup = (0..5).fold(changed(&History::default(), "[access]\n"), add);
+    let initial =
+        mtxfleet_fleet_settings::continuing(backup.newest().unwrap().id.as_str(), text(&backup));
+    let restored = History::starting_with(&initial, 1, UnixMillis(2));
+    assert_eq!(text(&restored), text(&backup));
+    let restored = add(restored, 99);
+
+    for later_changes in 0..4 {
+        let old = (5..5 + later_changes).fold(backup.clone(), add);
+        for merged in [
+            receive(&restored, &old, LATER),
+            receive(&old, &restored, LATER),
+        ] {
+            assert_eq!(text(&merged).matches("paths.p").count(), 6 + later_changes);
+            assert_eq!(merged.lost().count(), 0);
+        }
+    }
+}
+
+#[test]
 fn three_nodes_that_exchange_at_random_keep_every_path() {
     for seed in 0..40 {
         let mut nodes = [(); 3].map(|()| changed(&History::default(), "[access]\n"));
