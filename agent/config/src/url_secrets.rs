@@ -78,11 +78,28 @@ fn secrets(url: &str) -> Vec<(&str, Range<usize>)> {
                 .filter(|name| is_secret(name))?;
             Some((name, offset + at + 1..offset + parameters.len()))
         }));
+        if found
+            .last()
+            .is_none_or(|(_, range)| range.end < offset + parameters.len())
+        {
+            let end = offset + parameters.len();
+            found.extend(srt_password(parameters).map(|rest| ("streamid", end - rest.len()..end)));
+        }
         offset += parameters.len() + 1;
     }
 
     found.retain(|(_, range)| !range.is_empty());
     found
+}
+
+/// Returns the end of an SRT stream ID from its password on. MediaMTX accepts the forms
+/// `read:PATH:USER:PASSWORD` and `#!::m=request,r=PATH,u=USER,s=PASSWORD`.
+fn srt_password(parameter: &str) -> Option<&str> {
+    let (_, id) = parameter.split_once("streamid=")?;
+    match id.split_once(",s=") {
+        Some((_, rest)) => Some(rest),
+        None => id.splitn(4, ':').nth(3),
+    }
 }
 
 fn is_secret(name: &str) -> bool {
@@ -104,6 +121,9 @@ mod tests {
             "rtsp://cam/user=admin_password=(hidden)",
             "rtsp://cam?loginuse=admin&loginpas=(hidden)&PWD=(hidden)&pass=",
             "https://hook:(hidden)@example.org/?api_key=(hidden)",
+            "srt://cam:8890?streamid=read:gate:bob:(hidden)&latency=1",
+            "srt://cam:8890?streamid=#!::m=request,r=gate,u=bob,s=(hidden)",
+            "srt://cam:8890?streamid=read:gate",
             "rtsp://cam/bypass/live@1?channel=1",
         ] {
             let url = shown

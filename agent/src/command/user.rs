@@ -249,16 +249,27 @@ async fn rotate_password(access: &AgentAccess, name: &str, keep: &str) -> anyhow
             ))
         });
         users.extend(new);
-        Ok((streams, has_api))
+        Ok((
+            streams,
+            has_api,
+            text(&newest, "until").and_then(rfc3339::parse),
+        ))
     };
 
     let began = Instant::now();
-    let (([publishes, watches], has_api), rollout) =
+    let (([publishes, watches], has_api, expiry), rollout) =
         change(&api, &format!("password of {name} changed"), renew).await?;
     let mut text = format!("{name} has a new password. It is shown only once:\n");
     text += &connection_details(&api, name, &secret, &publishes, &watches).await;
+    if let Some(expiry) = expiry {
+        text += &format!(
+            "The user's own time limit, {}, also applies to the new password.\n",
+            expiry.to_rfc3339()
+        );
+    }
 
     if !keep.is_zero() {
+        let until = expiry.unwrap_or(end).min(end).to_rfc3339();
         if has_api {
             text += "The control API accepts only the new password from now on, because \
                  --keep does not apply to it.\n";

@@ -3,6 +3,7 @@
 
 use mediamtx_config::Network;
 use mtxfleet_config::edit::{API_USERS, is_named, tables, text};
+use mtxfleet_sys::rfc3339;
 use toml_edit::{Array, DocumentMut, Table, value};
 
 /// Returns the edited settings with the API's users updated. The agent reports any syntax error.
@@ -45,6 +46,25 @@ fn follow(mut entry: Table, before: &[&Table], after: &[&Table]) -> Option<Table
     if before.is_empty() {
         return Some(entry);
     }
+
+    // A user has several passwords during a rotation. Only the tables with the API's password
+    // count, or those that replace it with a password that is new.
+    let (mut before, mut after) = (before.to_vec(), after.to_vec());
+    if has_password_of(&before, &entry) {
+        if has_password_of(&after, &entry) {
+            before.retain(|it| has_password_of(&[it], &entry));
+        } else {
+            let new = after.iter().rfind(|it| !has_password_of(&before, it))?;
+            before.retain(|it| has_password_of(&[it], &entry));
+            entry["password"] = value(text(new, "password")?);
+        }
+        after.retain(|it| has_password_of(&[it], &entry));
+    }
+
+    // An entry for the API cannot expire, so it must not outlast a new time limit.
+    if expiry(&after) < expiry(&before) {
+        return None;
+    }
     let [old, new] =
         [before, after].map(|all| Network::merge(all.iter().flat_map(|it| networks(it))));
     if !Network::subtract(&old, &new).is_empty() {
@@ -52,15 +72,19 @@ fn follow(mut entry: Table, before: &[&Table], after: &[&Table]) -> Option<Table
             Some(Network::intersect(&networks(&entry), &new)).filter(|it| !it.is_empty())?;
         entry["networks"] = value(Array::from_iter(allowed.iter().map(Network::to_string)));
     }
-
-    let [had_password, has_password] = [before, after].map(|all| {
-        all.iter()
-            .any(|it| text(it, "password") == text(&entry, "password"))
-    });
-    if had_password && !has_password {
-        entry["password"] = value(text(after.first()?, "password")?);
-    }
     Some(entry)
+}
+
+fn has_password_of(all: &[&Table], other: &Table) -> bool {
+    all.iter()
+        .any(|it| text(it, "password") == text(other, "password"))
+}
+
+fn expiry(all: &[&Table]) -> Option<u64> {
+    let limits = all
+        .iter()
+        .map(|it| text(it, "until").and_then(rfc3339::parse));
+    limits.map(|it| it.map_or(u64::MAX, |time| time.0)).max()
 }
 
 fn rights(user: &Table) -> (Option<&str>, Option<&str>, Vec<Network>) {
@@ -111,5 +135,22 @@ mod tests {
             assert_eq!(edit(&new), new);
         }
         assert_eq!(follow_edit(API, API.to_owned()), API);
+    }
+
+    #[test]
+    fn kept_password_neither_preserves_nor_gains_the_api() {
+        let until = "until = '2999-01-01T00:00:00Z'\n";
+        let others = format!("{API}{}{until}", USER.replace("old", "kept"));
+        let edit = |user: &str| follow_edit(&format!("{others}{USER}"), format!("{others}{user}"));
+        assert_eq!(
+            edit(&format!("{USER}networks = ['10.9.0.0/24']"))
+                .matches("10.9.")
+                .count(),
+            2
+        );
+        assert_eq!(edit(&USER.replace("old", "new")).matches("new").count(), 2);
+        assert!(!edit("").contains("api_user"));
+        assert!(!edit(&format!("{USER}{until}")).contains("api_user"));
+        assert!(edit(USER).contains("api_user"));
     }
 }

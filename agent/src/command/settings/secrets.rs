@@ -87,7 +87,7 @@ pub(super) fn restore(text: &str, sources: &[&str]) -> anyhow::Result<String> {
     if !missing.is_empty() {
         bail!(
             "the placeholder {HIDDEN:?} keeps a secret's current value, but there is no current \
-             value for {keys}; replace the placeholder with the real secret",
+             value, or more than one, for {keys}; replace the placeholder with the real secret",
             keys = missing.join(", ")
         );
     }
@@ -159,62 +159,88 @@ fn fill(
 /// Finds the old entry that each user, camera or webhook came from. Entries may have been
 /// reordered, added, removed or renamed.
 fn find_origins(new: &[&dyn TableLike], old: &[&dyn TableLike]) -> Vec<Option<usize>> {
-    let describe = |entries: &[&dyn TableLike]| -> Vec<_> {
-        entries
-            .iter()
-            .map(|entry| (identity(*entry), other_fields(*entry)))
-            .collect()
-    };
-    let new = describe(new);
-    let old = describe(old);
+    let [new, old] = [new, old].map(|all| Vec::from_iter(all.iter().map(|it| Entry::new(*it))));
     let mut origins = vec![None; new.len()];
     let mut used = vec![false; old.len()];
 
-    // Pair the unchanged entries first. Names alone are ambiguous, because a user has several
+    // Pair the most similar entries first. A name alone is ambiguous, because a user has several
     // entries while an old password is still valid.
-    for must_be_unchanged in [true, false] {
+    for likeness in [
+        Likeness::Unchanged,
+        Likeness::SameExpiry,
+        Likeness::Limited,
+        Likeness::SameName,
+        Likeness::Renamed,
+    ] {
         for (entry, origin) in new
             .iter()
             .zip(&mut origins)
             .filter(|(_, origin)| origin.is_none())
         {
-            *origin = (0..old.len()).find(|&at| {
-                !used[at] && old[at].0 == entry.0 && (!must_be_unchanged || old[at].1 == entry.1)
-            });
+            let namesakes =
+                Vec::from_iter((0..old.len()).filter(|&at| old[at].identity == entry.identity));
+            let unused = namesakes.iter().copied().filter(|&at| !used[at]);
+            let candidates: Vec<usize> = match likeness {
+                Likeness::Unchanged => unused
+                    .filter(|&at| old[at].fields == entry.fields)
+                    .collect(),
+                Likeness::SameExpiry => unused.filter(|&at| old[at].until == entry.until).collect(),
+                Likeness::Limited => unused.filter(|_| entry.until.is_some()).collect(),
+                Likeness::SameName => namesakes,
+                Likeness::Renamed => (0..old.len())
+                    .filter(|&at| {
+                        namesakes.is_empty() && !used[at] && old[at].fields == entry.fields
+                    })
+                    .collect(),
+            };
+
+            // Never guess between secrets. Entries that look the same can be paired in order only
+            // if none of them was removed.
+            let is_certain = candidates
+                .windows(2)
+                .all(|pair| old[pair[0]].secrets == old[pair[1]].secrets)
+                || likeness == Likeness::Unchanged && entry.count_in(&new) >= entry.count_in(&old);
+            *origin = candidates.first().copied().filter(|_| is_certain);
             origin.iter().for_each(|&at| used[at] = true);
         }
     }
+    origins
+}
 
-    for (entry, origin) in new
-        .iter()
-        .zip(&mut origins)
-        .filter(|(_, origin)| origin.is_none())
-    {
-        let only = |matches: &dyn Fn(usize) -> bool| match Vec::from_iter(
-            (0..old.len()).filter(|&at| matches(at)),
-        )[..]
-        {
-            [at] => Some(at),
-            _ => None,
-        };
+#[derive(Clone, Copy, PartialEq)]
+enum Likeness {
+    Unchanged,
+    SameExpiry,
+    /// The new entry expires, so it cannot make a kept password permanent.
+    Limited,
+    SameName,
+    Renamed,
+}
 
-        // Match the entry to the only old entry with the same name. Failing that, assume a rename,
-        // and match it to the only unused old entry whose other fields are equal.
-        *origin = only(&|at| old[at].0 == entry.0)
-            .or_else(|| only(&|at| !used[at] && old[at].1 == entry.1));
-        origin.iter().for_each(|&at| used[at] = true);
-    }
+struct Entry<'a> {
+    identity: Option<String>,
+    fields: Vec<String>,
+    until: Option<&'a str>,
+    secrets: Vec<Option<&'a str>>,
+}
 
-    // Webhooks may differ only in a hidden part of their URLs. If one of them was removed, it is
-    // unknown which.
-    for (entry, origin) in new.iter().zip(&mut origins) {
-        let count = |entries: &[_]| entries.iter().filter(|other| *other == entry).count();
-        if entry.0.as_deref().is_some_and(url_secrets::has_placeholder) && count(&old) > count(&new)
-        {
-            *origin = None;
+impl<'a> Entry<'a> {
+    fn new(table: &'a dyn TableLike) -> Self {
+        let text = |key| table.get(key)?.as_str();
+        Self {
+            identity: identity(table),
+            fields: other_fields(table),
+            until: text("until"),
+            secrets: SECRET_KEYS.into_iter().chain(["url"]).map(text).collect(),
         }
     }
-    origins
+
+    /// Counts the entries that look like this one while the secrets are hidden.
+    fn count_in(&self, all: &[Self]) -> usize {
+        all.iter()
+            .filter(|it| it.identity == self.identity && it.fields == self.fields)
+            .count()
+    }
 }
 
 fn identity_key(entry: &dyn TableLike) -> &'static str {
@@ -342,6 +368,16 @@ mod tests {
         ] {
             assert_eq!(restore(&hide(&after), &[&before]).unwrap(), after);
         }
+    }
+
+    #[test]
+    fn edit_never_confuses_two_passwords_of_one_user() {
+        let current = user("anna", "new", "");
+        let before = user("anna", "old", "until = \"2999-01-01T00:00:00Z\"") + &current;
+        let edited = user("anna", "new", "watch = [\"gate\"]");
+        assert_eq!(restore(&hide(&edited), &[&before]).unwrap(), edited);
+        restore(&hide(&(edited + &current)), &[&before]).unwrap_err();
+        restore(&hide(&current), &[&(user("anna", "old", "") + &current)]).unwrap_err();
     }
 
     #[test]
