@@ -113,6 +113,12 @@ impl Apply {
         if any {
             Ok(())
         } else {
+            // A change that MediaMTX would reject, such as a damaged binary, never becomes pending.
+            for member in &fleet.members {
+                for note in member.load.iter().flat_map(|load| &load.notes) {
+                    eprintln!("warning: {}: {note}", member.node);
+                }
+            }
             self.print_progress("No settings are pending.")
         }
     }

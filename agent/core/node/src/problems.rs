@@ -18,7 +18,7 @@ mod recordings;
 pub(crate) mod supervisor;
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use kinds::Kind;
@@ -144,12 +144,19 @@ impl ProblemTracker {
 
     pub fn view(&self, view: View<'_>, cluster: &str) -> HealthView {
         let problems = problems(self.known.values().filter(|known| known.reported), view);
-        let is_settled = self
-            .updated_at
-            .is_some_and(|updated_at| updated_at.since(view.started) >= SETTLED_AFTER);
         let is_fine = problems
             .iter()
             .all(|problem| problem.severity == Severity::Note);
+        // A restart resets each problem's delay, which must not make a broken fleet healthy.
+        let may_predate_start = self.known.values().any(|known| {
+            known.kind.severity == Severity::Critical
+                && known.since.0.since(view.started) < SETTLED_AFTER
+                && Some(known.seen) == self.updated_at
+        });
+        let is_settled = !(is_fine && may_predate_start)
+            && self
+                .updated_at
+                .is_some_and(|updated_at| updated_at.since(view.started) >= SETTLED_AFTER);
 
         // While MediaMTX is starting, for up to a minute, no problem is reported, but the fleet
         // does not count as healthy yet either.
@@ -280,7 +287,13 @@ fn healthy_summary(view: View<'_>) -> String {
         .filter(|stream| stream.owned);
     let ingestion = serving(Role::Ingestion);
     let distribution = serving(Role::Distribution);
-    let cameras = owned.filter(|stream| stream.ready).count();
+    // Two nodes have a camera while it moves.
+    let cameras = BTreeSet::from_iter(
+        owned
+            .filter(|stream| stream.ready)
+            .map(|stream| &stream.name),
+    )
+    .len();
 
     format!(
         "Healthy: {} and {} in service, {} streaming.",

@@ -191,7 +191,40 @@ impl Machine<'_> {
             .filter_map(|member| member.load.as_ref())
     }
 
+    /// Returns `None` if a node's value is unknown. An overloaded node would otherwise look empty.
     fn sum(&self, metric: fn(&LoadReport) -> Option<u64>) -> Option<u64> {
-        self.loads().filter_map(metric).reduce(u64::saturating_add)
+        self.loads()
+            .map(metric)
+            .reduce(|sum, next| Some(sum?.saturating_add(next?)))?
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn load_is_unknown_if_one_node_does_not_report_it() {
+        let total = |counts: [Option<u32>; 2]| {
+            let nodes: [MemberView; 2] = counts.map(|cameras| {
+                let load = LoadReport {
+                    cameras,
+                    ..LoadReport::unknown()
+                };
+                serde_json::from_value(
+                    json!({"node": "m1", "liveness": Liveness::Alive, "load": load}),
+                )
+                .unwrap()
+            });
+            let machine = Machine {
+                nodes: nodes.iter().collect(),
+                ..Machine::default()
+            };
+            machine.sum(|load| load.cameras.map(u64::from))
+        };
+        assert_eq!(total([Some(150), Some(0)]), Some(150));
+        assert_eq!(total([None, Some(0)]), None);
     }
 }

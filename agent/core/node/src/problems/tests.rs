@@ -134,6 +134,19 @@ fn healthy_fleet_is_reported_only_after_startup() {
 }
 
 #[test]
+fn restarted_agent_is_not_healthy_while_it_confirms_a_critical_problem() {
+    let broken = fleet_with("b", |load| {
+        load.findings = vec![kinds::BALANCER_MISSING.found("b", "")]
+    });
+    let mut world = world();
+    for _ in 0..25 {
+        advance(&mut world, 1, &broken);
+        assert!(!health(&world).healthy);
+    }
+    assert_eq!(reported(&health(&world)), [("balancer_missing", vec!["b"])]);
+}
+
+#[test]
 fn restarted_agent_without_mediamtx_is_not_reported_healthy() {
     let (mut world, _) = World::with(settings(Role::Distribution), None);
     world.apply(Event::Registry { reachable: true });
