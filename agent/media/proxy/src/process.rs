@@ -102,7 +102,7 @@ impl RtspSettings {
         let libraries = mtxfleet_sys::program::libraries("self");
         let times = libraries
             .iter()
-            .filter_map(|library| Some(library.metadata().ok()?.mtime()));
+            .filter_map(|library| Some(library.metadata().ok()?.ctime()));
         Ok(format!(
             "{}-{}-{}",
             file.ino(),
