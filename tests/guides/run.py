@@ -36,7 +36,6 @@ SCENARIOS = {
     "drains": [
         *FLEET_WITH_CLIENTS,
         "operate/monitoring.md",
-        "../README.md",
         "operate/drain.md",
         "operate/troubleshooting.md",
         "operate/upgrade.md",

@@ -201,7 +201,7 @@ const LIMITS: [(&str, &str, &[&str]); 30] = [
         ],
     ),
     (
-        "Queue for one slow viewer of a balancer or relay | 2,048 frames and 16 MiB |",
+        "Queue for one slow viewer of a balancer or local relay | 2,048 frames and 16 MiB |",
         include_str!("../../media/fanout/src/channel/subscriber.rs"),
         &[
             "const QUEUE_ITEMS: usize = 2048;",

@@ -171,7 +171,7 @@ kinds! {
     /// Impact: Cameras cannot publish to this node, and viewers cannot read from it.
     /// Diagnosis: Either MediaMTX has hung, or another program is using its RTSP port. Check which
     /// program listens on the port.
-    /// $ ss -ltnp 'sport = 8554'
+    /// $ ss -ltnp 'sport = 8554 or sport = 9554 or sport = 18554 or sport = 19554'
     /// Fix: Stop the other program, if there is one, and restart MediaMTX. The agent also restarts
     /// MediaMTX automatically.
     /// $ systemctl restart mediamtx
@@ -180,8 +180,8 @@ kinds! {
         "on NAME: systemctl restart mediamtx";
     /// The node has streams, but none of them has received data for 30 seconds.
     /// Impact: Viewers on this node get no video, and the node gets no new connections.
-    /// Diagnosis: Read the MediaMTX log. On a distribution node, also check that ports 8554 and
-    /// 8322 of the ingestion nodes are reachable.
+    /// Diagnosis: Read the MediaMTX log. On a distribution node, also check that the
+    /// [RTSP ports](../ref/ports.md) of the ingestion nodes are reachable.
     /// $ journalctl --unit mediamtx --since -10min
     /// Fix: Repair the network. If the network works, restart MediaMTX.
     /// $ systemctl restart mediamtx
@@ -502,11 +502,11 @@ kinds! {
     NODE_SILENT = "node_silent", Warning, 6,
         "A node is not responding to this agent.",
         "on NAME: systemctl status mtxfleet";
-    /// The node is healthy, but the listed nodes cannot connect to its RTSP port (8554).
+    /// The node is healthy, but the listed nodes cannot connect to its RTSP port.
     /// Impact: The listed nodes cannot read streams from this node.
     /// Diagnosis: Check the routes and firewall rules between the machines.
     /// $ nft list ruleset
-    /// Fix: Allow TCP ports 8554 and 8322 between all nodes.
+    /// Fix: Allow the [ports for RTSP, with and without TLS](../ref/ports.md), between all nodes.
     NODE_UNREACHABLE = "node_unreachable", Warning, 25,
         "Some nodes cannot reach a node's RTSP port.",
         "on NAME: nft list ruleset, to check the firewall rules";
@@ -616,7 +616,7 @@ kinds! {
     /// Impact: The load balancer will not notice when this node is drained, and it may send no
     /// clients to the node.
     /// Diagnosis: On the balancer's machine, check that the service is running. Also check that the
-    /// balancer can reach port 8790 of the node.
+    /// balancer can reach port 8790 of the node, or 9790 for a machine's second node.
     /// $ systemctl status mtxfleet-lb
     /// Fix: Start the balancer or open the port. If you removed the balancer permanently, run
     /// `mtxfleet forget lb-1` with its name. If your load balancer is not HAProxy and therefore
@@ -666,7 +666,7 @@ kinds! {
     /// restart the ingestion and distribution Deployments, so that all pods use the Secret's key.
     OTHER_KEY = "other_key", Warning, 0,
         "A host is using a different cluster key.",
-        "on the reinstalled machine (this one or NAME): scp \
+        "on the reinstalled machine (this one or NAME), and likewise for its second node: scp \
          root@OTHER:/etc/mtxfleet/{cluster.key,*.token} /etc/mtxfleet/ && systemctl restart \
          mtxfleet";
     /// A node with a different `cluster.name` has one of this fleet's nodes in its `gossip.seeds`.
