@@ -4,6 +4,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
+use mtxfleet_config::edit::{is_named, tables};
 use mtxfleet_config::units;
 use toml_edit::{DocumentMut, Item};
 
@@ -13,6 +14,20 @@ use super::abbreviate;
 /// the retention of all other cameras.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Retentions(HashMap<Option<String>, Duration>);
+
+/// Removes the retention of a deleted stream, which would apply to the next stream of that name. One
+/// that is longer than the default stays, so that the existing recordings do not expire early.
+pub fn drop_unless_longer(settings: &mut DocumentMut, stream: &str) -> anyhow::Result<()> {
+    let Retentions(all) = Retentions::of(settings);
+    if all
+        .get(&Some(stream.to_owned()))
+        .zip(all.get(&None))
+        .is_some_and(|(own, default)| own <= default)
+    {
+        tables(settings, "recording.camera")?.retain(|table| !is_named(table, stream));
+    }
+    Ok(())
+}
 
 impl Retentions {
     pub fn of(settings: &DocumentMut) -> Self {

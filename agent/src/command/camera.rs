@@ -267,6 +267,7 @@ async fn remove(api: &Api, name: &str) -> anyhow::Result<()> {
             has(&cameras(document)?, name),
             "there is no camera {name}; run `mtxfleet camera list` to see all cameras"
         );
+        mtxfleet_import::retentions::drop_unless_longer(document, name)?;
         remove_path(document, name)
     };
     let ((), rollout) = change(api, &format!("camera {name} removed"), remove).await?;

@@ -366,9 +366,13 @@ impl Cameras {
         drain: &OwnDrain,
         paths: &PullsReport,
     ) -> DesiredPulls {
+        let reserved = self
+            .inventory
+            .as_ref()
+            .map(|it| it.cameras.keys().chain(&it.invalid).cloned().collect());
         if view.state == NodeState::Offline {
             return DesiredPulls {
-                inventory: self.inventory.clone(),
+                reserved,
                 ..DesiredPulls::default()
             };
         }
@@ -409,7 +413,7 @@ impl Cameras {
                 .map(|camera| camera.name.clone())
                 .collect(),
             keep: paths.ours.iter().filter(is_kept).cloned().collect(),
-            inventory: Some(Arc::clone(inventory)),
+            reserved,
         }
     }
 

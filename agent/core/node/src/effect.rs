@@ -191,8 +191,8 @@ pub struct DesiredPulls {
     pub keep: BTreeSet<StreamName>,
     /// Cameras whose paths must be absent from MediaMTX while the agent probes them.
     pub probing: BTreeSet<StreamName>,
-    /// The cameras of all nodes, under whose names no client may publish.
-    pub inventory: Option<Arc<crate::inventory::Inventory>>,
+    /// The cameras of all nodes, under whose names no client may publish. `None` if they are unknown.
+    pub reserved: Option<Vec<StreamName>>,
 }
 
 impl DesiredPulls {

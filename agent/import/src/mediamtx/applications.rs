@@ -101,6 +101,16 @@ pub(super) fn import(root: &Map, old: &[Path<'_>], listeners: &Listeners, source
                 .to_owned(),
         );
     }
+    if paths
+        .values()
+        .any(|(key, value)| key == "overridePublisher" && !keys::is_on(value))
+    {
+        source.notes.push(
+            "Each node applies `overridePublisher: no` on its own. Once a second machine has joined, a client that may \
+             publish a stream can replace its publisher. Give each camera a user for its own stream."
+                .to_owned(),
+        );
+    }
     if paths.catch_all().is_none() {
         source
             .settings

@@ -82,6 +82,9 @@ impl Edit {
                 return Err(Error::bad("invalid source"));
             }
             if !keys::is_allowed(key, value, allowed) {
+                if key == "recordFormat" {
+                    return Err(Error::unsupported("a fleet needs the recordFormat fmp4"));
+                }
                 return Err(Error::unsupported(format!(
                     "this value of {key} would run a program or reach a file or port on the \
                      fleet's machines; add it to applications.allowed_values in each agent.toml"
@@ -167,7 +170,6 @@ impl Edit {
         Ok(())
     }
 
-    /// A deleted path keeps its retention, so that its recordings do not expire early.
     fn store_retention(&self, settings: &mut DocumentMut) -> anyhow::Result<()> {
         let mut rule = Vec::new();
         for (key, stored) in keys::RETENTION {
@@ -193,6 +195,9 @@ impl Edit {
                 item_at(settings, &format!("recording.{key}")).map(|item| *item = value(text))
             });
         };
+        if self.verb == Verb::Delete {
+            return mtxfleet_import::retentions::drop_unless_longer(settings, name);
+        }
         let resets = matches!(self.verb, Verb::Add | Verb::Replace)
             && settings
                 .get("recording")

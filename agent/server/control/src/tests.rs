@@ -207,3 +207,13 @@ fn stream_ends_only_if_its_name_means_another_camera() {
         assert_eq!(has_ended("gate", &before, &after), ends, "{new}");
     }
 }
+
+#[test]
+fn deleted_path_keeps_only_a_retention_that_is_longer_than_the_default() {
+    for (retention, stays) in [("1m", false), ("90d", true)] {
+        let body = json!({ "recordDeleteAfter": retention });
+        let added = write("[recording]\nretention = '30d'\n", Verb::Add, "gate", body).unwrap();
+        let deleted = write(&added, Verb::Delete, "gate", json!({})).unwrap();
+        assert_eq!(deleted.contains("gate"), stays, "{deleted}");
+    }
+}

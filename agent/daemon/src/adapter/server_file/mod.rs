@@ -241,10 +241,10 @@ impl ServerFileWriter {
             .expiry
             .send_replace(old.as_ref().and_then(Document::expiry).cloned());
         let disk = self.disk.as_ref().map(|disk| *disk.borrow());
-        let inventory = self
+        let reserved = self
             .pulls
             .as_ref()
-            .map(|pulls| pulls.borrow().as_ref()?.inventory.clone());
+            .map(|pulls| pulls.borrow().as_ref()?.reserved.clone());
 
         let compose = move || {
             let mut composed = compose(&config)?;
@@ -253,14 +253,10 @@ impl ServerFileWriter {
             if let Some(disk) = disk {
                 composed.adapt_to(disk, old.as_ref());
             }
-            match (inventory, &old) {
-                (Some(Some(inventory)), _) => composed.document.reserve(
-                    inventory
-                        .cameras
-                        .keys()
-                        .chain(&inventory.invalid)
-                        .map(|name| name.as_str()),
-                ),
+            match (reserved, &old) {
+                (Some(Some(names)), _) => composed
+                    .document
+                    .reserve(names.iter().map(|name| name.as_str())),
                 // The agent has not read the inventory yet.
                 (Some(None), Some(old)) => composed.document.keep_reservations_of(old),
                 _ => {}
