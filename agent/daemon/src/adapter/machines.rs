@@ -74,6 +74,12 @@ fn shortcomings(own: &BalancerStatus, all: &[&BalancerStatus]) -> BTreeSet<Strin
     {
         found.insert("no TLS certificate with a matching key".to_owned());
     }
+    if let (None, Some(other)) = (own.floating, all.iter().find_map(|it| it.floating)) {
+        found.insert(format!(
+            "no floating address; add it with `mtxfleet up --address {}`",
+            other.address
+        ));
+    }
     if own.floating.is_some_and(|it| it.is_stopped) {
         found.insert("mtxfleet-address or mtxfleet-socket-mover is stopped".to_owned());
     }
@@ -196,6 +202,10 @@ mod tests {
 
     #[test]
     fn differences_between_balancers_are_named() {
+        assert!(
+            after(|_, [_, m2]| m2.floating = None)
+                .starts_with("machines_differ m2 (no floating address")
+        );
         assert_eq!(
             after(|_, [_, m2]| m2.certificate = None),
             "machines_differ m2 (no TLS certificate with a matching key)"

@@ -226,7 +226,7 @@ impl Balancers {
             let hint = view
                 .status
                 .floating
-                .map_or("", |_| ". The other machine must also run mtxfleet-address");
+                .map_or("", |_| ". The other machine must also run mtxfleet-address, which `mtxfleet up --address` sets up");
             return Err(ApiError::conflict(format!(
                 "{name} is the last balancer in service for {clients}; start another balancer \
                  first, or use --force{hint}"
@@ -290,16 +290,20 @@ impl Balancers {
             return None;
         }
 
-        let has_address = leaving.floating.is_some_and(|it| it.is_held);
+        let held = leaving.floating.filter(|it| it.is_held);
+        let can_take = |view: &BalancerView, address| match view.status.floating {
+            Some(own) => own.address == address && !own.is_stopped,
+            // An earlier release shows the address only in its URLs.
+            None => view.is_at(address),
+        };
         let others = || {
             let views = known
                 .values()
                 .map(Entry::view)
-                .filter(|view| view.responding);
+                .filter(|view| view.responding && held.is_none_or(|it| can_take(view, it.address)));
             views
                 .map(|view| view.status)
                 .filter(|other| other.balancer != leaving.balancer && other.state.is_in_service())
-                .filter(|other| !(has_address && other.floating.is_some_and(|it| it.is_stopped)))
         };
         if leaving.serves_cameras && !others().any(|other| other.serves_cameras) {
             return Some("cameras");
@@ -392,6 +396,7 @@ mod tests {
         };
         for is_stopped in [false, true] {
             let balancers = Balancers::default();
+            balancers.report(serving("without-the-address"));
             balancers.report(machine("b", false, is_stopped));
             let stranded = balancers.stranded_clients(&machine("a", true, false), &[]);
             assert_eq!(stranded.is_some(), is_stopped);
