@@ -15,8 +15,8 @@ use super::settings_change::{change, document};
 use super::table::Table;
 use super::user::is_open;
 
-/// First lists the connected clients that have no valid credentials. They stay connected, but
-/// cannot reconnect.
+/// First lists the connected clients that have no valid credentials. They cannot reconnect, and
+/// can be disconnected if they depend on an anonymous entry that this command removes.
 #[derive(Debug, clap::Args)]
 pub struct RequireAuth {
     /// Do not ask for confirmation, even if unauthenticated clients are connected.
@@ -149,8 +149,8 @@ async fn unauthenticated_clients(api: &Api) -> anyhow::Result<String> {
             ]);
 
             heading = Some(
-                "These clients are connected now, but cannot reconnect once authentication is \
-                 required:",
+                "These clients are connected now, but may be disconnected and cannot reconnect once \
+                 authentication is required:",
             );
         }
     }

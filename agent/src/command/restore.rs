@@ -183,18 +183,18 @@ fn entries(settings: &toml::Table) -> BTreeMap<(&'static str, String), Vec<&Valu
                     .iter()
                     .map(|(inner, value)| (format!("{key}.{inner}"), value)),
             ),
-            ("camera" | "access.user", Value::Array(tables)) => {
+            ("camera" | "access.user" | "applications.api_user", Value::Array(tables)) => {
+                let kind = match key.as_str() {
+                    "camera" => "camera",
+                    "access.user" => "user",
+                    _ => "API user",
+                };
                 for table in tables {
                     let name = table
                         .get("name")
                         .and_then(Value::as_str)
                         .unwrap_or("(no credentials)");
-                    all.entry((
-                        if key == "camera" { "camera" } else { "user" },
-                        name.to_owned(),
-                    ))
-                    .or_default()
-                    .push(table);
+                    all.entry((kind, name.to_owned())).or_default().push(table);
                 }
             }
             (_, Value::Array(values)) => _ = all.insert(("setting", key), values.iter().collect()),
@@ -257,6 +257,10 @@ mod tests {
             ["add gate", "remove yard", "change http.token", "change a"]
         );
         assert_eq!(restore(&once), once);
+        assert_eq!(
+            changes("", "[[applications.api_user]]\nname = 'app'"),
+            ["add app"]
+        );
     }
 
     #[test]

@@ -144,7 +144,7 @@ kinds! {
     /// Fix: Return a drained machine to service, or start the missing services with `mtxfleet up`.
     ADDRESS_UNHELD = "address_unheld", Critical, 15,
         "No machine has the floating address.",
-        "mtxfleet up, to start this machine's services";
+        "mtxfleet up, to start this machine's services; undrain any machine that you have drained";
     /// The installed MediaMTX rejects some keys of the generated `mediamtx.yml`, so it exits
     /// immediately.
     /// Impact: The node serves no streams.
@@ -632,9 +632,9 @@ kinds! {
     /// Fix: Add the balancer to `access.balancers`, and configure it to [pass on client
     /// addresses](balancers.md#client-addresses).
     /// $ mtxfleet settings edit
-    CLIENTS_HIDDEN = "clients_hidden", Warning, 0,
+    CLIENTS_HIDDEN = "clients_hidden", Warning, 15,
         "Clients behind a load balancer can bypass a user's list of allowed networks.",
-        "mtxfleet settings edit, to add NAME to access.balancers";
+        "mtxfleet settings edit, to add NAME to access.balancers if it is your balancer; that balancer then needs --send-proxy";
     /// The node's clock differs from the median of the fleet's clocks by more than 10 seconds.
     /// Impact: The node's events, recordings and logs have wrong timestamps, and the node may
     /// reject valid JSON Web Tokens.
@@ -660,15 +660,15 @@ kinds! {
     /// Diagnosis: `mtxfleet status` shows the host's address. If the host is yours, it was probably
     /// reinstalled and generated a new key. Compare this checksum on both machines.
     /// $ sha256sum /etc/mtxfleet/cluster.key
-    /// Fix: If the host is not yours, block its access to UDP port 7946. Otherwise, copy the
-    /// fleet's `cluster.key` to `/etc/mtxfleet` on the reinstalled machine, and restart its agents.
-    /// A second node on that machine needs a copy in `/etc/mtxfleet/distribution`. On Kubernetes,
+    /// Fix: If the host is not yours, or runs a separate fleet, block its access to UDP ports 7946 and 8946.
+    /// If it started a new fleet by mistake, purge the package there, install it, and [join the
+    /// machine](backup.md#replace-one-failed-machine). That deletes its own users and cameras, but no recordings.
+    /// If a node has only lost its key, [copy the key](backup.md#recover-a-lost-key-or-token). On Kubernetes,
     /// restart the ingestion and distribution Deployments, so that all pods use the Secret's key.
     OTHER_KEY = "other_key", Warning, 0,
         "A host is using a different cluster key.",
-        "on the reinstalled machine (this one or NAME), and likewise for its second node: scp \
-         root@OTHER:/etc/mtxfleet/{cluster.key,*.token} /etc/mtxfleet/ && systemctl restart \
-         mtxfleet";
+        "on the reinstalled machine (this one or NAME): mtxfleet up --join INVITATION, after purging and installing the \
+         package, which deletes its own users and cameras; to keep two fleets, block their gossip ports";
     /// A node with a different `cluster.name` has one of this fleet's nodes in its `gossip.seeds`.
     /// Impact: The fleet ignores the node, so the node cannot join.
     /// Diagnosis: Check the cluster name and the seeds on the reported machine.

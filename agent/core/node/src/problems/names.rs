@@ -253,7 +253,7 @@ mod tests {
             silent: vec![ip("10.0.0.1")],
             ..StableNames::default()
         }));
-        (0..10).for_each(|_| drop(world.after(1_000).apply(Event::Tick)));
+        (0..20).for_each(|_| drop(world.after(1_000).apply(Event::Tick)));
 
         let problems = world.node.health_view(world.now, "main").problems;
         let reported = problems

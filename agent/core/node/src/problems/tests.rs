@@ -147,6 +147,22 @@ fn restarted_agent_is_not_healthy_while_it_confirms_a_critical_problem() {
 }
 
 #[test]
+fn status_does_not_advise_trusting_a_balancer_that_has_just_been_removed() {
+    let hidden = fleet_with("b", |load| {
+        load.findings = vec![kinds::CLIENTS_HIDDEN.found("10.0.0.9", "")]
+    });
+    let mut world = world();
+    // A removed balancer still counts as polling for a few seconds.
+    advance(&mut world, 10, &hidden);
+    assert!(health(&world).healthy);
+    advance(&mut world, 10, &hidden);
+    assert_eq!(
+        reported(&health(&world)),
+        [("clients_hidden", vec!["10.0.0.9"])]
+    );
+}
+
+#[test]
 fn restarted_agent_without_mediamtx_is_not_reported_healthy() {
     let (mut world, _) = World::with(settings(Role::Distribution), None);
     world.apply(Event::Registry { reachable: true });
