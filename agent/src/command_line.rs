@@ -274,7 +274,7 @@ async fn run(command: Command) -> anyhow::Result<()> {
 fn exit_code(done: anyhow::Result<()>) -> u8 {
     let Err(error) = done else { return 0 };
     eprint!("{}", format_error(&error));
-    exit::of(&error).map_or(1, |exit| exit as u8)
+    exit::code_for(&error).map_or(1, |exit| exit as u8)
 }
 
 /// Formats an error for standard error.

@@ -75,7 +75,7 @@ pub async fn run() -> Result<()> {
     let config =
         std::fs::read_to_string(lab.directory().join(node.id.as_str()).join("mtxfleet.toml"))?;
     let seed = members::value(&config, "[gossip]", "listen")?.parse()?;
-    let fleet = members::Fleet::of(&config, seed, owner.server.at.rtsp)?;
+    let fleet = members::Fleet::from_config(&config, seed, owner.server.at.rtsp)?;
     let _gossiping = members::start(&fleet, members.saturating_sub(lab.nodes.len())).await?;
     wait_for(
         format!("{members} members"),

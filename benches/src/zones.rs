@@ -133,7 +133,7 @@ async fn measure(by_zone: bool) -> Result<CrossZoneTraffic> {
             .arg(&file)
             .kill_on_drop(true)
             .spawn()?;
-        balancers.push((bind, Statistics::of(socket), haproxy));
+        balancers.push((bind, Statistics::new(socket), haproxy));
     }
 
     for (place, (_, statistics, _)) in balancers.iter().enumerate() {

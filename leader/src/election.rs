@@ -271,7 +271,7 @@ impl Election {
             .may_grow(now, self.settings.ttl, self.leader(now).is_some())
         {
             Ok(()) => ElectionStatus::GrowOnly {
-                token: self.persisted.of(self.role),
+                token: self.persisted.for_role(self.role),
             },
             Err(not) => ElectionStatus::Idle(IdleReason::NoRedis(not)),
         }
@@ -341,7 +341,10 @@ impl Election {
             self.quorum.not_reached(now);
         }
         if eligible && self.pending.is_none() && now >= self.next_request() {
-            let floor = self.observed.of(self.role).map_or(0, |token| token.epoch);
+            let floor = self
+                .observed
+                .for_role(self.role)
+                .map_or(0, |token| token.epoch);
             let ask = match &self.holding {
                 Some(holding) => LeaseOperation::Renew {
                     epoch: holding.token.epoch,
@@ -450,7 +453,7 @@ impl Election {
     pub fn observe(&mut self, now: Mono, neighbours: &[Neighbour<'_>]) {
         for neighbour in neighbours {
             for role in [Role::Ingestion, Role::Distribution] {
-                if let Some(token) = neighbour.terms.and_then(|terms| terms.known.of(role)) {
+                if let Some(token) = neighbour.terms.and_then(|terms| terms.known.for_role(role)) {
                     self.observe_token(role, token);
                 }
             }

@@ -100,7 +100,7 @@ pub(crate) fn node(
     let load_values = |load: &LoadReport| {
         metrics
             .iter()
-            .filter_map(|rule| Some((rule.metric, rule.metric.of(load)?)))
+            .filter_map(|rule| Some((rule.metric, rule.metric.value_in(load)?)))
             .collect()
     };
     Some(NodeView {
@@ -120,7 +120,7 @@ pub(crate) fn node(
 impl Metric {
     /// Reads this metric from a load report. Returns `None` if the metric, or any part of its sum,
     /// is unknown.
-    pub fn of(self, load: &LoadReport) -> Option<f64> {
+    pub fn value_in(self, load: &LoadReport) -> Option<f64> {
         match self {
             Self::Cameras => load.cameras.map(f64::from),
             Self::Readers => Some(f64::from(load.viewers?) + f64::from(load.workers?)),

@@ -189,7 +189,7 @@ impl Orchestrator {
         // Compute the load from the states that the nodes report, not from their planned states.
         // Readers leave a node only after it reports that it is draining. Load that appears on
         // other nodes before then is therefore new, not moved.
-        let loads = Snapshot::of(nodes, &self.policy().metrics).loads;
+        let loads = Snapshot::from_nodes(nodes, &self.policy().metrics).loads;
         let nodes: Vec<NodeView> = nodes.iter().map(|node| self.as_planned(node)).collect();
         let recently_unhealthy = nodes
             .iter()
@@ -201,7 +201,7 @@ impl Orchestrator {
             recently_unhealthy,
             expendable: victim::count_expendable(&nodes, self.policy().shrink_step),
             loads,
-            ..Snapshot::of(&nodes, &self.policy().metrics)
+            ..Snapshot::from_nodes(&nodes, &self.policy().metrics)
         };
 
         let mut decision = self.engine.decide(now, &seen);

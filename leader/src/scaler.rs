@@ -90,7 +90,7 @@ pub struct MemberStatus {
 }
 
 impl MemberStatus {
-    pub fn of(member: &Member, counted: bool) -> Self {
+    pub fn from_member(member: &Member, counted: bool) -> Self {
         let load = member.peer.load.as_ref();
         let is_up = load
             .is_some_and(|load| load.state == NodeState::Active && load.server == ServerHealth::Up);
@@ -99,7 +99,7 @@ impl MemberStatus {
             counted,
             serves: member.is_alive() && is_up,
             has_readers: load
-                .and_then(|load| Metric::Readers.of(load))
+                .and_then(|load| Metric::Readers.value_in(load))
                 .is_some_and(|readers| readers > 0.0),
             is_drained: member.is_in(NodeState::Offline),
         }

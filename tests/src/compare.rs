@@ -182,7 +182,7 @@ pub fn compare(
         return Err(CannotCompare::NothingReceived);
     }
 
-    let positions = Positions::of(reference)?;
+    let positions = Positions::from_reference(reference)?;
     let assigned = positions.assign(reader);
     let Some(first) = assigned.iter().flatten().min().copied() else {
         return Err(CannotCompare::NothingInCommon(reader.len()));
@@ -235,7 +235,7 @@ struct Positions {
 }
 
 impl Positions {
-    fn of(reference: &[Arrival]) -> Result<Self, CannotCompare> {
+    fn from_reference(reference: &[Arrival]) -> Result<Self, CannotCompare> {
         let mut by_hash: HashMap<u64, Vec<usize>> = HashMap::with_capacity(reference.len());
         for (position, frame) in reference.iter().enumerate() {
             by_hash.entry(frame.hash).or_default().push(position);

@@ -206,7 +206,7 @@ async fn show_fleet(State(state): State<AgentState>) -> Json<FleetView> {
         liveness: Liveness::Alive,
         facts: Some(NodeFacts {
             rtsp: rtsp.clone(),
-            ..NodeFacts::of(Role::Distribution)
+            ..NodeFacts::minimal(Role::Distribution)
         }),
         load: None,
         drain: None,

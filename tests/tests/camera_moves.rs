@@ -200,7 +200,10 @@ impl Fleet {
             .expect("it exists")
             .agent
             .url();
-        Listing::of("streams", &url).await.expect("listed").text
+        Listing::from_command("streams", &url)
+            .await
+            .expect("listed")
+            .text
     }
 }
 

@@ -208,7 +208,7 @@ async fn wait_listed(cluster: &TestCluster, at: &Api) -> Result<()> {
         "the worker's statistics",
         TIMEOUT,
         async || -> Result<()> {
-            let listed = Listing::of("workers", &at.url).await?;
+            let listed = Listing::from_command("workers", &at.url).await?;
             let stats = listed.row("WORKER", "anpr-1")?;
             ensure!(
                 stats["FRAMES"].parse::<u64>()? > 0 && stats["LEGS"] == "1",
@@ -237,7 +237,7 @@ async fn wait_listed(cluster: &TestCluster, at: &Api) -> Result<()> {
     .await?;
 
     wait_for("the worker's stream", TIMEOUT, async || -> Result<()> {
-        let listed = Listing::of("streams", &at.url).await?;
+        let listed = Listing::from_command("streams", &at.url).await?;
         let owned = listed.row("NODE", cluster.nodes[0].id.as_str())?;
         ensure!(
             owned["OWNER"] == owned["NODE"] && owned["FLOWING"] == "yes",

@@ -22,7 +22,7 @@ pub struct Policies {
 }
 
 impl Policies {
-    pub const fn of(&self, role: Role) -> &Policy {
+    pub const fn for_role(&self, role: Role) -> &Policy {
         match role {
             Role::Ingestion => &self.ingestion,
             Role::Distribution => &self.distribution,
@@ -36,7 +36,8 @@ impl Policies {
     /// Panics if the policy is invalid, which cannot happen for a configuration that was loaded
     /// successfully.
     pub fn orchestrator(&self, role: Role) -> Orchestrator {
-        Orchestrator::new(role, self.of(role).clone()).expect("the policy was validated on load")
+        Orchestrator::new(role, self.for_role(role).clone())
+            .expect("the policy was validated on load")
     }
 
     pub(super) const fn set_dry_run(&mut self, dry_run: bool) {

@@ -25,7 +25,7 @@ pub struct Owner {
 impl Owner {
     /// Returns the account to switch to before accessing `path`. Returns `None` unless the process
     /// runs as root and `path` is inside a configuration directory that another account owns.
-    pub fn of(path: &Path) -> Option<Self> {
+    pub fn for_file(path: &Path) -> Option<Self> {
         Self::within(Path::new(CONFIG_DIR), path)
     }
 
@@ -75,7 +75,7 @@ pub fn as_owner_of<T: Send>(
     path: &Path,
     work: impl FnOnce() -> anyhow::Result<T> + Send,
 ) -> anyhow::Result<T> {
-    match Owner::of(path) {
+    match Owner::for_file(path) {
         Some(owner) => owner.run_as(work),
         None => work(),
     }
@@ -84,7 +84,7 @@ pub fn as_owner_of<T: Send>(
 /// Drops root privileges for the rest of the command if the agent's account controls `path`.
 /// [`as_owner_of`] does the same for a single operation.
 pub fn become_owner_of(path: &Path) -> std::io::Result<()> {
-    Owner::of(path).map_or(Ok(()), Owner::switch_to)
+    Owner::for_file(path).map_or(Ok(()), Owner::switch_to)
 }
 
 #[cfg(test)]

@@ -50,7 +50,7 @@ pub fn agent_credentials(config: &Config) -> AgentCredentials {
         certificates: config
             .cluster
             .accepted_keys()
-            .map(|key| Identity::of(&key.agent_seed()).fingerprint())
+            .map(|key| Identity::from_seed(&key.agent_seed()).fingerprint())
             .collect(),
     }
 }

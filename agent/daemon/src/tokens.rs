@@ -45,7 +45,7 @@ pub fn write_certificate(config: &Config) -> std::io::Result<()> {
     if config.cluster.tls != ClusterTls::Off {
         replace(
             &config.mediamtx.rendered.fleet_pem,
-            &Identity::of(&config.cluster.key.server_seed()).secret_pem(),
+            &Identity::from_seed(&config.cluster.key.server_seed()).secret_pem(),
             SECRET_MODE,
         )?;
     }

@@ -18,7 +18,7 @@ pub struct Retentions(HashMap<Option<String>, Duration>);
 /// Removes the retention of a deleted stream, which would apply to the next stream of that name. One
 /// that is longer than the default stays, so that the existing recordings do not expire early.
 pub fn drop_unless_longer(settings: &mut DocumentMut, stream: &str) -> anyhow::Result<()> {
-    let Retentions(all) = Retentions::of(settings);
+    let Retentions(all) = Retentions::from_settings(settings);
     if all
         .get(&Some(stream.to_owned()))
         .zip(all.get(&None))
@@ -30,7 +30,7 @@ pub fn drop_unless_longer(settings: &mut DocumentMut, stream: &str) -> anyhow::R
 }
 
 impl Retentions {
-    pub fn of(settings: &DocumentMut) -> Self {
+    pub fn from_settings(settings: &DocumentMut) -> Self {
         let read = |table: &Item| match table.get("retention")?.as_str()? {
             "forever" => Some(Duration::MAX),
             text => units::duration(text).ok(),
@@ -95,7 +95,7 @@ mod tests {
 
     #[test]
     fn only_a_shorter_retention_is_a_reason_to_warn() {
-        let of = |text: &str| Retentions::of(&text.parse().expect("TOML"));
+        let of = |text: &str| Retentions::from_settings(&text.parse().expect("TOML"));
         let old = of(
             "[recording]\nretention = '7d'\n[[recording.camera]]\nname = 'vault'\n\
              retention = 'forever'\n",

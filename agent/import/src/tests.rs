@@ -466,7 +466,7 @@ fn path_that_is_not_recording_keeps_its_own_retention() {
     let file =
         "api: yes\npathDefaults: {recordDeleteAfter: 1m}\npaths: {idle: {recordDeleteAfter: 90d}}";
     let settings = merge::settings_of(&mut take_over(file, &[]), &DocumentMut::new()).unwrap();
-    let retentions = retentions::Retentions::of(&settings);
+    let retentions = retentions::Retentions::from_settings(&settings);
     assert_eq!(
         [Some("idle"), None].map(|it| retentions.get(it).unwrap().as_secs()),
         [90 * 86_400, 60]

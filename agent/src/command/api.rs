@@ -630,7 +630,7 @@ mod tests {
             liveness: Liveness::Alive,
             facts: Some(NodeFacts {
                 http: "http://127.0.0.1:1".to_owned(),
-                ..NodeFacts::of(Role::Distribution)
+                ..NodeFacts::minimal(Role::Distribution)
             }),
             load: None,
             drain: None,

@@ -21,7 +21,7 @@ pub async fn run(Listing { access, json }: Listing) -> anyhow::Result<()> {
         )
     };
     let up_for = |since| format_duration(view.at.since(since).as_secs());
-    let shown = Table::of(&view.lines)
+    let shown = Table::with_rows(&view.lines)
         .column("WHAT", |line| kind_and_name(&line.of).0)
         .column("NAME", |line| kind_and_name(&line.of).1)
         .column("DAY", |line| percent(line.day))

@@ -114,7 +114,7 @@ fn read_node(
     let Some((path, config)) = local::node_of(given, fleet)? else {
         return Ok(None);
     };
-    let machine = Profile::of(&path.with_file_name(""))?
+    let machine = Profile::read(&path.with_file_name(""))?
         .map(serde_json::to_value)
         .transpose()?;
     as_owner_of(&path, || {

@@ -61,7 +61,7 @@ impl Clip {
 
         let api = Api::new(&self.access)?;
         let mut listed = recordings::list(&api, stream, Some(range.start), Some(range.end)).await?;
-        let mut timeline = Timeline::of(&listed.spans, range.clone());
+        let mut timeline = Timeline::covering(&listed.spans, range.clone());
         if timeline.pieces.is_empty() {
             eprint!("{}", recordings::warnings(&listed));
             let period = format!("{} {}", period(&local, &range), local.zone_at(range.end));
@@ -92,7 +92,7 @@ impl Clip {
             && again.unanswered.is_empty()
             && again.damaged != listed.damaged
         {
-            timeline = Timeline::of(&again.spans, range);
+            timeline = Timeline::covering(&again.spans, range);
             listed = again;
         }
         timeline.ignore_unwritten(local.now);

@@ -29,7 +29,7 @@ pub struct ExitError {
 }
 
 /// Returns the error's specific exit code, if it has one.
-pub fn of(error: &anyhow::Error) -> Option<Exit> {
+pub fn code_for(error: &anyhow::Error) -> Option<Exit> {
     error.downcast_ref::<ExitError>().map(|ended| ended.exit)
 }
 

@@ -61,7 +61,7 @@ pub(super) async fn warn_after_change(api: &Api, old: &str, new: &str) {
     let [old, new] = [old, new].map(|text| {
         text.parse()
             .ok()
-            .map(|it| mtxfleet_import::retentions::Retentions::of(&it))
+            .map(|it| mtxfleet_import::retentions::Retentions::from_settings(&it))
     });
     if old != new {
         warn(ask(api, true).await.unwrap_or_default());

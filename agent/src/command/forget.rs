@@ -42,7 +42,7 @@ impl Forget {
             match answer {
                 Ok(answer) => answered.push(answer),
                 // The camera is still online, so every agent would refuse.
-                Err(error) if exit::of(&error) == Some(Exit::Refused) => return Err(error),
+                Err(error) if exit::code_for(&error) == Some(Exit::Refused) => return Err(error),
                 Err(error) => failed.push(format!("{node}: {error:#}")),
             }
         }

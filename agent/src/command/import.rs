@@ -185,7 +185,7 @@ impl Import {
             let other = other.and_then(|other| other.canonicalize().ok());
             other.is_some() && other == self.file.canonicalize().ok()
         };
-        let mut surroundings = surroundings::of(
+        let mut surroundings = surroundings::inspect(
             &self.file,
             fleet.and_then(loopback_address),
             &self.open_ports,
@@ -253,9 +253,9 @@ impl Import {
         let was_open = changes_access
             && user::is_open(current, document)?
             && !fleet.is_some_and(|fleet| user::is_waiting(fleet, current));
-        let before = Retentions::of(document);
+        let before = Retentions::from_settings(document);
         let mut changes = plan::apply(source, document)?;
-        let mut notes = Vec::from_iter(before.warning(&Retentions::of(document)));
+        let mut notes = Vec::from_iter(before.warning(&Retentions::from_settings(document)));
         if was_open {
             // Keep the fleet open to anonymous clients, as `user add` does. Adding the first users
             // must not lock out clients that have no credentials yet.

@@ -277,7 +277,7 @@ impl Init {
             });
         }
         if config.cluster.tls != ClusterTls::Off {
-            let text = Identity::of(&config.cluster.key.server_seed()).secret_pem();
+            let text = Identity::from_seed(&config.cluster.key.server_seed()).secret_pem();
             files.push(File {
                 name: FLEET_PEM,
                 text,
@@ -322,7 +322,7 @@ impl Init {
                 false => parse_input(file, &text)?,
             });
         }
-        if Owner::of(&self.directory).is_some() && self.directory == Path::new(CONFIG_DIR) {
+        if Owner::for_file(&self.directory).is_some() && self.directory == Path::new(CONFIG_DIR) {
             config_dir::chown_secrets(
                 &self.directory,
                 SECRETS

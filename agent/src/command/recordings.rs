@@ -47,7 +47,7 @@ impl Recordings {
         print_text(describe(&view, start, end, &local))?;
 
         let period = start.unwrap_or_default()..end.unwrap_or(local.now).min(local.now);
-        let mut timeline = Timeline::of(&view.spans, period);
+        let mut timeline = Timeline::covering(&view.spans, period);
         timeline.ignore_unwritten(local.now);
         check_complete(&view, &timeline)
     }
@@ -123,7 +123,7 @@ fn describe(
         .max()
         .unwrap_or(first);
     let range = start.unwrap_or(first)..end.map_or(last, |end| end.min(local.now.max(last)));
-    let Timeline { pieces, gaps } = Timeline::of(&view.spans, range.clone());
+    let Timeline { pieces, gaps } = Timeline::covering(&view.spans, range.clone());
 
     if pieces.is_empty() {
         let when = if start.or(end).is_some() {
@@ -152,7 +152,7 @@ fn describe(
     rows.extend(gaps.iter().map(|gap| (gap, missing)));
     rows.sort_by_key(|(time, _)| time.start);
 
-    let table = Table::of(&rows)
+    let table = Table::with_rows(&rows)
         .column("START", |(time, _)| local.format(time.start))
         .column("END", |(time, _)| local.format(time.end))
         .column("LENGTH", |(time, _)| length(time.end.since(time.start)))

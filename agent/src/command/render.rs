@@ -135,7 +135,7 @@ impl Render {
                 let (text, mut config) = as_owner_of(&path, || mediamtx.load_and_render())?;
                 // If the agent's account controls the configuration file, ignore the program that
                 // the file names. Root must not run a program that this account could have chosen.
-                if Owner::of(&path).is_some() {
+                if Owner::for_file(&path).is_some() {
                     "mediamtx".clone_into(&mut config.mediamtx.rendered.program);
                 }
                 (text, Some(config))

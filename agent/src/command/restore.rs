@@ -69,8 +69,8 @@ impl Restore {
             changes_table(&changes, self.dry_run),
             notes(&backup, &current)
         ))?;
-        if let Some(warning) =
-            Retentions::of(&current.text.parse()?).warning(&Retentions::of(&restored))
+        if let Some(warning) = Retentions::from_settings(&current.text.parse()?)
+            .warning(&Retentions::from_settings(&restored))
         {
             print_text(format!("{warning}\n"))?;
         }

@@ -153,7 +153,7 @@ async fn edit(api: &Api, file: Option<PathBuf>, force: bool, why: String) -> any
             Err(error) => error,
         };
 
-        if exit::of(&error) != Some(Exit::Refused) || !confirm_retry(&error)? {
+        if exit::code_for(&error) != Some(Exit::Refused) || !confirm_retry(&error)? {
             return Err(error.context(format!("your edits are saved in {}", file.keep())));
         }
     }

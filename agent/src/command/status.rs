@@ -95,7 +95,7 @@ async fn fetch_status(api: &Api, by_node: bool) -> anyhow::Result<String> {
     );
     let fleet = fleet?;
     let states = states?;
-    let clients = BalancerClients::of(&balancers, None);
+    let clients = BalancerClients::new(&balancers, None);
 
     Ok(summary
         + &match by_node {
@@ -159,7 +159,7 @@ fn balancer_table(through: &BalancerClients<'_>, states: &[BalancerView]) -> Str
 }
 
 fn render(fleet: &FleetView) -> String {
-    let shown = Table::of(&fleet.members)
+    let shown = Table::with_rows(&fleet.members)
         .column("NODE", |member| &member.node)
         .column("ROLE", |member| {
             or_dash(member.facts.as_ref().map(|facts| facts.role))

@@ -194,7 +194,7 @@ fn by_node(streams: &[StreamView], balancers: &[BalancerRecord], now: UnixMillis
             .map(|v| &v.node)
     };
     let through = |view: &StreamView| {
-        let through = BalancerClients::of(balancers, Some(&view.stream.name)).to_string();
+        let through = BalancerClients::new(balancers, Some(&view.stream.name)).to_string();
         (!through.is_empty() && owner(&view.stream.name) == Some(&view.node)).then_some(through)
     };
 
@@ -213,7 +213,7 @@ fn by_node(streams: &[StreamView], balancers: &[BalancerRecord], now: UnixMillis
     };
 
     let yes = |what: bool| if what { "yes" } else { "no" };
-    let shown = Table::of(streams)
+    let shown = Table::with_rows(streams)
         .column("STREAM", |view| &view.stream.name)
         .column("OWNER", |view| or_dash(owner(&view.stream.name)))
         .column("NODE", |view| &view.node)

@@ -152,7 +152,7 @@ mod tests {
                     liveness: Liveness::Alive,
                     facts: Some(NodeFacts {
                         http: urls[number].clone(),
-                        ..NodeFacts::of(Role::Distribution)
+                        ..NodeFacts::minimal(Role::Distribution)
                     }),
                     load: Some(LoadReport {
                         state: if number == 1 || is_back {

@@ -18,7 +18,7 @@ pub async fn run(Listing { access, json }: Listing) -> anyhow::Result<()> {
     view.workers
         .retain(|record| record.worker.balancer_among(&view.balancers).is_none());
     let seconds = |ms: u64| format!("{:.3}s", Duration::from_millis(ms).as_secs_f64());
-    let shown = Table::of(&view.workers)
+    let shown = Table::with_rows(&view.workers)
         .column("WORKER", |record| &record.worker)
         .column("STREAM", |record| &record.stream)
         .column("LEGS", |record| record.legs)

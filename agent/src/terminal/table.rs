@@ -24,7 +24,7 @@ impl Table {
     }
 
     /// Starts a table with one row per item, which is then built column by column.
-    pub fn of<T>(items: &[T]) -> Columns<'_, T> {
+    pub fn with_rows<T>(items: &[T]) -> Columns<'_, T> {
         Columns {
             items,
             table: Self {
@@ -115,7 +115,7 @@ mod tests {
     #[test]
     fn column_builder_prints_the_heading_without_rows() {
         let shown = |nodes: &[(&str, u32)]| {
-            Table::of(nodes)
+            Table::with_rows(nodes)
                 .column("NODE", |node| node.0)
                 .column("CPU", |node| node.1)
                 .table

@@ -29,7 +29,7 @@ pub struct Fleet {
 
 impl Fleet {
     /// Reads the settings from an agent's configuration file.
-    pub fn of(config: &str, seed: SocketAddr, rtsp: SocketAddr) -> Result<Self> {
+    pub fn from_config(config: &str, seed: SocketAddr, rtsp: SocketAddr) -> Result<Self> {
         let hex = value(config, "[cluster]", "key")?;
         let mut key = [0; 32];
         for (byte, digits) in key.iter_mut().zip(hex.as_bytes().chunks(2)) {
@@ -109,7 +109,7 @@ fn facts(fleet: &Fleet) -> NodeFacts {
         http: "http://127.0.0.1:8780".into(),
         version: "bench".into(),
         started: UnixMillis(1),
-        ..NodeFacts::of(Role::Distribution)
+        ..NodeFacts::minimal(Role::Distribution)
     }
 }
 

@@ -46,7 +46,7 @@ pub async fn start() -> Result<MockNodes> {
             rtsp: address,
             http: agent_url.clone(),
             agent_check,
-            ..NodeFacts::of(role)
+            ..NodeFacts::minimal(role)
         });
         members.push(member);
         tasks.spawn(serve(rtsp, move |link| {

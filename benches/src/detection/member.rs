@@ -99,7 +99,7 @@ fn facts() -> NodeFacts {
         http: "http://127.0.0.1:8780".into(),
         version: "bench".into(),
         started: UnixMillis(1),
-        ..NodeFacts::of(Role::Distribution)
+        ..NodeFacts::minimal(Role::Distribution)
     }
 }
 

@@ -112,7 +112,7 @@ pub struct Snapshot {
 impl Snapshot {
     /// Counts `nodes` and sums the given metrics. The caller sets `wall`, `lead`,
     /// `recently_unhealthy` and `expendable`.
-    pub fn of(nodes: &[NodeView], metrics: &[MetricRule]) -> Self {
+    pub fn from_nodes(nodes: &[NodeView], metrics: &[MetricRule]) -> Self {
         let loads = metrics
             .iter()
             .map(|rule| (rule.metric, Load::default()))

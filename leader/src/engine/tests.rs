@@ -1140,7 +1140,7 @@ fn invalid_metric_values_count_as_missing() {
         let mut node = simulated(1, false).view;
         node.condition = Condition::Serving;
         node.loads = [(Metric::Readers, value)].into();
-        let seen = Snapshot::of(&[node], &plain().metrics);
+        let seen = Snapshot::from_nodes(&[node], &plain().metrics);
         assert_eq!(
             seen.loads[&Metric::Readers],
             Load {

@@ -35,18 +35,23 @@ impl Policy {
 impl Usage {
     /// Returns `None` if the number of clients is unknown. A node of an earlier release is assumed
     /// to have the `usual` capacity.
-    pub fn of(node: &NodeId, role: Role, report: &LoadReport, usual: Amounts) -> Option<Self> {
+    pub fn from_report(
+        node: &NodeId,
+        role: Role,
+        report: &LoadReport,
+        usual: Amounts,
+    ) -> Option<Self> {
         let clients = match role {
             Role::Ingestion => Metric::Cameras,
             Role::Distribution => Metric::Readers,
         };
         // Rates are missing only until a node's second sample.
-        let [inbound, outbound] =
-            [Metric::Inbound, Metric::Outbound].map(|rate| rate.of(report).unwrap_or_default());
+        let [inbound, outbound] = [Metric::Inbound, Metric::Outbound]
+            .map(|rate| rate.value_in(report).unwrap_or_default());
         Some(Self {
             node: node.clone(),
             load: Amounts([
-                clients.of(report)?,
+                clients.value_in(report)?,
                 inbound,
                 outbound,
                 report.cpu.unwrap_or_default().into(),

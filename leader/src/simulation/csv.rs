@@ -109,7 +109,7 @@ impl Trace {
     /// Returns the first error in the file.
     pub fn from_csv(text: &str) -> Result<Self, TraceError> {
         let table = Table::read(text)?;
-        let layout = Layout::of(&table)?;
+        let layout = Layout::detect(&table)?;
         let rows = layout.measured(&table)?;
         let [(first, _), .., (last, _)] = rows[..] else {
             return Err(TraceError::TooShort);
@@ -164,7 +164,7 @@ struct Layout {
 }
 
 impl Layout {
-    fn of(table: &Table) -> Result<Self, TraceError> {
+    fn detect(table: &Table) -> Result<Self, TraceError> {
         let rows = &table.rows;
         if let Some(heading) = rows
             .iter()
@@ -256,7 +256,7 @@ impl Layout {
                 .iter()
                 .filter_map(move |(at, _)| Some((row.line, row.cells.get(*at)?.as_str())))
         });
-        let numbers = Numbers::of(values, table.separator)?;
+        let numbers = Numbers::detect(values, table.separator)?;
         let mut measured: Vec<Measured> = Vec::new();
         let mut unit = None;
 

@@ -67,7 +67,7 @@ fn a_launched_node_serves_after_the_lead_and_is_paid_from_its_launch() {
         }
     }
 
-    let trace = Trace::of(vec![250.0; 10]);
+    let trace = Trace::from_readers(vec![250.0; 10]);
     let outcome = run_from(2, &trace, &world(20), &mut Once);
     assert_eq!(outcome.paid, [2, 3, 3, 3, 3, 3, 3, 3, 3, 3]);
     assert_eq!(outcome.serving, [2, 2, 2, 2, 2, 3, 3, 3, 3, 3]);
@@ -111,7 +111,7 @@ fn the_clairvoyant_pays_lead_and_drain_and_bridges_gaps_shorter_than_both() {
     let mut readers = vec![150.0; 100];
     readers[40..50].fill(250.0);
     readers[55..60].fill(250.0);
-    let trace = Trace::of(readers);
+    let trace = Trace::from_readers(readers);
     let short = World {
         lead: STEP * 2,
         drain: STEP * 2,
@@ -401,7 +401,10 @@ fn ingestion_policy_keeps_a_camera_week_within_capacity() {
 
 #[test]
 fn chart_can_be_drawn_for_any_trace() {
-    for trace in [Trace::weeks(1, 1..=1, 50.0), Trace::of(vec![0.0, 0.0])] {
+    for trace in [
+        Trace::weeks(1, 1..=1, 50.0),
+        Trace::from_readers(vec![0.0, 0.0]),
+    ] {
         let world = world(90);
         let rows = vec![
             (
@@ -443,7 +446,7 @@ fn chart_shows_clock_hours_and_the_load_unit() {
     cameras[20 * 720] = 9.0;
     let trace = Trace {
         start: UnixMillis(MONDAY.0 + 17 * 3_600_000),
-        ..Trace::of(cameras)
+        ..Trace::from_readers(cameras)
     };
     let world = world(90);
     let rows: Vec<_> = ["own", "fixed", "clairvoyant"]

@@ -87,7 +87,7 @@ impl Trace {
     /// Generates reader load for the given weeks, which are numbered from 1. Each week has its own
     /// random generator, so it does not depend on which other weeks are included.
     pub fn weeks(seed: u64, weeks: impl Iterator<Item = u32>, peak: f64) -> Self {
-        Self::of(
+        Self::from_readers(
             weeks
                 .flat_map(|week| one_week(&mut Random::for_purpose(seed, week), peak))
                 .collect(),
@@ -95,7 +95,7 @@ impl Trace {
     }
 
     /// Creates a trace that contains only readers.
-    pub fn of(readers: Vec<f64>) -> Self {
+    pub fn from_readers(readers: Vec<f64>) -> Self {
         Self {
             step: STEP,
             start: MONDAY,
@@ -111,7 +111,7 @@ impl Trace {
         let cameras = weeks
             .flat_map(|week| a_week_of_cameras(&mut Random::for_purpose(seed, week), max_cameras))
             .collect();
-        Self::of(cameras)
+        Self::from_readers(cameras)
     }
 
     pub fn peak(&self) -> f64 {

@@ -24,7 +24,7 @@ pub fn peer(name: &str, role: Role) -> Peer {
         version: "0.1.0".into(),
         started: UnixMillis(1),
         instance: Some(instance_id(name)),
-        ..NodeFacts::of(role)
+        ..NodeFacts::minimal(role)
     };
     let load = LoadReport {
         server: ServerHealth::Up,

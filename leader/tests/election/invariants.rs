@@ -74,17 +74,19 @@ impl Checker {
 
     pub fn on_disk(&mut self, agent: usize, disk: &Terms) {
         let agent = &mut self.agents[agent];
-        agent.held = agent.held.max(disk.of(ROLE).map_or(0, |token| token.epoch));
+        agent.held = agent
+            .held
+            .max(disk.for_role(ROLE).map_or(0, |token| token.epoch));
     }
 
     pub fn acts(&mut self, node: usize, token: Token, disk: &Terms) -> CheckResult {
         require(
             Invariant::TokenPersistedBeforeActed,
-            disk.of(ROLE) == Some(token),
+            disk.for_role(ROLE) == Some(token),
             || {
                 format!(
                     "n{node} acts under {token} with {:?} on disk",
-                    disk.of(ROLE)
+                    disk.for_role(ROLE)
                 )
             },
         )?;
@@ -118,8 +120,13 @@ impl Checker {
         )?;
         require(
             Invariant::TokenPersistedBeforeActed,
-            disk.of(ROLE) == Some(token),
-            || format!("n{number} obeys {token} with {:?} on disk", disk.of(ROLE)),
+            disk.for_role(ROLE) == Some(token),
+            || {
+                format!(
+                    "n{number} obeys {token} with {:?} on disk",
+                    disk.for_role(ROLE)
+                )
+            },
         )?;
         require(
             Invariant::NoShrinkWithoutLease,

@@ -592,7 +592,11 @@ impl World {
             node.plan = Some(token);
         }
         if growing && defect == Some(Defect::PlanWithoutLease) {
-            let epoch = election.terms().of(ROLE).map_or(0, |token| token.epoch) + 1;
+            let epoch = election
+                .terms()
+                .for_role(ROLE)
+                .map_or(0, |token| token.epoch)
+                + 1;
             node.plan = Some(Token {
                 epoch,
                 run: run_id(number, node.starts),

@@ -134,7 +134,7 @@ pub struct Statistics {
 impl Statistics {
     /// Creates a handle for the HAProxy with this stats socket.
     #[must_use]
-    pub const fn of(socket: PathBuf) -> Self {
+    pub const fn new(socket: PathBuf) -> Self {
         Self { socket }
     }
 

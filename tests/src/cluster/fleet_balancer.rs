@@ -219,7 +219,7 @@ impl FleetBalancer {
 
     #[must_use]
     pub fn statistics(&self) -> Statistics {
-        Statistics::of(self.dir.join("stats.sock"))
+        Statistics::new(self.dir.join("stats.sock"))
     }
 
     /// Returns the PID of the RTSP proxy.

@@ -46,7 +46,7 @@ impl Listing {
     ///
     /// # Errors
     /// Fails if the command fails or times out, or a row has more cells than the heading.
-    pub async fn of(subcommand: &str, url: &str) -> Result<Self> {
+    pub async fn from_command(subcommand: &str, url: &str) -> Result<Self> {
         let mut run = tokio::process::Command::new(programs::of_workspace("mtxfleet")?);
         let run = run
             .args([subcommand, "--agent", url])

@@ -245,7 +245,7 @@ impl Offsets {
 
     /// Returns the offsets for the sequence number, timestamp and SSRC of the track on this
     /// interleaved channel.
-    fn of(&self, channel: u8) -> (u16, u32, u32) {
+    fn for_channel(&self, channel: u8) -> (u16, u32, u32) {
         let (high, low) = self.0.as_u64_pair();
         let mixed = (high ^ low.rotate_left(u32::from(channel / 2) * 7 + 1))
             .wrapping_mul(0x9e37_79b9_7f4a_7c15);
@@ -261,7 +261,7 @@ fn next_message(buffer: &mut BytesMut, offsets: &Offsets) -> Option<Vec<u8>> {
         let mut message = buffer.get(..length)?.to_vec();
         buffer.advance(length);
         let channel = message[1];
-        let offsets = offsets.of(channel);
+        let offsets = offsets.for_channel(channel);
         match channel % 2 {
             0 => renumber_rtp(&mut message[4..], offsets),
             _ => renumber_rtcp(&mut message[4..], offsets),
@@ -369,7 +369,7 @@ mod tests {
         let text = next_message(&mut buffer, &offsets).expect("whole");
         assert_eq!(text, b"RTSP/1.0 200 OK\r\nContent-Length: 3\r\n\r\nabc");
         let packet = next_message(&mut buffer, &offsets).expect("whole");
-        let (sequence, ..) = offsets.of(0);
+        let (sequence, ..) = offsets.for_channel(0);
         assert_eq!(
             packet[6..8],
             65_535_u16.wrapping_add(sequence).to_be_bytes()
@@ -379,7 +379,15 @@ mod tests {
         assert!(buffer.is_empty());
 
         let other = Offsets(uuid::Uuid::from_u128(8));
-        assert_ne!(other.of(0), offsets.of(0), "another connection");
-        assert_ne!(offsets.of(2), offsets.of(0), "another track");
+        assert_ne!(
+            other.for_channel(0),
+            offsets.for_channel(0),
+            "another connection"
+        );
+        assert_ne!(
+            offsets.for_channel(2),
+            offsets.for_channel(0),
+            "another track"
+        );
     }
 }

@@ -213,7 +213,7 @@ impl WorkerProcess {
     /// # Errors
     /// Fails if the log is malformed.
     pub fn runs(&self) -> Result<RunHistory> {
-        RunHistory::of(&self.log()?)
+        RunHistory::parse(&self.log()?)
     }
 
     /// Returns the text of the worker's log.
@@ -231,7 +231,7 @@ impl RunHistory {
     ///
     /// # Errors
     /// Fails if the log is malformed.
-    pub fn of(text: &str) -> Result<Self> {
+    pub fn parse(text: &str) -> Result<Self> {
         let mut runs = RunHistory::default();
         let mut seen = std::collections::HashSet::new();
         let mut gaps_of_earlier_runs = 0;
@@ -327,7 +327,7 @@ mod tests {
     fn gap_reported_again_after_restart_counts_once() {
         let log = "start live\nF 1 new\nG 3600 18000\nF 5 new\nstart resumed 1\nG 3600 18001\n\
              F 5 replayed\nF 6 new\n";
-        let runs = RunHistory::of(log).expect("a log");
+        let runs = RunHistory::parse(log).expect("a log");
         assert_eq!(
             runs.gaps,
             [Gap {
@@ -338,7 +338,7 @@ mod tests {
         assert_eq!((runs.frames.len(), runs.repeated), (3, 1));
 
         let twice_in_one_life =
-            RunHistory::of("start live\nG 3600 18000\nG 3600 18000\n").expect("a log");
+            RunHistory::parse("start live\nG 3600 18000\nG 3600 18000\n").expect("a log");
         assert_eq!(twice_in_one_life.gaps.len(), 2);
     }
 }

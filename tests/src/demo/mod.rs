@@ -132,7 +132,7 @@ pub async fn run(options: Options) -> Result<Outcome> {
     let results = audience.finish().await?;
     table::print(&cluster, &results);
 
-    let mut outcome = Outcome::of(&results, records.len(), began.elapsed());
+    let mut outcome = Outcome::from_results(&results, records.len(), began.elapsed());
     println!("{outcome}");
     let (cluster, day) = if options.quick {
         (cluster, None)

@@ -36,7 +36,7 @@ struct DayOutcome {
 }
 
 impl Outcome {
-    pub(super) fn of(results: &Results, drains: usize, took: Duration) -> Self {
+    pub(super) fn from_results(results: &Results, drains: usize, took: Duration) -> Self {
         Self {
             imperfect: results.imperfect().map(describe).collect(),
             workers: results.workers.len(),

@@ -72,8 +72,8 @@ async fn worker_gets_every_frame(server: ServerBinary) -> Result<()> {
     let first = worker.log()?;
     let copy = copy.log()?;
     let alone = alone.runs()?;
-    let history = RunHistory::of(&first)?;
-    let both = RunHistory::of(&(first + &copy))?;
+    let history = RunHistory::parse(&first)?;
+    let both = RunHistory::parse(&(first + &copy))?;
     let reference = reference
         .stop_when_caught_up([&both.frames, &alone.frames])
         .await

@@ -46,7 +46,7 @@ pub(crate) enum Gone {
 
 impl Gone {
     /// Auto Scaling has one code for all of these rejections, so only its message identifies them.
-    pub(crate) fn of(error: &impl ProvideErrorMetadata) -> Option<Self> {
+    pub(crate) fn from_error(error: &impl ProvideErrorMetadata) -> Option<Self> {
         if !REFUSED.contains(&error.code()?) {
             return None;
         }

@@ -194,7 +194,9 @@ impl Aws {
             .should_decrement_desired_capacity(decrement);
         match call.send().await {
             Ok(_) => Ok(CloudResponse::Done),
-            Err(error) if Gone::of(&error) == Some(Gone::Instance) => Ok(CloudResponse::Done),
+            Err(error) if Gone::from_error(&error) == Some(Gone::Instance) => {
+                Ok(CloudResponse::Done)
+            }
             Err(error) => {
                 Err(self.failed("autoscaling:TerminateInstanceInAutoScalingGroup", error))
             }

@@ -297,7 +297,9 @@ impl Aws {
                     .await;
                 return match sent {
                     Ok(_) => Ok(true),
-                    Err(error) if Gone::of(&error) == Some(Gone::LifecycleAction) => Ok(false),
+                    Err(error) if Gone::from_error(&error) == Some(Gone::LifecycleAction) => {
+                        Ok(false)
+                    }
                     Err(error) => {
                         Err(self.failed("autoscaling:RecordLifecycleActionHeartbeat", error))
                     }
@@ -321,7 +323,7 @@ impl Aws {
                 tracing::info!(hook, instance, result, "completed the lifecycle hook");
                 Ok(true)
             }
-            Err(error) if Gone::of(&error) == Some(Gone::LifecycleAction) => Ok(false),
+            Err(error) if Gone::from_error(&error) == Some(Gone::LifecycleAction) => Ok(false),
             Err(error) => Err(self.failed("autoscaling:CompleteLifecycleAction", error)),
         }
     }

@@ -61,7 +61,7 @@ fn node(name: &str, state: NodeState, updated: u64) -> NodeRecord {
             gossip: "127.0.0.1:7946".to_owned(),
             version: "0".to_owned(),
             started: UnixMillis(1),
-            ..NodeFacts::of(Role::Distribution)
+            ..NodeFacts::minimal(Role::Distribution)
         },
         load: LoadReport {
             state,

@@ -172,7 +172,8 @@ impl SettingsReplicator {
             }
 
             if let Some(history) = self.merged(&self.saved.history.clone()).await {
-                self.put(Saved::of(history, false, &self.cluster.key)).await;
+                self.put(Saved::new(history, false, &self.cluster.key))
+                    .await;
             }
             let now = Arc::clone(&self.snapshots.borrow_and_update());
             if self.is_waiting() {
@@ -234,7 +235,7 @@ impl SettingsReplicator {
             let mut is_saved = true;
             if self.saved.history.newest().is_none() {
                 let history = History::starting_with(&text, random(), Clock::wall());
-                self.saved = Saved::of(history, false, &self.cluster.key);
+                self.saved = Saved::new(history, false, &self.cluster.key);
                 is_saved = self.save().await;
             }
             if is_saved && let Err(error) = std::fs::remove_file(&self.initial_file) {
@@ -248,7 +249,7 @@ impl SettingsReplicator {
         if self.saved.text().is_some() {
             // Tag the settings with the current key. After a key rotation, the old tag would make
             // them look like another fleet's.
-            let of_this_key = Saved::of(
+            let of_this_key = Saved::new(
                 self.saved.history.clone(),
                 self.saved.none,
                 &self.cluster.key,
@@ -346,7 +347,8 @@ impl SettingsReplicator {
 
         let view = history.view(&version);
         tracing::info!(version = %version.id, by = version.by, why = version.why, "fleet settings changed on this node");
-        self.put(Saved::of(history, false, &self.cluster.key)).await;
+        self.put(Saved::new(history, false, &self.cluster.key))
+            .await;
         Ok(view)
     }
 
@@ -410,7 +412,8 @@ impl SettingsReplicator {
             self.merger
                 .observe(&self.saved.history, &history, Clock::wall());
             let history = self.merged(&history).await.unwrap_or(history);
-            self.put(Saved::of(history, false, &self.cluster.key)).await;
+            self.put(Saved::new(history, false, &self.cluster.key))
+                .await;
         }
     }
 
@@ -421,7 +424,7 @@ impl SettingsReplicator {
     async fn restore(&mut self, versions: Vec<Arc<Version>>) {
         self.take("kubernetes.settings_secret", versions).await;
         if self.is_waiting() && !self.declared.borrow().is_empty() {
-            self.put(Saved::of(History::default(), true, &self.cluster.key))
+            self.put(Saved::new(History::default(), true, &self.cluster.key))
                 .await;
         }
     }
@@ -530,7 +533,7 @@ impl SettingsReplicator {
             tracing::info!(
                 "no fleet settings exist yet, so only this node's agent.toml controls access"
             );
-            self.put(Saved::of(History::default(), true, &self.cluster.key))
+            self.put(Saved::new(History::default(), true, &self.cluster.key))
                 .await;
         }
     }

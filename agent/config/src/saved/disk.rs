@@ -32,7 +32,7 @@ pub struct Saved {
 }
 
 impl Saved {
-    pub fn of(history: History, none: bool, key: &ClusterKey) -> Self {
+    pub fn new(history: History, none: bool, key: &ClusterKey) -> Self {
         Self {
             fleet: tag(&history, key),
             none,

@@ -219,7 +219,9 @@ impl Inventory {
         let reader = Reader::new(text, PathBuf::new()).confined();
         let entries = entries(&reader.root(&cameras), &reader, key);
         match reader.finish() {
-            errors if errors.is_empty() => Ok(Self::of(entries, FLEET_SETTINGS_LABEL, key)),
+            errors if errors.is_empty() => {
+                Ok(Self::from_entries(entries, FLEET_SETTINGS_LABEL, key))
+            }
             errors => Err(ConfigErrors::new(FLEET_SETTINGS_LABEL, errors)),
         }
     }
@@ -304,7 +306,7 @@ impl Inventory {
             }
         }
 
-        Ok(Self::of(all, "cameras in Redis", key))
+        Ok(Self::from_entries(all, "cameras in Redis", key))
     }
 
     /// Returns the names of all cameras in the inventory, including those with invalid entries. The
@@ -345,7 +347,7 @@ impl Inventory {
         let entries = entries(&reader.root(document.get_ref()), &reader, key);
         let mut errors = reader.finish();
         if errors.is_empty() {
-            return Ok(Self::of(entries, file_name, key));
+            return Ok(Self::from_entries(entries, file_name, key));
         }
 
         errors.extend(entries.errors);
@@ -355,7 +357,7 @@ impl Inventory {
         Err(ConfigErrors::new(file_name, errors))
     }
 
-    fn of(entries: Entries, file_name: &str, key: &ClusterKey) -> Self {
+    fn from_entries(entries: Entries, file_name: &str, key: &ClusterKey) -> Self {
         let Entries {
             cameras,
             invalid,

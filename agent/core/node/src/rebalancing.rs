@@ -63,7 +63,7 @@ impl Rebalancing {
         self.history
             .retain(|entry| view.now.wall.since(entry.at) < HISTORY_TIME);
         let usage = |member: &Member| {
-            Usage::of(
+            Usage::from_report(
                 &member.peer.node,
                 view.role(),
                 member.peer.load.as_ref()?,

@@ -108,7 +108,7 @@ impl Server {
         sample
             .sessions
             .retain(|session| self.traffic.plays(session, sample.at));
-        self.readers = Readers::of(&sample, settings.anonymous_rtsp, |path| {
+        self.readers = Readers::count(&sample, settings.anonymous_rtsp, |path| {
             self.traffic.bitrate(path)
         });
 

@@ -250,7 +250,7 @@ impl Sizing {
         out: &mut Outbox,
     ) -> Duration {
         let now = view.now;
-        if let Some(plan) = self.plans.of(view.role()) {
+        if let Some(plan) = self.plans.for_role(view.role()) {
             orchestrator.adopt((**plan).clone());
         }
 

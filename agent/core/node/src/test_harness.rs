@@ -22,7 +22,7 @@ pub fn facts(name: &str, role: Role) -> NodeFacts {
         http: format!("http://{name}:8780"),
         version: "0".into(),
         started: UnixMillis(7),
-        ..NodeFacts::of(role)
+        ..NodeFacts::minimal(role)
     }
 }
 

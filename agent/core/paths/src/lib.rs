@@ -45,11 +45,11 @@ impl Paths {
     /// Fails if a section is not made of tables.
     pub fn parse(settings: &str) -> Result<Self, String> {
         // The agent's own parser reports syntax errors.
-        Self::of(&mut toml::from_str(settings).unwrap_or_default())
+        Self::take_from(&mut toml::from_str(settings).unwrap_or_default())
     }
 
     /// Like [`Self::parse`], but takes the sections out of parsed settings.
-    pub fn of(settings: &mut Fields) -> Result<Self, String> {
+    pub fn take_from(settings: &mut Fields) -> Result<Self, String> {
         let table = |value| match value {
             Some(Value::Object(table)) => Ok(table),
             None => Ok(Fields::new()),

@@ -210,7 +210,7 @@ pub struct BalancerClients<'a> {
 impl<'a> BalancerClients<'a> {
     /// Counts the clients of `stream`, or of all streams if it is `None`. Balancers that do not
     /// serve the given stream are omitted.
-    pub fn of(records: &'a [BalancerRecord], stream: Option<&StreamName>) -> Self {
+    pub fn new(records: &'a [BalancerRecord], stream: Option<&StreamName>) -> Self {
         let mut through = Self::default();
         for BalancerRecord {
             balancer,

@@ -463,7 +463,7 @@ pub fn stream_shard(name: &StreamName) -> u8 {
 impl NodeFacts {
     /// Creates the static properties of a node with this role. All other fields have placeholder
     /// values.
-    pub const fn of(role: Role) -> Self {
+    pub const fn minimal(role: Role) -> Self {
         Self {
             schema: SCHEMA,
             role,

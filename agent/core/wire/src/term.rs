@@ -87,7 +87,7 @@ pub struct Terms {
 }
 
 impl Terms {
-    pub const fn of(&self, role: Role) -> Option<Token> {
+    pub const fn for_role(&self, role: Role) -> Option<Token> {
         match role {
             Role::Ingestion => self.ingestion,
             Role::Distribution => self.distribution,
@@ -116,7 +116,7 @@ impl Terms {
     /// Whether `token` is exactly that of the latest known orchestrator of `role`. A token from a
     /// later election is accepted only after it has been passed to [`Terms::observe`].
     pub fn accepts(&self, role: Role, token: Token) -> bool {
-        self.of(role) == Some(token)
+        self.for_role(role) == Some(token)
     }
 }
 

@@ -79,7 +79,7 @@ impl Api {
 
         let settings = HttpSettings {
             listen: config.http.listen,
-            identity: Identity::of(&cluster.key.agent_seed()),
+            identity: Identity::from_seed(&cluster.key.agent_seed()),
             tls: config.http.tls.clone(),
             keys: auth::keys(&config, Some(Arc::clone(authenticator))),
             playback,

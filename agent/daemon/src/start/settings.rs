@@ -76,8 +76,8 @@ fn is_permanent(config: &Config, path: &Path) -> bool {
 /// Returns the agent's TLS facts. The node later adds the TLS listeners that it observes on
 /// MediaMTX.
 fn tls(config: &Config) -> NodeTls {
-    let agent = Identity::of(&config.cluster.key.agent_seed());
-    let server = Identity::of(&config.cluster.key.server_seed());
+    let agent = Identity::from_seed(&config.cluster.key.agent_seed());
+    let server = Identity::from_seed(&config.cluster.key.server_seed());
     NodeTls {
         agent: (config.cluster.tls != ClusterTls::Off).then(|| agent.fingerprint()),
         pem: agent.certificate_pem() + &server.certificate_pem(),
@@ -126,9 +126,9 @@ pub(super) fn node_settings(
         capacity: config.mediamtx.capacity,
         full_at: mtxfleet_leader::node_capacity(
             config.node.role,
-            &config.policies.of(config.node.role).metrics,
+            &config.policies.for_role(config.node.role).metrics,
         ),
-        capacities: config.policies.of(config.node.role).capacity(),
+        capacities: config.policies.for_role(config.node.role).capacity(),
         rebalances: config.node.rebalances,
         minimum: config.cluster.minimum(config.node.role),
         anonymous_rtsp: config.mediamtx.rtsp_readers,
@@ -228,7 +228,7 @@ mod tests {
         let config = Config::parse(&format!("{minimal}{policies}"), "agent.toml").expect("valid");
         let settings = node_settings(
             &config,
-            NodeFacts::of(config.node.role),
+            NodeFacts::minimal(config.node.role),
             Terms::default(),
             SavedControls::default(),
         );

@@ -51,7 +51,7 @@ impl Reach<'_> {
         let limits = [
             ("publish", self.of_streams(PUBLISH, "srtPublishPassphrase")),
             ("watch", self.of_streams(READ, "srtReadPassphrase")),
-            ("play recordings", self.of(&["playback"])),
+            ("play recordings", self.limit_through(&["playback"])),
         ];
         let mut narrowed = Vec::new();
         let mut unused = Vec::new();
@@ -84,7 +84,7 @@ impl Reach<'_> {
             Some(_) => "use the control API and read the metrics",
             None => "use the control API",
         };
-        let api = self.of(&["api"]);
+        let api = self.limit_through(&["api"]);
         let users = &mut source.applications.api_users;
         *users = users
             .drain(..)
@@ -120,7 +120,7 @@ impl Reach<'_> {
             let Limit {
                 networks,
                 mut proxies,
-            } = self.of(&[service]);
+            } = self.limit_through(&[service]);
             proxies.retain(|_| has_server);
             // A fleet always has RTSP and playback. Other disabled services get no port.
             let is_off = networks.is_empty() && !["rtsp", "playback"].contains(&service);
@@ -161,11 +161,11 @@ impl Reach<'_> {
         let services = services
             .iter()
             .filter(|service| !(is_protected && **service == "srt"));
-        self.of(&Vec::from_iter(services.copied()))
+        self.limit_through(&Vec::from_iter(services.copied()))
     }
 
     /// Returns the limit on an action that these services of the old server offered.
-    fn of(&self, services: &[&str]) -> Limit {
+    fn limit_through(&self, services: &[&str]) -> Limit {
         let offering = || {
             self.listeners
                 .services()

@@ -23,7 +23,7 @@ struct Policy {
 }
 
 impl Policy {
-    fn of(path: &Path<'_>) -> Result<Self, String> {
+    fn from_path(path: &Path<'_>) -> Result<Self, String> {
         let read = |key: &str, default: Duration| match path.text(key) {
             None => Ok(default),
             Some(text) => duration(text).ok_or_else(|| {
@@ -83,7 +83,7 @@ pub(super) fn import_policies(root: &Map, paths: &[Path<'_>], source: &mut Sourc
     for path in paths {
         // A path that is not recording may have old files, or an application may turn it on.
         let has_own = path.own.get("recordDeleteAfter").is_some() || path.name == defaults.name;
-        match Policy::of(path) {
+        match Policy::from_path(path) {
             _ if !path.is_recorded() && !has_own => {}
             Ok(policy) => recorded.push((path, policy)),
             Err(problem) => source
@@ -99,7 +99,7 @@ pub(super) fn import_policies(root: &Map, paths: &[Path<'_>], source: &mut Sourc
         .iter()
         .filter(|(path, _)| path.is_pattern())
         .map(|(_, policy)| *policy);
-    let default = Policy::of(&Path::defaults(root)).ok();
+    let default = Policy::from_path(&Path::defaults(root)).ok();
     let default = default.filter(|default| recorded.iter().any(|(_, policy)| policy == default));
     let longest = recorded
         .iter()

@@ -131,12 +131,12 @@ impl Header {
             .filter(|row| row.filled().count() > 1 && known(row) > 0);
 
         match candidates.max_by_key(|row| known(row)) {
-            Some(row) => Self::of(row, &rows[first_camera..]).map(Some),
+            Some(row) => Self::from_row(row, &rows[first_camera..]).map(Some),
             None => Self::implied(&rows[first_camera]).map(Some),
         }
     }
 
-    fn of(row: &Row, cameras: &[Row]) -> Result<Self, String> {
+    fn from_row(row: &Row, cameras: &[Row]) -> Result<Self, String> {
         let cells = cameras
             .iter()
             .flat_map(|camera| camera.cells.iter().take(row.cells.len()).enumerate());

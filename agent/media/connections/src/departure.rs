@@ -75,7 +75,7 @@ impl Destination {
     pub async fn send(&self, message: &(impl Serialize + Sync)) -> io::Result<HandoverConnection> {
         let pinned = Encryption::Pinned(Rtsps {
             port: self.balancer.port(),
-            fingerprint: Identity::of(&self.key).fingerprint(),
+            fingerprint: Identity::from_seed(&self.key).fingerprint(),
         });
         let mut socket = node::open(self.balancer, &pinned, None).await?;
         socket.write_all(&self.key).await?;

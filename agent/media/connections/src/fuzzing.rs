@@ -38,8 +38,12 @@ pub fn relay(bytes: &[u8]) {
         };
 
         assert_eq!(
-            (length, again.body(), Target::of(&again)),
-            (rebuilt.len(), request.body(), Target::of(&request))
+            (length, again.body(), Target::from_request(&again)),
+            (
+                rebuilt.len(),
+                request.body(),
+                Target::from_request(&request)
+            )
         );
     }
 }

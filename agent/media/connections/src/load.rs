@@ -42,7 +42,7 @@ impl<K: Ord> Load<K> {
         counts.filter(|(_, count)| *count > 0).collect()
     }
 
-    pub fn of(&self, node: &K) -> usize {
+    pub fn count(&self, node: &K) -> usize {
         self.0
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
@@ -61,9 +61,9 @@ mod tests {
         let first = load.add("a");
         let second = load.add("a");
         drop(first);
-        assert_eq!((load.of(&"a"), load.of(&"b")), (1, 0));
+        assert_eq!((load.count(&"a"), load.count(&"b")), (1, 0));
         drop(second);
         let _third = load.add("b");
-        assert_eq!((load.of(&"a"), load.0.lock().unwrap().len()), (0, 1));
+        assert_eq!((load.count(&"a"), load.0.lock().unwrap().len()), (0, 1));
     }
 }

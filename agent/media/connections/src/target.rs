@@ -22,7 +22,7 @@ impl Target {
     /// Clients append the control URL to `Content-Base` in one of two ways. FFmpeg appends it to
     /// the whole URL, which gives `/cam1?token=x/trackID=0`. GStreamer appends it to the path,
     /// which gives `/cam1/trackID=0?token=x`.
-    pub fn of(request: &Request<Vec<u8>>) -> Self {
+    pub fn from_request(request: &Request<Vec<u8>>) -> Self {
         let Some(url) = request.request_uri() else {
             return Self::default();
         };
@@ -102,7 +102,7 @@ mod tests {
                     .parse::<rtsp_types::Url>()
                     .unwrap(),
             );
-            let target = Target::of(&request.build(Vec::new()));
+            let target = Target::from_request(&request.build(Vec::new()));
             assert_eq!(
                 (&*target.path, &*target.query, target.track.as_deref()),
                 ("site/cam1", query, track),

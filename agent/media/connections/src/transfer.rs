@@ -90,7 +90,7 @@ enum ClientTransport {
 
 impl ClientHandle {
     /// Returns `None` for TLS and for tunnels.
-    pub fn of(socket: &Socket) -> Option<Self> {
+    pub fn from_socket(socket: &Socket) -> Option<Self> {
         match socket {
             Socket::Tcp(tcp) => Some(Self {
                 ends: ends_of(tcp).ok()?,

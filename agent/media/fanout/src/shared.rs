@@ -185,7 +185,7 @@ impl Shared {
             ..
         } = viewer;
         let latest = latest.map(|latest| (latest, Unread::new(own, peer)));
-        let movable = ClientHandle::of(&socket).map(|client| Movable {
+        let movable = ClientHandle::from_socket(&socket).map(|client| Movable {
             successor: self.successor.clone(),
             introduction: handover,
             client,

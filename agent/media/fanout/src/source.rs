@@ -147,7 +147,7 @@ async fn run(
     successor: Successor,
     kind: HandoverKind,
 ) {
-    let Some(client) = ClientHandle::of(&socket) else {
+    let Some(client) = ClientHandle::from_socket(&socket) else {
         return;
     };
     let peer = client.ends.peer;

@@ -48,7 +48,7 @@ pub fn srtp(mut bytes: &[u8]) {
             key_mgmt(),
             format!("prot=mikey;data=\"{}\"", STANDARD.encode(field(&mut bytes))),
         );
-    let Some(setup) = SecureSetup::of(&request.build(Vec::new())) else {
+    let Some(setup) = SecureSetup::from_request(&request.build(Vec::new())) else {
         return;
     };
 

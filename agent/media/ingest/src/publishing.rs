@@ -210,7 +210,7 @@ impl Publishing {
     /// Returns the nodes that accept new cameras, in order of preference for `path`.
     pub(crate) fn ranked(&self, path: &str) -> Vec<Node> {
         choice::ranked(&self.settings.nodes.borrow(), path, |node| {
-            self.load.of(node)
+            self.load.count(node)
         })
     }
 

@@ -128,7 +128,8 @@ pub(crate) async fn serve(
 
         // Like MediaMTX, the balancer accepts SRTP only inside TLS, because the request contains
         // the key.
-        let secure = SecureSetup::of(&request).filter(|_| is_announced && client.is_encrypted());
+        let secure =
+            SecureSetup::from_request(&request).filter(|_| is_announced && client.is_encrypted());
         let request = secure
             .as_ref()
             .map_or(request, |setup| setup.for_node.clone());
@@ -137,7 +138,7 @@ pub(crate) async fn serve(
             || method == Method::Setup && !is_announced
         {
             let fallback = Fallback::new(
-                &Target::of(&request).path,
+                &Target::from_request(&request).path,
                 false,
                 "it reads from the port for cameras",
             );

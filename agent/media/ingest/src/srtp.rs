@@ -57,7 +57,7 @@ pub(crate) struct SecureSetup {
 impl SecureSetup {
     /// Parses a SETUP request for SRTP. Returns `None` for any other request, and if the key is not
     /// supported.
-    pub(crate) fn of(request: &Request<Vec<u8>>) -> Option<Self> {
+    pub(crate) fn from_request(request: &Request<Vec<u8>>) -> Option<Self> {
         let transport = request
             .text(&headers::TRANSPORT)
             .filter(|_| *request.method() == Method::Setup)?;

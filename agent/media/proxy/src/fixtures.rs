@@ -9,7 +9,7 @@ pub fn member(number: u8, liveness: Liveness, state: NodeState) -> MemberView {
     let facts = NodeFacts {
         rtsp: format!("10.0.0.{number}:8554"),
         http: format!("http://10.0.0.{number}:8780"),
-        ..NodeFacts::of(Role::Distribution)
+        ..NodeFacts::minimal(Role::Distribution)
     };
     MemberView {
         node: NodeId::new(format!("dist-{number}")).unwrap(),

@@ -82,7 +82,7 @@ pub struct Member {
 impl Member {
     /// Returns `None` if the member has not published its facts and load yet, or if its RTSP host
     /// name is unresolved.
-    fn of(member: &MemberView) -> Option<Self> {
+    fn from_view(member: &MemberView) -> Option<Self> {
         let facts = member.facts.as_ref()?;
         let load = member.load.as_ref()?;
         let rtsp: SocketAddr = facts.rtsp.parse().ok()?;
@@ -294,7 +294,7 @@ impl Fleet {
         }
 
         for member in &view.members {
-            match (Member::of(member), self.nodes.get_mut(&member.node)) {
+            match (Member::from_view(member), self.nodes.get_mut(&member.node)) {
                 (Some(node), Some(known)) if node.has_agent() => {
                     let offers = match node.tls {
                         Some(_) => node.offers,

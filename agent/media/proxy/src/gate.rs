@@ -268,7 +268,7 @@ impl Gate {
                     .map(|()| None);
             }
 
-            let target = Target::of(&request);
+            let target = Target::from_request(&request);
             let admitted = Admitted::new(&request, &target, client.ends);
             let use_owner = may_use_owner
                 && admitted.is_ok()

@@ -278,7 +278,7 @@ impl Nodes {
         let mut failed = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
         failed.retain(|_, until| Instant::now() < *until);
 
-        let load = |node: &Node| self.load.of(&node.rtsp);
+        let load = |node: &Node| self.load.count(&node.rtsp);
         let open = nodes.iter().filter(|node| node.is_open);
         let (all, weights) = open.fold((0, 0.0), |(all, weights), node| {
             (all + load(node) + 1, weights + node.weight)

@@ -135,7 +135,7 @@ impl Srt {
     fn admit(self: &Arc<Self>, caller: UdpSocket, conclusion: Vec<u8>) {
         let StreamId {
             publishes, stream, ..
-        } = StreamId::of(&conclusion).unwrap_or_default();
+        } = StreamId::from_conclusion(&conclusion).unwrap_or_default();
         let Some(slot) = self.admission.admit(if publishes {
             ClientKind::Camera
         } else {

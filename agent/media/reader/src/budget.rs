@@ -32,10 +32,10 @@ impl Budget {
 
 impl Share {
     pub(crate) const fn of_process() -> Self {
-        Self::of(&PROCESS_BUDGET)
+        Self::new(&PROCESS_BUDGET)
     }
 
-    pub(crate) const fn of(budget: &'static Budget) -> Self {
+    pub(crate) const fn new(budget: &'static Budget) -> Self {
         Self { budget, taken: 0 }
     }
 
@@ -77,7 +77,7 @@ mod tests {
     #[test]
     fn streams_have_an_allowance_and_share_the_rest() {
         static BUDGET: Budget = Budget::new(100);
-        let mut streams = [(); 3].map(|()| Share::of(&BUDGET));
+        let mut streams = [(); 3].map(|()| Share::new(&BUDGET));
         assert!(
             streams
                 .iter_mut()
@@ -99,7 +99,7 @@ mod tests {
 
         drop(streams);
         assert!(
-            Share::of(&BUDGET).hold(PER_STREAM_BYTES + 100),
+            Share::new(&BUDGET).hold(PER_STREAM_BYTES + 100),
             "dropping the shares refills the pool"
         );
     }

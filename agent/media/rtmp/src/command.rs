@@ -116,7 +116,7 @@ pub enum Status {
 
 impl Status {
     /// Returns `None` unless the message is an `onStatus` command.
-    pub fn of(message: &Message) -> Option<Self> {
+    pub fn from_message(message: &Message) -> Option<Self> {
         let (_, mut arguments) = command(message).filter(|(name, _)| *name == b"onStatus")?;
         let information = arguments.nth(1)?;
         Some(match information.property("level")? {
@@ -277,7 +277,7 @@ mod tests {
                 &text("Code"),
             ]
             .concat();
-            Status::of(&message(name, &[&[5, 3], &object, &[0, 0, 9]]))
+            Status::from_message(&message(name, &[&[5, 3], &object, &[0, 0, 9]]))
         };
 
         assert_eq!(status("onStatus", "status"), Some(Status::Accepted));

@@ -12,8 +12,8 @@ pub fn rtmp(mut bytes: &[u8]) {
     while let Ok(Some(message)) = reader.read(&mut bytes) {
         _ = (
             commands.observe(&message),
-            Status::of(&message),
-            Tag::of(&message),
+            Status::from_message(&message),
+            Tag::from_message(&message),
         );
         _ = (message.ping_response(), reader.take_acknowledgement());
         assert_eq!(Message::decode_all(&message.encode()).next(), Some(message));

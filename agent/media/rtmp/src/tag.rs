@@ -55,7 +55,7 @@ pub struct Tag<'a> {
 impl<'a> Tag<'a> {
     /// Parses the FLV tag header of an audio, video or metadata message. Returns `None` for any
     /// other content, and for a message that carries several tracks.
-    pub fn of(message: &'a Message) -> Option<Self> {
+    pub fn from_message(message: &'a Message) -> Option<Self> {
         match message.kind {
             VIDEO => Self::video(&message.body),
             AUDIO => Self::audio(&message.body),
@@ -202,12 +202,12 @@ mod tests {
                 body: [header, b"data"].concat(),
                 ..Message::default()
             };
-            let found = Tag::of(&message).map(|tag| (tag.track, tag.content, tag.data));
+            let found = Tag::from_message(&message).map(|tag| (tag.track, tag.content, tag.data));
             assert_eq!(found, Some((track, content, &b"data"[..])), "{header:x?}");
 
             for length in 0..header.len() {
                 assert_eq!(
-                    Tag::of(&Message {
+                    Tag::from_message(&Message {
                         body: header[..length].to_vec(),
                         ..message
                     }),
@@ -220,7 +220,8 @@ mod tests {
 
     #[test]
     fn only_on_meta_data_describes_the_stream() {
-        let track = |body: &[u8]| Tag::of(&Message::control(DATA, body)).map(|tag| tag.track);
+        let track =
+            |body: &[u8]| Tag::from_message(&Message::control(DATA, body)).map(|tag| tag.track);
         assert_eq!(
             track(b"\x02\0\x0d@setDataFrame\x02\0\x0aonMetaData\x05"),
             Some(Track::Data)

@@ -118,7 +118,7 @@ pub(crate) fn search_by_order(
     max_skew: Duration,
     min_run: usize,
 ) -> Option<(usize, usize)> {
-    let seen = Occurrences::of(output, leg);
+    let seen = Occurrences::count(output, leg);
     let is_unique = |unit: &&UnitSummary| unit.hash.is_some_and(|hash| seen.is_unique(hash));
     let ours = leg.iter().rposition(|unit| is_unique(&unit))?;
     let theirs = seen.output[&leg[ours].hash?][0];
@@ -229,7 +229,7 @@ struct Occurrences {
 }
 
 impl Occurrences {
-    fn of(output: &[UnitSummary], leg: &[UnitSummary]) -> Self {
+    fn count(output: &[UnitSummary], leg: &[UnitSummary]) -> Self {
         let mut seen = Self {
             output: HashMap::new(),
             leg: HashMap::new(),
@@ -261,7 +261,7 @@ fn candidates(
     leg: &[UnitSummary],
     near: impl Fn(&UnitSummary, &UnitSummary) -> bool,
 ) -> HashMap<i64, Candidate> {
-    let seen = Occurrences::of(output, leg);
+    let seen = Occurrences::count(output, leg);
     let mut candidates = HashMap::new();
     for (ours_at, ours) in leg.iter().enumerate() {
         let equals = ours

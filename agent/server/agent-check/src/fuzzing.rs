@@ -4,5 +4,5 @@ use crate::haproxy::Greeting;
 
 /// Parses the bytes that an unauthenticated client sends to the agent-check port.
 pub fn balancer(bytes: &[u8]) {
-    let _ = Greeting::of(bytes);
+    let _ = Greeting::parse(bytes);
 }

@@ -302,7 +302,7 @@ async fn handle(
         name,
         has_weights,
         balancer,
-    } = Greeting::of(&sent);
+    } = Greeting::parse(&sent);
     let poller = if name.is_empty() {
         peer.ip().to_string()
     } else {
@@ -403,7 +403,7 @@ async fn first_line(stream: &mut TcpStream) -> Vec<u8> {
 }
 
 impl Greeting {
-    pub(crate) fn of(sent: &[u8]) -> Self {
+    pub(crate) fn parse(sent: &[u8]) -> Self {
         let mut lines = sent.split(|b| *b == b'\n');
         let printable = |c: char| {
             if c.is_control() {

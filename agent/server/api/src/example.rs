@@ -51,7 +51,7 @@ pub fn full_snapshot() -> Snapshot {
         http: "http://127.0.0.1:9000".to_owned(),
         version: "0".to_owned(),
         started: UnixMillis(1_500),
-        ..NodeFacts::of(Role::Distribution)
+        ..NodeFacts::minimal(Role::Distribution)
     });
     snapshot.node.load = Some(LoadReport {
         state: NodeState::Draining,

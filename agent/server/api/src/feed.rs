@@ -81,7 +81,7 @@ pub(super) struct Subscription {
 impl EventFeed {
     /// Sends the event to every client, without blocking.
     pub fn publish(&self, event: &FleetEvent) {
-        for frame in Frame::of(event).into_iter().map(Arc::new) {
+        for frame in Frame::from_event(event).into_iter().map(Arc::new) {
             let mut ring = self.ring.lock().unwrap_or_else(PoisonError::into_inner);
             if ring.len() == REPLAY_CAPACITY {
                 ring.pop_front();

@@ -319,7 +319,8 @@ fn this_node(snapshot: &Snapshot, samples: &mut Vec<Sample>) {
     ];
 
     let role = node.facts.as_ref().map(|facts| facts.role);
-    if let Some(usage) = role.and_then(|role| Usage::of(&node.node, role, load, Amounts::default()))
+    if let Some(usage) =
+        role.and_then(|role| Usage::from_report(&node.node, role, load, Amounts::default()))
     {
         for resource in Resource::ALL
             .into_iter()

@@ -116,7 +116,7 @@ fn tokens() -> HttpSettings {
     let listen = ([127, 0, 0, 1], 0).into();
     let record = PathBuf::from("/nowhere");
     let settings = settings_handle();
-    let identity = mtxfleet_tls::Identity::of(&[1; 32]);
+    let identity = mtxfleet_tls::Identity::from_seed(&[1; 32]);
     HttpSettings {
         listen,
         identity,
@@ -1196,7 +1196,7 @@ fn amplification_counts_each_pull_but_not_the_owner() {
     let streams = Arc::clone(&snapshot.streams[0].1);
     let puller = snapshot.node.clone();
     let owner = MemberView {
-        facts: Some(NodeFacts::of(Role::Ingestion)),
+        facts: Some(NodeFacts::minimal(Role::Ingestion)),
         ..puller.clone()
     };
     for (name, member) in [("d2", puller), ("i1", owner)] {

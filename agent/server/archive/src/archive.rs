@@ -98,7 +98,7 @@ impl Segment {
     }
 
     /// Parses an object's key. Returns `None` for an object that is not a segment.
-    fn of(object: &Object) -> Option<Self> {
+    fn from_object(object: &Object) -> Option<Self> {
         let name = object.key.rsplit('/').next()?.strip_suffix(".mp4")?;
         let [begin, end, run, number] = name.split('-').collect::<Vec<_>>().try_into().ok()?;
         let millis = |text: &str| text.parse().ok().map(UnixMillis);
@@ -211,7 +211,7 @@ impl Archive {
             };
 
             after.clone_from(&last.key);
-            let segments = objects.iter().filter_map(Segment::of);
+            let segments = objects.iter().filter_map(Segment::from_object);
             let mut segments = segments
                 .filter(|segment| segment.end > from && segment.begin <= to)
                 .peekable();
@@ -226,7 +226,7 @@ impl Archive {
                 }));
             }
 
-            if Segment::of(last).is_some_and(|last| last.begin > to) {
+            if Segment::from_object(last).is_some_and(|last| last.begin > to) {
                 break;
             }
         }

@@ -103,7 +103,7 @@ impl Control {
 impl Configured {
     pub(crate) fn parse(version: Option<SettingsId>, text: String) -> anyhow::Result<Self> {
         let mut settings: Value = toml::from_str(&text)?;
-        let mut paths = Paths::of(settings.as_object_mut().unwrap_or(&mut Fields::new()))
+        let mut paths = Paths::take_from(settings.as_object_mut().unwrap_or(&mut Fields::new()))
             .map_err(anyhow::Error::msg)?;
         if paths.catch_all().is_none() && settings["applications"]["unlisted_paths"] != false {
             paths.paths.insert(CATCH_ALL.to_owned(), Fields::new());

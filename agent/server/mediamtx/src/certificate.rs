@@ -55,7 +55,7 @@ mod tests {
 
     #[tokio::test]
     async fn probe_finds_the_certificate_that_the_server_presents() {
-        let identity = Identity::of(&[1; 32]);
+        let identity = Identity::from_seed(&[1; 32]);
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
         let config = identity.server();

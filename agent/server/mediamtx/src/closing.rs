@@ -41,7 +41,7 @@ enum Cleanup {
 impl Cleanup {
     /// Derives the required cleanup from a path's `rtspRangeStart` value. Returns `None` if the
     /// agent has not changed that value to close the path.
-    fn of(setting: &str) -> Option<Self> {
+    fn from_setting(setting: &str) -> Option<Self> {
         match setting.strip_prefix(CHANGED) {
             Some(before) => Some(Self::Restore(before.to_owned())),
             None => is_added(setting).then_some(Self::Delete),
@@ -103,9 +103,10 @@ impl MediaMtx {
     /// Cleans up paths left behind by an agent that stopped while disconnecting a publisher.
     pub(super) async fn restore_paths(&self) -> Result<(), ServerProblem> {
         for path in self.configured().await? {
-            if let (Ok(stream), Some(cleanup)) =
-                (StreamName::new(path.name), Cleanup::of(&path.range_start))
-            {
+            if let (Ok(stream), Some(cleanup)) = (
+                StreamName::new(path.name),
+                Cleanup::from_setting(&path.range_start),
+            ) {
                 self.restore_path(&stream, &cleanup).await?;
             }
         }

@@ -56,7 +56,7 @@ impl Rules {
 
     /// Returns the rule of the path that MediaMTX uses for the stream. If several regular
     /// expressions may match, the longest retention counts.
-    pub fn of(&self, stream: &str) -> Option<Rule> {
+    pub fn for_stream(&self, stream: &str) -> Option<Rule> {
         let matching = self
             .patterns
             .iter()
@@ -219,7 +219,7 @@ mod tests {
         }
 
         let streams = ["site/gate", "site/roof", "site/door", "site/yard", "hall"];
-        let found = streams.map(|stream| rules.of(stream).unwrap());
+        let found = streams.map(|stream| rules.for_stream(stream).unwrap());
         assert_eq!(found.map(|rule| rule.retention), [1, 2, 3, 4, 5].map(kept));
         assert_eq!(
             found.map(|rule| rule.former),

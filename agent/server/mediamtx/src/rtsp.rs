@@ -66,7 +66,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         loop {
             match read_raw(&mut self.stream, &mut self.buffer).await {
                 Ok(Some((message, bytes))) => {
-                    if let Some(response) = Response::of(message, &bytes) {
+                    if let Some(response) = Response::from_message(message, &bytes) {
                         return Ok(response);
                     }
                 }
@@ -87,7 +87,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
 
 impl Response {
     /// Returns `None` if the message is not a response. `bytes` is the message as it was received.
-    pub(crate) fn of(message: Message<Vec<u8>>, bytes: &[u8]) -> Option<Self> {
+    pub(crate) fn from_message(message: Message<Vec<u8>>, bytes: &[u8]) -> Option<Self> {
         let Message::Response(response) = message else {
             return None;
         };

@@ -62,7 +62,7 @@ impl Recordings {
         let listed = self
             .list(fleet, stream, &ListQuery::between(&range))
             .await?;
-        let mut timeline = Timeline::of(&listed.spans, range.clone());
+        let mut timeline = Timeline::covering(&listed.spans, range.clone());
         timeline.ignore_unwritten(listed_at);
 
         let mut pieces = VecDeque::from(timeline.pieces);
@@ -121,7 +121,7 @@ impl Recordings {
         stream: &StreamName,
         spans: &mut [RecordedSpan],
     ) {
-        let timeline = Timeline::of(spans, UnixMillis(0)..UnixMillis(u64::MAX));
+        let timeline = Timeline::covering(spans, UnixMillis(0)..UnixMillis(u64::MAX));
         let deadline = tokio::time::Instant::now() + SEAM_TIMEOUT;
 
         for [before, after] in timeline.pieces.array_windows().rev() {

@@ -35,7 +35,7 @@ impl Recordings {
         stream: &StreamName,
         query: &PlaybackQuery,
     ) -> Result<Playback, Error> {
-        let wanted = PlaybackRange::of(query)?;
+        let wanted = PlaybackRange::from_query(query)?;
         let peer = match (&query.node, &wanted) {
             _ if query.here => None,
             (Some(node), _) if node == Archive::NAME => {
@@ -81,7 +81,7 @@ impl Recordings {
         let permit = self.playback_slot()?;
         let in_flight = peer
             .is_none()
-            .then(|| InFlightGuard::of(&self.settings.fetched));
+            .then(|| InFlightGuard::new(&self.settings.fetched));
         let media = match (peer, wanted) {
             (Some(peer), _) => {
                 download(
@@ -220,7 +220,7 @@ pub(crate) fn holding(
 struct InFlightGuard(Arc<AtomicU32>);
 
 impl InFlightGuard {
-    fn of(count: &Arc<AtomicU32>) -> Self {
+    fn new(count: &Arc<AtomicU32>) -> Self {
         count.fetch_add(1, Ordering::Relaxed);
         Self(Arc::clone(count))
     }

@@ -158,7 +158,7 @@ impl PlaybackRange {
         rfc3339::parse(start).map(|start| start..UnixMillis(start.0 + millis))
     }
 
-    pub(super) fn of(query: &PlaybackQuery) -> Result<Self, Error> {
+    pub(super) fn from_query(query: &PlaybackQuery) -> Result<Self, Error> {
         if let (Some(run), Some(segment)) = (&query.run, query.segment) {
             let near = query.start.as_deref().and_then(rfc3339::parse);
             let run = run.clone();

@@ -88,7 +88,7 @@ pub struct Timeline {
 
 impl Timeline {
     /// Builds a timeline that covers `range` with as few of the recorded `spans` as possible.
-    pub fn of(spans: &[RecordedSpan], range: Range<UnixMillis>) -> Self {
+    pub fn covering(spans: &[RecordedSpan], range: Range<UnixMillis>) -> Self {
         let mut spans: Vec<&RecordedSpan> =
             spans.iter().filter(|span| span.start < range.end).collect();
         spans.sort_by_key(|span| span.start);
@@ -162,7 +162,7 @@ mod tests {
         };
         let spans: Vec<_> = spans.iter().map(span).collect();
         let Timeline { pieces, gaps } =
-            Timeline::of(&spans, UnixMillis(100_000)..UnixMillis(200_000));
+            Timeline::covering(&spans, UnixMillis(100_000)..UnixMillis(200_000));
         let parts = pieces
             .iter()
             .map(|piece| (piece.source.as_str(), &piece.time));

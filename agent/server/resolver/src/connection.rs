@@ -53,7 +53,7 @@ pub(crate) struct Request {
 
 impl Request {
     /// Returns `None` if the message is not a request.
-    pub(crate) fn of(message: &Message<Vec<u8>>, bytes: BytesMut) -> Option<Self> {
+    pub(crate) fn from_message(message: &Message<Vec<u8>>, bytes: BytesMut) -> Option<Self> {
         let Message::Request(request) = message else {
             return None;
         };
@@ -150,7 +150,9 @@ impl Connection {
             .saturating_sub(self.buffer.len());
         let mut limited = (&mut self.stream).take(free as u64);
         match read_raw(&mut limited, &mut self.buffer).await {
-            Ok(Some((message, bytes))) => Request::of(&message, bytes).ok_or(End::Garbage),
+            Ok(Some((message, bytes))) => {
+                Request::from_message(&message, bytes).ok_or(End::Garbage)
+            }
             Ok(None) if limited.limit() == 0 => Err(End::Oversize),
             Err(error) if error.kind() == io::ErrorKind::InvalidData => Err(End::Garbage),
             Ok(None) | Err(_) => Err(End::Closed),
@@ -264,7 +266,7 @@ impl Connection {
         let shared = Arc::clone(&self.shared);
         let cseq = request.cseq;
         shared.sent.store(true, Ordering::Relaxed);
-        let pinned = PinnedServer::of(owner);
+        let pinned = PinnedServer::from_owner(owner);
         let is_tls = owner.tls || presence == Presence::HasThroughTls;
         let may_relay = (pinned.is_some() || !is_tls)
             && shared.admits_to_relay(request.authorization.as_deref());
@@ -383,7 +385,7 @@ mod tests {
 
     fn parse(bytes: &[u8]) -> Option<Request> {
         let (message, length) = mtxfleet_rtsp::message::parse(bytes).ok()??;
-        Request::of(&message, bytes[..length].into())
+        Request::from_message(&message, bytes[..length].into())
     }
 
     proptest! {

@@ -23,7 +23,7 @@ pub(super) struct PinnedServer {
 }
 
 impl PinnedServer {
-    pub(super) fn of(owner: &StreamOwner) -> Option<Self> {
+    pub(super) fn from_owner(owner: &StreamOwner) -> Option<Self> {
         Self::at(&owner.rtsp, owner.rtsps.as_ref())
     }
 

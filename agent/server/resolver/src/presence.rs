@@ -65,7 +65,7 @@ pub(super) async fn probe(
             credentials.basic()
         ),
     };
-    let pinned = PinnedServer::of(owner);
+    let pinned = PinnedServer::from_owner(owner);
     let rtsp = pinned
         .as_ref()
         .map_or(&owner.rtsp, |pinned| &pinned.address);

@@ -332,7 +332,7 @@ async fn tls_only_owner_gets_an_rtsps_redirect() {
 #[tokio::test]
 async fn tunnelled_stream_counts_as_carried_until_it_ends() {
     mtxfleet_sys::tls::install_crypto();
-    let identity = mtxfleet_tls::Identity::of(&[7; 32]);
+    let identity = mtxfleet_tls::Identity::from_seed(&[7; 32]);
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let tls = identity.server();
     let rtsps = mtxfleet_wire::Rtsps {

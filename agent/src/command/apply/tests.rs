@@ -51,7 +51,7 @@ impl Node {
         let facts = NodeFacts {
             http: self.http.clone(),
             started: UnixMillis(1),
-            ..NodeFacts::of(Role::Distribution)
+            ..NodeFacts::minimal(Role::Distribution)
         };
         MemberView {
             node: self.id.clone(),

@@ -154,7 +154,7 @@ impl OldRecordings {
 
 /// Returns a test for segments that MediaMTX would not delete immediately.
 fn is_within_retention(settings: &DocumentMut) -> impl Fn(&Segment) -> bool {
-    let retentions = Retentions::of(settings);
+    let retentions = Retentions::from_settings(settings);
     let now = Clock::wall().0;
     move |segment| {
         let age =

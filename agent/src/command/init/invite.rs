@@ -60,7 +60,7 @@ impl Invite {
     /// Fails if the configuration is unreadable or invalid.
     pub async fn run(self) -> anyhow::Result<()> {
         let file = self.config.unwrap_or_else(local::config_path);
-        let profile = Profile::of(&file.with_file_name(""))?.unwrap_or_default();
+        let profile = Profile::read(&file.with_file_name(""))?.unwrap_or_default();
         mtxfleet_daemon::account::become_owner_of(&file)?;
         let (mut invitation, config) = invitation(&file)?;
         let mut agents = vec![config.http.advertise.to_string()];

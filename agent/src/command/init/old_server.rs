@@ -120,7 +120,7 @@ impl OldServer {
             return None;
         }
 
-        let manager = Manager::of(&read("cgroup").unwrap_or_default());
+        let manager = Manager::from_cgroup(&read("cgroup").unwrap_or_default());
         let record_path = mtxfleet_import::read(text.as_bytes(), &Default::default())
             .ok()
             .and_then(|source| source.record_paths.into_iter().next());
@@ -253,7 +253,7 @@ fn listens_at(config: &str, advertise: Option<&str>) -> bool {
 }
 
 impl Manager {
-    fn of(cgroup: &str) -> Self {
+    fn from_cgroup(cgroup: &str) -> Self {
         let groups = || cgroup.lines().filter_map(|line| line.rsplit('/').next());
         let id = |group: &str| {
             let id = group

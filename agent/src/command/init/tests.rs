@@ -175,7 +175,7 @@ fn second_machine_joins_with_an_invitation() {
         liveness,
         facts: Some(NodeFacts {
             gossip: at.to_owned(),
-            ..NodeFacts::of(Role::Distribution)
+            ..NodeFacts::minimal(Role::Distribution)
         }),
         load: None,
         drain: None,

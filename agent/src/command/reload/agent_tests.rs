@@ -41,7 +41,7 @@ async fn serve(
 ) -> std::io::Result<HttpServer> {
     let settings = HttpSettings {
         listen: ([127, 0, 0, 1], port).into(),
-        identity: Identity::of(&config.cluster.key.agent_seed()),
+        identity: Identity::from_seed(&config.cluster.key.agent_seed()),
         tls: None,
         keys: auth::keys(config, None),
         playback: PlaybackSettings {
@@ -287,7 +287,7 @@ async fn reload_detects_a_remote_agent_restarted_with_a_new_key() {
         let facts = snapshot.node.facts.as_mut().expect("the node has facts");
         facts.http = format!("http://{address}");
         facts.started = UnixMillis(started);
-        facts.tls.agent = Some(Identity::of(&config.cluster.key.agent_seed()).fingerprint());
+        facts.tls.agent = Some(Identity::from_seed(&config.cluster.key.agent_seed()).fingerprint());
         snapshot.fleet.members.push(snapshot.node.clone());
         shown.send_replace(Arc::new(snapshot));
     };

@@ -189,7 +189,7 @@ mod tests {
         for with_secrets in [false, true] {
             let file = SettingsFile::parse(&render(&base, with_secrets));
             let error = file.resolve(&current, Some(&base.text), false).unwrap_err();
-            assert_eq!(crate::command::exit::of(&error), Some(Exit::Refused));
+            assert_eq!(crate::command::exit::code_for(&error), Some(Exit::Refused));
             assert!(
                 error.to_string().contains("\n+name = \"bob\"\n")
                     && !error.to_string().contains("s3cret"),

@@ -17,7 +17,7 @@ fn line(args: &[&str]) -> Simulate {
 }
 
 fn quiet() -> Trace {
-    Trace::of(vec![10.0; 100])
+    Trace::from_readers(vec![10.0; 100])
 }
 
 #[test]
@@ -185,7 +185,7 @@ fn schedules_of_a_policy_file_are_simulated() {
 
     std::fs::write(file.path(), text).expect("written");
     let simulate = line(&["--policy", file.path().to_str().expect("text")]);
-    let trace = Trace::of(vec![10.0; 86_400 / 5]);
+    let trace = Trace::from_readers(vec![10.0; 86_400 / 5]);
     let policy = simulate.policy(&trace).expect("good");
     let outcome = run(&trace, &simulate.world(&policy), &mut own(policy));
     let at = |hour: usize| outcome.serving[hour * 720 + 360];

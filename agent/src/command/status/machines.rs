@@ -59,7 +59,7 @@ pub(super) fn render(
     }
 
     let rows = Vec::from_iter(machines);
-    let mut shown = Table::of(&rows)
+    let mut shown = Table::with_rows(&rows)
         .column("MACHINE", |(name, _)| name)
         .column("ROLES", |(_, machine)| machine.roles())
         .column("STATE", |(_, machine)| machine.state())

@@ -23,7 +23,7 @@ pub(super) struct Options(pub Vec<(String, String)>);
 
 impl Options {
     /// Returns the options with which a new machine starts.
-    pub(super) fn of(plan: &Plan) -> Self {
+    pub(super) fn from_plan(plan: &Plan) -> Self {
         let mut options = Self::of_machine(&plan.machine);
         // A container cannot see which ports are published, so each must offer only what it did.
         if plan.layout.is_container && plan.migration.is_some() {
@@ -34,7 +34,7 @@ impl Options {
 
     pub(super) fn of_machine(machine: &Machine) -> Self {
         let public = &machine.listeners;
-        let [ingestion, distribution] = ROLES.map(NodePorts::of);
+        let [ingestion, distribution] = ROLES.map(NodePorts::for_role);
         let agents = [ingestion.agent, distribution.agent]
             .map(|port| format!("http://{}", local_address(machine.internal(port))));
 
@@ -172,7 +172,7 @@ pub(super) fn write(plan: &Plan) -> anyhow::Result<()> {
 
     let file = path(layout);
     if !file.exists() {
-        let mut options = Options::of(plan);
+        let mut options = Options::from_plan(plan);
         if let Some(invitation) = &plan.invitation {
             invitation
                 .profile

@@ -104,7 +104,7 @@ pub(super) fn update_files(plan: &mut Plan) -> anyhow::Result<()> {
     })?;
 
     for role in ROLES {
-        let text = to_former(&toml::to_string(&NodeConfig::of(plan, role))?);
+        let text = to_former(&toml::to_string(&NodeConfig::from_plan(plan, role))?);
         if_changed(
             &last_import(layout, &format!("{role}.toml")),
             &text,
@@ -117,7 +117,7 @@ pub(super) fn update_files(plan: &mut Plan) -> anyhow::Result<()> {
         )?;
     }
 
-    let options = Options::of(plan);
+    let options = Options::from_plan(plan);
     let file = balancer_file::path(layout);
     if_changed(
         &last_import(layout, balancer_file::FILE),

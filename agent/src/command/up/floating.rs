@@ -48,7 +48,7 @@ pub(super) async fn plan(
     };
     let known = machine.address.replace(address);
     let is_new = is_new || known.is_none();
-    let link = Link::of(address).await?;
+    let link = Link::find(address).await?;
     check(machine, address, is_new)?;
     if !is_new && flags.router_id.is_none() {
         return Ok(());
@@ -62,7 +62,8 @@ pub(super) async fn plan(
         .filter(|it| it.addresses.contains(&address))
         .flat_map(|it| [it.sender, address]);
     fleet.agents.extend(
-        holders.map(|ip| SocketAddr::new(ip, NodePorts::of(Role::Ingestion).agent).to_string()),
+        holders
+            .map(|ip| SocketAddr::new(ip, NodePorts::for_role(Role::Ingestion).agent).to_string()),
     );
     let survey = Survey {
         address,
@@ -112,7 +113,7 @@ pub(super) async fn write_config(plan: &Plan) -> anyhow::Result<()> {
     let text = format!(
         include_str!("keepalived.conf"),
         address = address,
-        interface = Link::of(address).await?.ifname,
+        interface = Link::find(address).await?.ifname,
         router_id = plan.machine.router_id.unwrap_or(default_router_id(address)),
         program = std::env::current_exe()?.display(),
         health = plan.machine.health_address(),

@@ -98,7 +98,8 @@ impl Contacts {
                 .filter_map(|it| it.facts.as_ref()?.tls.agent.clone()),
         );
         self.keys.iter().any(|key| {
-            theirs.is_empty() || theirs.contains(&Identity::of(&key.agent_seed()).fingerprint())
+            theirs.is_empty()
+                || theirs.contains(&Identity::from_seed(&key.agent_seed()).fingerprint())
         })
     }
 

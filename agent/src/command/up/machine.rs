@@ -45,7 +45,7 @@ pub(super) struct NodePorts {
 }
 
 impl NodePorts {
-    pub(super) const fn of(role: Role) -> Self {
+    pub(super) const fn for_role(role: Role) -> Self {
         let offset = match role {
             Role::Ingestion => 0,
             Role::Distribution => 1000,
@@ -152,7 +152,7 @@ impl Machine {
 
     /// The status page answers at the floating address only if that opens it to no other network.
     pub(super) fn floating_page(&self) -> Option<SocketAddr> {
-        let own = self.internal(NodePorts::of(Role::Ingestion).agent);
+        let own = self.internal(NodePorts::for_role(Role::Ingestion).agent);
         let is_near = |address: &IpAddr| {
             host::subnets().any(|(ip, subnet)| ip == own.ip() && subnet.contains(*address))
         };

@@ -47,7 +47,8 @@ impl Migration {
         let shown = file.display();
         let recordings = flags.recordings.clone();
         let node_address = host::listen_at(advertise);
-        let surroundings = surroundings::of(file, Some(node_address), &flags.open_ports).await?;
+        let surroundings =
+            surroundings::inspect(file, Some(node_address), &flags.open_ports).await?;
         let mut source = import::read(file, &surroundings, mtxfleet_import::read)?;
         // A container starts without an operator who reads the preview.
         if flags.container {

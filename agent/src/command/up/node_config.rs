@@ -65,7 +65,7 @@ struct Applications {
 }
 
 impl NodeConfig {
-    pub(super) fn of(plan: &Plan, role: Role) -> Self {
+    pub(super) fn from_plan(plan: &Plan, role: Role) -> Self {
         let Plan {
             layout, machine, ..
         } = plan;
@@ -78,22 +78,22 @@ impl NodeConfig {
                     Role::Distribution => layout.state.join(role.as_str()),
                 },
             },
-            mediamtx: MediaMtx::of(plan, role),
+            mediamtx: MediaMtx::from_plan(plan, role),
             resolver: Resolver {
-                listen: machine.private(NodePorts::of(role).resolver),
+                listen: machine.private(NodePorts::for_role(role).resolver),
             },
-            applications: Applications::of(plan, role),
+            applications: Applications::from_plan(plan, role),
         }
     }
 }
 
 impl MediaMtx {
-    fn of(plan: &Plan, role: Role) -> Self {
+    fn from_plan(plan: &Plan, role: Role) -> Self {
         let Plan {
             layout, machine, ..
         } = plan;
         let listeners = &machine.listeners;
-        let ports = NodePorts::of(role);
+        let ports = NodePorts::for_role(role);
         let is_ingestion = role == Role::Ingestion;
         let has_hooks = plan
             .migration
@@ -144,7 +144,7 @@ impl MediaMtx {
 }
 
 impl Applications {
-    fn of(plan: &Plan, role: Role) -> Self {
+    fn from_plan(plan: &Plan, role: Role) -> Self {
         let has_ports = role == Role::Ingestion;
         let listeners = &plan.machine.listeners;
         let public = |listener: Option<Listener>| {

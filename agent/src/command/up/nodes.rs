@@ -63,7 +63,7 @@ pub(super) fn write(plan: &Plan) -> anyhow::Result<()> {
         .filter(|role| !layout.agent_toml(*role).exists())
     {
         let is_first = role == Role::Ingestion;
-        let mut config = NodeConfig::of(plan, role);
+        let mut config = NodeConfig::from_plan(plan, role);
         config.mediamtx.recording_dir = is_first.then(|| recording_dir(plan));
         Init::create(
             &layout.config,

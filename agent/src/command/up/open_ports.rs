@@ -103,7 +103,7 @@ impl Ports<'_> {
     fn add_for_machines(&mut self) {
         let machine = self.machine;
         let listeners = &machine.listeners;
-        let both = |port: fn(NodePorts) -> u16| ROLES.map(NodePorts::of).map(port).to_vec();
+        let both = |port: fn(NodePorts) -> u16| ROLES.map(NodePorts::for_role).map(port).to_vec();
         let internal =
             |ports: Vec<u16>| Vec::from_iter(ports.into_iter().map(|port| machine.internal(port)));
 

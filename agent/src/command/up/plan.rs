@@ -108,7 +108,8 @@ impl Plan {
         floating::plan(&mut machine, flags, is_new, contacts).await?;
         let lacks_page = |config: Config| {
             config.http.floating_listen.is_none()
-                && config.http.listen == machine.internal(NodePorts::of(Role::Ingestion).agent)
+                && config.http.listen
+                    == machine.internal(NodePorts::for_role(Role::Ingestion).agent)
         };
         let new_page = machine
             .floating_page()
@@ -348,7 +349,7 @@ fn check_ports(machine: &Machine, replaces_server: bool) -> anyhow::Result<()> {
         check(machine.public(listener), true, replaces_server)?;
     }
 
-    for ports in ROLES.map(NodePorts::of) {
+    for ports in ROLES.map(NodePorts::for_role) {
         check(machine.internal(ports.gossip), true, false)?;
         check(machine.internal(ports.srt), true, false)?;
         for port in [

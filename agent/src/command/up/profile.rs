@@ -64,7 +64,7 @@ pub(crate) struct Profile {
 impl Profile {
     /// Returns `None` if `mtxfleet up` has not set up this directory. In the package, only root can
     /// read the balancer's files.
-    pub(crate) fn of(directory: &Path) -> anyhow::Result<Option<Self>> {
+    pub(crate) fn read(directory: &Path) -> anyhow::Result<Option<Self>> {
         let Some(machine) = Machine::load(directory)? else {
             return Ok(None);
         };
@@ -149,7 +149,7 @@ impl Profile {
 
         let (address, router_id) = self.address_and_router_id.unzip();
         if let Some(address) = address.or(self.address) {
-            match Link::of(address).await {
+            match Link::find(address).await {
                 Ok(_) => (machine.address, machine.router_id) = (Some(address), router_id),
                 Err(error) => eprintln!(
                     "note: this machine does not take part in the floating address: {error}"
@@ -265,7 +265,7 @@ mod tests {
             options.set(name, value);
         }
         mtxfleet_sys::tls::install_crypto();
-        let [identity, other] = [1, 2].map(|seed| mtxfleet_tls::Identity::of(&[seed; 32]));
+        let [identity, other] = [1, 2].map(|seed| mtxfleet_tls::Identity::from_seed(&[seed; 32]));
         let (chain, key) = (identity.certificate_pem(), identity.secret_pem());
         m1.save(first.path()).unwrap();
         for (name, text) in [
@@ -277,7 +277,7 @@ mod tests {
         }
 
         let mut options = Options::of_machine(&m2);
-        Profile::of(first.path())
+        Profile::read(first.path())
             .unwrap()
             .unwrap()
             .adapt_balancer(&mut options, &m2, second.path())
@@ -293,6 +293,6 @@ mod tests {
         );
 
         write_file(&first.path().join("own.key"), &other.secret_pem()).unwrap();
-        assert!(Profile::of(first.path()).is_err());
+        assert!(Profile::read(first.path()).is_err());
     }
 }

@@ -99,7 +99,7 @@ pub(super) async fn print(plan: &Plan, last_line: &str) -> anyhow::Result<()> {
                 None => format!(
                     "http://{}:{}/",
                     url_host(&machine.advertise),
-                    NodePorts::of(Role::Ingestion).agent
+                    NodePorts::for_role(Role::Ingestion).agent
                 ),
             }),
         ),

@@ -19,7 +19,7 @@ pub(crate) struct OpenPorts {
 
 /// Describes the server that runs with `file`. If none does, the variables are those of this
 /// command.
-pub(crate) async fn of(
+pub(crate) async fn inspect(
     file: &Path,
     node_address: Option<IpAddr>,
     open: &OpenPorts,

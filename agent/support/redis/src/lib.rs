@@ -102,7 +102,7 @@ impl Redis {
     /// # Errors
     /// Returns an [`OpenError`] if the URL or the file is invalid.
     pub fn open(url: &str, authority: Option<&Path>) -> Result<Self, OpenError> {
-        let (url, sentinels) = Sentinels::of(url).map_err(OpenError::Url)?;
+        let (url, sentinels) = Sentinels::split_url(url).map_err(OpenError::Url)?;
         let info = url.into_connection_info().map_err(OpenError::Url)?;
         if matches!(info.addr(), ConnectionAddr::Tcp(host, _) | ConnectionAddr::TcpTls { host, .. } if host.is_empty())
         {
@@ -246,7 +246,7 @@ impl Redis {
 impl Sentinels {
     /// Splits a Sentinel URL into a plain Redis URL and the list of Sentinels. Other URLs are
     /// returned unchanged.
-    fn of(url: &str) -> RedisResult<(String, Option<Self>)> {
+    fn split_url(url: &str) -> RedisResult<(String, Option<Self>)> {
         let Some((scheme, rest)) = url.split_once("+sentinel://") else {
             return Ok((url.to_owned(), None));
         };

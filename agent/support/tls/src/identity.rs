@@ -56,7 +56,7 @@ pub struct Identity {
 
 impl Identity {
     #[must_use]
-    pub fn of(seed: &[u8; 32]) -> Self {
+    pub fn from_seed(seed: &[u8; 32]) -> Self {
         let pair = Ed25519KeyPair::from_seed_unchecked(seed).expect("any 32 bytes are a key");
         let public = pair.public_key().as_ref();
         // Give each certificate a distinct subject, because OpenSSL looks up trusted certificates
@@ -165,7 +165,7 @@ mod tests {
 
     #[test]
     fn certificate_is_stable_across_releases() {
-        let identity = Identity::of(&[7; 32]);
+        let identity = Identity::from_seed(&[7; 32]);
         assert_eq!(
             identity.fingerprint(),
             "36390ed116e0f99af57aee49e6d03c7a4adc463b69ae27ceb9db6d14a4662708"
@@ -174,6 +174,9 @@ mod tests {
             crate::fingerprints(identity.secret_pem().as_bytes()).collect::<Vec<_>>(),
             [identity.fingerprint()]
         );
-        assert_ne!(Identity::of(&[8; 32]).fingerprint(), identity.fingerprint());
+        assert_ne!(
+            Identity::from_seed(&[8; 32]).fingerprint(),
+            identity.fingerprint()
+        );
     }
 }

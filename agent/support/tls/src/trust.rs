@@ -128,8 +128,8 @@ mod tests {
 
     #[test]
     fn certificate_of_another_fleet_is_rejected() {
-        let ours = Identity::of(&[1; 32]);
-        let other = Identity::of(&[2; 32]);
+        let ours = Identity::from_seed(&[1; 32]);
+        let other = Identity::from_seed(&[2; 32]);
         for trusted in [
             Trusted::Only(ours.fingerprint()),
             Trusted::Also(vec![ours.fingerprint()]),

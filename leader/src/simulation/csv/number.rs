@@ -37,7 +37,7 @@ pub(super) fn looks_numeric(cell: &str) -> bool {
 
 impl Numbers {
     /// Determines the number format from all value cells, each paired with its line number.
-    pub(super) fn of<'a>(
+    pub(super) fn detect<'a>(
         cells: impl Iterator<Item = (usize, &'a str)>,
         separator: char,
     ) -> Result<Self, TraceError> {
@@ -145,7 +145,7 @@ mod tests {
     #[test]
     fn one_unambiguous_number_determines_the_format() {
         let read = |cells: &[&str], separator| {
-            let numbers = Numbers::of((1..).zip(cells.iter().copied()), separator)?;
+            let numbers = Numbers::detect((1..).zip(cells.iter().copied()), separator)?;
             Ok::<_, TraceError>(
                 cells
                     .iter()

@@ -41,7 +41,7 @@ struct Fixture {
 }
 
 impl Fixture {
-    async fn of(group: Group) -> Self {
+    async fn with_group(group: Group) -> Self {
         let mut cloud = Cloud::new(1, EPOCH);
         cloud.create_group(group);
         Self::on(cloud).await
@@ -130,7 +130,7 @@ async fn launch_hook_is_completed_on_entering_and_leaving_the_warm_pool() {
         rest: PoolState::Running,
     };
     let hooks = vec![Hook::new("mtxfleet-launch", Transition::Launching)];
-    let fixture = Fixture::of(Group {
+    let fixture = Fixture::with_group(Group {
         warm_pool: Some(pool),
         hooks,
         ..group(0)
@@ -169,7 +169,7 @@ async fn launch_hook_is_completed_on_entering_and_leaving_the_warm_pool() {
 
 #[tokio::test]
 async fn maintenance_notice_has_a_deadline_and_rebalance_notice_does_not() {
-    let fixture = Fixture::of(Group {
+    let fixture = Fixture::with_group(Group {
         spot: true,
         ..group(1)
     })
@@ -216,7 +216,7 @@ async fn maintenance_notice_has_a_deadline_and_rebalance_notice_does_not() {
 
 #[tokio::test]
 async fn standby_instance_is_not_terminated_and_returns_to_service() {
-    let fixture = Fixture::of(group(1)).await;
+    let fixture = Fixture::with_group(group(1)).await;
     assert!(!fixture.lifecycle().await.is_in_standby);
     let ids = [fixture.id.to_string()];
     let aside = fixture.server.cloud().in_group(GROUP, |group, context| {
@@ -303,7 +303,7 @@ async fn only_network_load_balancers_lag_after_deregistration() {
 
 #[tokio::test]
 async fn missing_permission_is_named_in_the_error() {
-    let fixture = Fixture::of(group(1)).await;
+    let fixture = Fixture::with_group(group(1)).await;
     fixture
         .server
         .cloud()
@@ -324,7 +324,7 @@ async fn missing_permission_is_named_in_the_error() {
 
 #[tokio::test]
 async fn dead_instance_is_removed_without_waiting_for_its_hook() {
-    let fixture = Fixture::of(group(2)).await;
+    let fixture = Fixture::with_group(group(2)).await;
     let mut all = fixture.listed().await.into_iter().map(|(id, _)| id);
     let dead = all.find(|id| *id != fixture.id).expect("two are there");
     assert_eq!(fixture.end(&dead).await, Ok(CloudResponse::Done));
@@ -357,7 +357,7 @@ async fn dead_instance_is_removed_without_waiting_for_its_hook() {
 
 #[tokio::test]
 async fn rejected_metadata_token_is_an_error_until_the_service_recovers() {
-    let fixture = Fixture::of(group(1)).await;
+    let fixture = Fixture::with_group(group(1)).await;
     let path = "meta-data/instance-id";
     fixture.server.cloud().faults.metadata = Some(MetadataFault::Unauthorized);
     let refused = MetadataError::UnexpectedStatus {

@@ -150,7 +150,7 @@ fn facts(zone: &str) -> NodeFacts {
         http: "http://127.0.0.1:9000".into(),
         version: "0.1.0".into(),
         started: UnixMillis(1),
-        ..NodeFacts::of(Role::Distribution)
+        ..NodeFacts::minimal(Role::Distribution)
     }
 }
 

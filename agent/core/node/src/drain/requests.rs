@@ -104,7 +104,7 @@ impl OwnDrain {
         self.by_plan.pass_time(
             now,
             plan,
-            sizing.plans.of(role).map(|plan| plan.id),
+            sizing.plans.for_role(role).map(|plan| plan.id),
             &view.settings.id,
             renewal,
         );

@@ -10,7 +10,7 @@ use mtxfleet_wire::{
 /// Returns how many viewers share a load balancer's connection to a stream. If the balancer has
 /// sent no status records, it is assumed to have one viewer.
 pub fn viewers_behind(balancer: &str, stream: &StreamName, balancers: &[BalancerRecord]) -> u32 {
-    BalancerClients::of(balancers, Some(stream))
+    BalancerClients::new(balancers, Some(stream))
         .viewers
         .get(balancer)
         .copied()

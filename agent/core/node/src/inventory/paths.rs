@@ -44,7 +44,7 @@ impl Inventory {
             has_files: self.has_password_files,
             errors: self.problems.into_errors(),
         };
-        let mut inventory = Self::of(entries, FLEET_SETTINGS_LABEL, key);
+        let mut inventory = Self::from_entries(entries, FLEET_SETTINGS_LABEL, key);
         for camera in inventory.cameras.values_mut() {
             let local = for_node(camera.path.0.clone());
             if local != camera.path.0

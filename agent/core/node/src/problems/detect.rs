@@ -35,7 +35,7 @@ impl Detected {
     /// not know.
     fn add_reports(&mut self, reports: &[ProblemReport]) {
         for report in reports {
-            if let Some(kind) = Kind::of(&report.problem) {
+            if let Some(kind) = Kind::with_id(&report.problem) {
                 self.add(kind, &report.subject.name, &report.subject.why);
             }
         }

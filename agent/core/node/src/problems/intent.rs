@@ -18,7 +18,7 @@ pub(super) enum Intent<'a> {
 impl<'a> Intent<'a> {
     /// Determines the purpose of a suggested fix. Returns `None` if the fix is the same under
     /// systemd, Docker Compose and Kubernetes.
-    pub(super) fn of(remedy: &'a str) -> Option<Self> {
+    pub(super) fn from_remedy(remedy: &'a str) -> Option<Self> {
         let restarts = |unit| remedy.contains(&format!("systemctl restart {unit}"));
         Some(match (restarts("mtxfleet"), restarts("mediamtx")) {
             (true, true) => Self::RestartBoth,

@@ -47,7 +47,7 @@ impl Kind {
 
     /// Looks up a kind of problem by its ID. Returns `None` for an unknown ID, such as one from a
     /// newer agent.
-    pub fn of(id: &str) -> Option<&'static Self> {
+    pub fn with_id(id: &str) -> Option<&'static Self> {
         ALL.iter().copied().find(|kind| kind.id == id)
     }
 

@@ -68,7 +68,7 @@ impl Release {
             return Some(format!("exec deployment/{} -- {remedy}", self.ingestion));
         }
 
-        Some(match Intent::of(remedy)? {
+        Some(match Intent::from_remedy(remedy)? {
             // The replacement pod also gets the current configuration and Secrets.
             Intent::RestartAgent | Intent::RestartMediaMtx | Intent::RestartBoth => {
                 "delete pod NAME".to_owned()

@@ -128,7 +128,7 @@ impl ProblemTracker {
 
         // Sort by severity, so that truncation drops the least severe problems.
         found.sort_by_key(|report| {
-            std::cmp::Reverse(kinds::Kind::of(&report.problem).map(|kind| kind.severity))
+            std::cmp::Reverse(kinds::Kind::with_id(&report.problem).map(|kind| kind.severity))
         });
         found.truncate(ProblemReport::MAX_PER_NODE);
 

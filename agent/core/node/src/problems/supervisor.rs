@@ -19,7 +19,7 @@ impl Supervisor {
     pub(super) fn translate(&self, remedy: &str) -> Option<String> {
         match self {
             Self::Systemd => None,
-            Self::Compose => Some(compose(remedy, Intent::of(remedy)?)),
+            Self::Compose => Some(compose(remedy, Intent::from_remedy(remedy)?)),
             Self::Kubernetes(release) => release.translate(remedy),
         }
     }

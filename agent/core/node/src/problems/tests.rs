@@ -950,7 +950,7 @@ fn problem_ids_are_unique() {
 fn remedy_names_the_units_of_a_second_node_on_the_machine() {
     let place = NodeFacts {
         unit: "distribution".to_owned(),
-        ..NodeFacts::of(Role::Distribution)
+        ..NodeFacts::minimal(Role::Distribution)
     };
     let remedy = |kind: &Kind| adapt_remedy(kind.remedy, &place);
     assert_eq!(

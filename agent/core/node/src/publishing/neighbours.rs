@@ -34,7 +34,7 @@ struct Forwarded {
 impl Forwarded {
     /// Returns `known`, the record of notices already forwarded, if it belongs to the drain in
     /// `report`. Otherwise returns an empty record.
-    fn of(report: &DrainReport, known: Option<Self>) -> Self {
+    fn for_drain(report: &DrainReport, known: Option<Self>) -> Self {
         let new = || Self {
             drain: report.id.clone(),
             noticed: BTreeSet::new(),
@@ -111,7 +111,7 @@ impl Neighbours {
             .filter(|member| member.liveness != Liveness::Dead);
         for Peer { node, drain, .. } in alive.map(|member| &member.peer) {
             let Some(report) = drain else { continue };
-            let mut forwarded = Forwarded::of(report, self.drains.remove(node));
+            let mut forwarded = Forwarded::for_drain(report, self.drains.remove(node));
             forwarded.forward(report, legs_of(view, node, report), node, out);
             self.drains.insert(node.clone(), forwarded);
         }
@@ -141,7 +141,7 @@ impl Neighbours {
             let mut legs = legs_of(view, node, report);
             // The node's other cameras are not moving.
             legs.retain(|leg| report.streams.contains_key(&leg.stream));
-            let mut forwarded = Forwarded::of(report, known);
+            let mut forwarded = Forwarded::for_drain(report, known);
             forwarded.forward(report, legs, node, out);
             self.camera_moves.insert(node.clone(), forwarded);
         }

@@ -103,7 +103,7 @@ impl Node {
     /// Returns the operator's latest autoscaling override for this role: whether it is paused, and
     /// any request to replace its instances.
     pub fn control(&self, role: Role) -> Option<&Control> {
-        self.sizing.controls.of(role)
+        self.sizing.controls.for_role(role)
     }
 
     pub fn availability(&self) -> Arc<AvailabilityView> {

@@ -31,7 +31,7 @@ pub fn served<'a>(
         };
         if !facts.zone.is_empty() && facts.zone != own {
             let (carried, nodes) = zones.entry(&facts.zone).or_default();
-            *carried += metric.of(load).unwrap_or(full);
+            *carried += metric.value_in(load).unwrap_or(full);
             *nodes += 1.0;
         }
     }

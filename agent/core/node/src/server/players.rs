@@ -29,7 +29,7 @@ pub struct Player {
 }
 
 impl Player {
-    pub fn of(query: &str) -> Option<Self> {
+    pub fn from_query(query: &str) -> Option<Self> {
         let value = query
             .split('&')
             .find_map(|pair| pair.strip_prefix("player="))?;
@@ -100,7 +100,7 @@ mod tests {
         let at = |seconds| Mono(Duration::from_secs(seconds));
         let sessions = sessions
             .iter()
-            .map(|(query, began)| (Player::of(query), at(*began)));
+            .map(|(query, began)| (Player::from_query(query), at(*began)));
         count(at(now), sessions, other.arrived.iter().copied())
     }
 

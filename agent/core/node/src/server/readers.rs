@@ -45,7 +45,7 @@ pub struct MemberPull {
 }
 
 impl Readers {
-    pub fn of(
+    pub fn count(
         sample: &ServerSample,
         anonymous_rtsp: AnonymousRtsp,
         bitrate: impl Fn(&str) -> Option<Bitrate>,
@@ -70,7 +70,8 @@ impl Readers {
                     }
                     _ => {
                         readers.players.extend(
-                            Player::of(&session.query).map(|player| (session.id.clone(), player)),
+                            Player::from_query(&session.query)
+                                .map(|player| (session.id.clone(), player)),
                         );
                         readers.viewers.push(reader(session));
                     }
@@ -188,7 +189,7 @@ mod tests {
     }
 
     fn readers(sessions: Vec<SessionSample>, anonymous: AnonymousRtsp) -> Readers {
-        Readers::of(
+        Readers::count(
             &ServerSample {
                 sessions,
                 ..ServerSample::default()

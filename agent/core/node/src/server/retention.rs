@@ -56,8 +56,11 @@ impl Server {
             return;
         }
         let retentions = &self.own_file.retentions;
-        let is_long_term =
-            |stream: &StreamName| retentions.of(stream).is_some_and(Retention::is_long_term);
+        let is_long_term = |stream: &StreamName| {
+            retentions
+                .for_stream(stream)
+                .is_some_and(Retention::is_long_term)
+        };
         let recording = self
             .streams
             .iter()
@@ -65,7 +68,7 @@ impl Server {
         self.last_recorded
             .extend(recording.map(|report| (report.name.clone(), now)));
         self.last_recorded
-            .retain(|stream, last| match retentions.of(stream) {
+            .retain(|stream, last| match retentions.for_stream(stream) {
                 Some(Retention::For(retention)) => now.since(*last) < retention,
                 Some(Retention::Forever) | None => true,
             });
@@ -82,7 +85,7 @@ impl Server {
         let is_long_term = |stream: &StreamName| {
             self.own_file
                 .retentions
-                .of(stream)
+                .for_stream(stream)
                 .is_some_and(Retention::is_long_term)
         };
         let mut streams: Vec<(&StreamName, Option<&StoredStream>)> = match &self.stored {
@@ -139,7 +142,7 @@ impl Server {
             let Some(retention) = self
                 .own_file
                 .retentions
-                .of(stream)
+                .for_stream(stream)
                 .filter(|it| it.is_long_term())
             else {
                 continue;

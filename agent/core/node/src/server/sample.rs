@@ -70,7 +70,7 @@ impl Retentions {
         self.streams.values().copied().chain(self.default).max()
     }
 
-    pub fn of(&self, stream: &StreamName) -> Option<Retention> {
+    pub fn for_stream(&self, stream: &StreamName) -> Option<Retention> {
         self.streams.get(stream.as_str()).copied().or(self.default)
     }
 }

@@ -192,7 +192,8 @@ impl Traffic {
 
     /// Whether the session still has a player, judging by its byte counter.
     pub fn plays(&self, session: &SessionSample, now: Mono) -> bool {
-        let timeout = Player::of(&session.query).map_or(OTHER_PLAYER_LEFT_AFTER, |_| STALLED_AFTER);
+        let timeout =
+            Player::from_query(&session.query).map_or(OTHER_PLAYER_LEFT_AFTER, |_| STALLED_AFTER);
         self.players
             .get(&session.id)
             .is_none_or(|player| player.flows_within(now, timeout))

@@ -125,8 +125,9 @@ impl Cloud {
         decision: &Decision,
         orchestrator: &Orchestrator,
     ) {
-        let seat =
-            |member: &Member| MemberStatus::of(member, orchestrator.counts(&member.peer.node));
+        let seat = |member: &Member| {
+            MemberStatus::from_member(member, orchestrator.counts(&member.peer.node))
+        };
         let goal = size.map(|size| Goal {
             size,
             load_wants: decision.wanted,

@@ -75,7 +75,7 @@ impl Controls {
 
     /// Returns the operator's latest autoscaling override for this role: whether it is paused, and
     /// any request to replace its instances.
-    pub fn of(&self, role: Role) -> Option<&Control> {
+    pub fn for_role(&self, role: Role) -> Option<&Control> {
         self.registers.get(&role)
     }
 
@@ -85,7 +85,7 @@ impl Controls {
 
     /// Returns the last command to replace all instances of this role.
     pub fn renewal(&self, role: Role) -> Option<&Renewal> {
-        self.of(role)?.renewal.as_ref()
+        self.for_role(role)?.renewal.as_ref()
     }
 
     /// Returns the version of the last command to replace instances that was issued before this
@@ -152,7 +152,7 @@ impl Controls {
     /// Pauses or resumes autoscaling of a role in response to an operator's request to this agent.
     pub fn set_paused(&mut self, now: Now, me: &NodeId, set_paused: ControlCommand, paused: bool) {
         let version = self
-            .of(set_paused.role)
+            .for_role(set_paused.role)
             .map_or(0, |known| known.version)
             .saturating_add(1);
         let by = me.clone();
@@ -232,7 +232,7 @@ impl Controls {
             at,
         });
 
-        let known = self.of(role).cloned();
+        let known = self.for_role(role).cloned();
         let register = known.unwrap_or(Control {
             role,
             paused: false,

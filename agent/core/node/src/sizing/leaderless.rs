@@ -286,7 +286,7 @@ impl LeaderlessRole {
             run: settings.run,
             ttl: settings.lease_ttl,
             operation: LeaseOperation::Take {
-                floor: terms.of(self.role).map_or(0, |token| token.epoch),
+                floor: terms.for_role(self.role).map_or(0, |token| token.epoch),
             },
         }));
     }

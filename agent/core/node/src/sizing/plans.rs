@@ -13,14 +13,14 @@ use mtxfleet_wire::{NodeState, Role};
 pub struct Plans(BTreeMap<Role, Arc<Plan>>);
 
 impl Plans {
-    pub fn of(&self, role: Role) -> Option<&Arc<Plan>> {
+    pub fn for_role(&self, role: Role) -> Option<&Arc<Plan>> {
         self.0.get(&role)
     }
 
     /// Returns the role's newest scaling plan, unless this node knows of a later orchestrator term
     /// than the one that made the plan.
     pub fn obeyed(&self, role: Role, election: &Election) -> Option<&Arc<Plan>> {
-        self.of(role)
+        self.for_role(role)
             .filter(|plan| election.accepts(role, plan.token()))
     }
 
@@ -33,7 +33,7 @@ impl Plans {
             let Some(plan) = &member.peer.plan else {
                 continue;
             };
-            let known = self.of(plan.role);
+            let known = self.for_role(plan.role);
             if known.is_some_and(|known| plan.id <= known.id) {
                 continue;
             }
@@ -49,7 +49,7 @@ impl Plans {
             // restarted orchestrator can continue from it.
             let is_past = election
                 .terms()
-                .of(plan.role)
+                .for_role(plan.role)
                 .is_some_and(|token| token.epoch > plan.id.epoch);
             if is_obeyed || is_first && is_past && drains_by(member, plan) {
                 self.0.insert(plan.role, Arc::clone(plan));

@@ -56,7 +56,7 @@ impl Sizing {
             dry_run: is_dry,
             paused: self.controls.paused(role).cloned(),
             renewal: self.controls.renewal(role).cloned(),
-            plan: self.plans.of(role).map(|plan| plan_view(plan)),
+            plan: self.plans.for_role(role).map(|plan| plan_view(plan)),
             decisions: shown.iter().map(|view| (**view).clone()).collect(),
         }
     }

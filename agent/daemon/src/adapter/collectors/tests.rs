@@ -87,7 +87,7 @@ async fn every_metric_of(snapshot: &Snapshot) -> String {
 
     let settings = HttpSettings {
         listen: ([127, 0, 0, 1], 0).into(),
-        identity: mtxfleet_tls::Identity::of(&[1; 32]),
+        identity: mtxfleet_tls::Identity::from_seed(&[1; 32]),
         tls: None,
         keys: Keys {
             operators: vec!["secret".to_owned()],

@@ -283,8 +283,8 @@ pub fn base_document(config: &Config) -> anyhow::Result<Document> {
             Ok(document)
         }
         Role::Distribution => {
-            let trusts =
-                has_tls.then(|| Identity::of(&config.cluster.key.server_seed()).fingerprint());
+            let trusts = has_tls
+                .then(|| Identity::from_seed(&config.cluster.key.server_seed()).fingerprint());
             DistributionServer { trusts, ..server }.document()
         }
     };
@@ -391,7 +391,7 @@ mod tests {
             |cluster: &str, line: &str| distribution(cluster, "").expect("good").contains(line);
         let pinned = format!(
             "sourceFingerprint: \"{}\"",
-            Identity::of(&ClusterKey::new([0x0f; 32]).server_seed()).fingerprint()
+            Identity::from_seed(&ClusterKey::new([0x0f; 32]).server_seed()).fingerprint()
         );
         let tls = [
             "rtspsAddress: \"0.0.0.0:8322\"",

@@ -18,7 +18,7 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 async fn connected(
     suite: SupportedCipherSuite,
 ) -> io::Result<(NodeTls, server::TlsStream<TcpStream>)> {
-    let resolver = Arc::clone(&Identity::of(&[1; 32]).server().cert_resolver);
+    let resolver = Arc::clone(&Identity::from_seed(&[1; 32]).server().cert_resolver);
     let provider = Arc::new(CryptoProvider {
         cipher_suites: vec![suite],
         ..ring::default_provider()

@@ -83,7 +83,7 @@ impl Session {
             && self
                 .lease
                 .as_ref()
-                .is_some_and(|lease| lease.stream.as_str() != Target::of(request).path)
+                .is_some_and(|lease| lease.stream.as_str() != Target::from_request(request).path)
     }
 
     pub(super) async fn handle(&mut self, request: &Request<Vec<u8>>) -> Result<(), End> {
@@ -134,7 +134,7 @@ impl Session {
     }
 
     async fn describe(&mut self, request: &Request<Vec<u8>>) -> Reply {
-        let channel = match self.channel_for(&Target::of(request)).await {
+        let channel = match self.channel_for(&Target::from_request(request)).await {
             Ok(channel) => channel,
             Err(reply) => return reply,
         };
@@ -172,7 +172,7 @@ impl Session {
             return StatusCode::UnsupportedTransport.into();
         };
 
-        let target = Target::of(request);
+        let target = Target::from_request(request);
         let channel = match self.channel_for(&target).await {
             Ok(channel) => channel,
             Err(reply) => return reply,

@@ -199,7 +199,7 @@ impl Harness {
             rtsp: address(&rtsp).to_string(),
             http: format!("http://{}", address(&http)),
             agent_check: address(&check).port(),
-            ..NodeFacts::of(role)
+            ..NodeFacts::minimal(role)
         };
         let member = MemberView {
             node: NodeId::new(name).unwrap(),

@@ -99,7 +99,7 @@ enum NodeInput {
 
 impl Held {
     pub(super) fn schedule_handover(&mut self, tries: u32) {
-        if let Some(ends) = ClientHandle::of(&self.camera).map(|client| client.ends) {
+        if let Some(ends) = ClientHandle::from_socket(&self.camera).map(|client| client.ends) {
             let successor = self.publishing.settings.successor.clone();
             self.tasks.spawn(async move {
                 Event::HandoverReady(
@@ -144,7 +144,7 @@ impl Held {
     }
 
     pub(super) fn export_camera(&self) -> io::Result<(Vec<OwnedFd>, Option<udp::Snapshot>)> {
-        ClientHandle::of(&self.camera)
+        ClientHandle::from_socket(&self.camera)
             .ok_or(io::ErrorKind::NotConnected)?
             .export()
     }

@@ -93,7 +93,7 @@ impl RtmpInput {
     }
 
     fn buffer(&mut self, buffers: &mut Buffers, arrived: Mono, message: Message) {
-        match Tag::of(&message) {
+        match Tag::from_message(&message) {
             Some(Tag {
                 track,
                 content: Content::SequenceHeader,
@@ -158,7 +158,7 @@ impl RtmpInput {
     }
 
     fn keep(&mut self, message: Message, at: u64) {
-        match Tag::of(&message)
+        match Tag::from_message(&message)
             .filter(|_| message.body.len() <= MAX_KEPT_BYTES)
             .map(|tag| (tag.track, tag.content))
         {

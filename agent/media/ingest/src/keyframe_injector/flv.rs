@@ -11,8 +11,8 @@ use super::order::Layout;
 /// the track's sequence header.
 pub(crate) fn inject(keyframe: Message, header: &Message, backlog: &[Message]) -> Option<Message> {
     let replaced = backlog.first()?;
-    let tag = Tag::of(&keyframe)?;
-    let lead = composition_offset(&Tag::of(replaced)?)? - composition_offset(&tag)?;
+    let tag = Tag::from_message(&keyframe)?;
+    let lead = composition_offset(&Tag::from_message(replaced)?)? - composition_offset(&tag)?;
     let body = match renumbered(&tag, header, backlog) {
         Some(units) => [
             &keyframe.body[..keyframe.body.len() - tag.data.len()],
@@ -44,11 +44,18 @@ const fn composition_offset(tag: &Tag<'_>) -> Option<i32> {
 fn renumbered(keyframe: &Tag<'_>, header: &Message, backlog: &[Message]) -> Option<Vec<u8>> {
     // The first SPS of an `AVCDecoderConfigurationRecord` follows six bytes and its own length
     // (ISO/IEC 14496-15).
-    let announced = units(Tag::of(header).filter(|tag| tag.is_h264)?.data.get(6..)?, 2).take(1);
+    let announced = units(
+        Tag::from_message(header)
+            .filter(|tag| tag.is_h264)?
+            .data
+            .get(6..)?,
+        2,
+    )
+    .take(1);
     let layout = units(keyframe.data, 4)
         .chain(announced)
         .find_map(Layout::from_sps)?;
-    let frames = backlog.iter().filter_map(Tag::of);
+    let frames = backlog.iter().filter_map(Tag::from_message);
     let frames =
         frames.filter(|tag| tag.track == keyframe.track && composition_offset(tag).is_some());
     let slices = frames

@@ -279,7 +279,7 @@ async fn camera_moves_when_its_node_drains_and_ends_on_teardown() {
 
         let mut back = [0; 5];
         camera.read_exact(&mut back).await.unwrap();
-        assert_eq!((&back, publishing.load.of(&next.id)), (b"$\0\0\x01a", 1));
+        assert_eq!((&back, publishing.load.count(&next.id)), (b"$\0\0\x01a", 1));
         assert!(
             ask(&mut camera, "TEARDOWN")
                 .await

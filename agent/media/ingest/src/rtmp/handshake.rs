@@ -174,7 +174,8 @@ pub(super) async fn send_commands(
 
     let mut from_node = Transcript::new(connection.read.split(), 0);
     loop {
-        let found = from_node.find(|message| Some((Status::of(message)?, message.clone())));
+        let found =
+            from_node.find(|message| Some((Status::from_message(message)?, message.clone())));
         if let Some((status, message)) = found.map_err(io::Error::from)? {
             return Ok((from_node, status, message));
         }

@@ -285,7 +285,7 @@ impl Relay {
             }
 
             from_client.forward(&mut node.socket).await?;
-            let Ok(status) = from_node.find(Status::of) else {
+            let Ok(status) = from_node.find(Status::from_message) else {
                 break;
             };
 

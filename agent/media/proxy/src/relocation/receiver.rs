@@ -311,7 +311,7 @@ impl Receiver {
 async fn authenticate(socket: TcpStream, keys: &[Key]) -> io::Result<HandoverConnection> {
     let key = keys.first().ok_or(io::ErrorKind::NotFound)?;
     socket.set_nodelay(true)?;
-    let mut stream = TlsAcceptor::from(Identity::of(key).server())
+    let mut stream = TlsAcceptor::from(Identity::from_seed(key).server())
         .accept(socket)
         .await?;
     let mut proof = Key::default();

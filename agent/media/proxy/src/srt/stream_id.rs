@@ -19,7 +19,7 @@ pub(super) struct StreamId {
 }
 
 impl StreamId {
-    pub(super) fn of(conclusion: &[u8]) -> Option<Self> {
+    pub(super) fn from_conclusion(conclusion: &[u8]) -> Option<Self> {
         let text = String::from_utf8(reverse_words(&conclusion[position(conclusion)?])).ok()?;
         let text = text.trim_end_matches('\0');
         let parts: Vec<&str> = match text.strip_prefix("#!::") {
@@ -69,7 +69,7 @@ impl StreamId {
 /// # Errors
 /// Fails if the ID is invalid or already has a proof, which could be that of another caller.
 pub(super) fn add_parameter(conclusion: &mut Vec<u8>, parameter: &str) -> io::Result<()> {
-    let (id, old) = StreamId::of(conclusion)
+    let (id, old) = StreamId::from_conclusion(conclusion)
         .filter(|id| !id.query.split('&').any(mtxfleet_tls::proof::is_proof))
         .zip(position(conclusion))
         .ok_or_else(|| io::Error::other("the stream ID is invalid"))?;

@@ -307,7 +307,7 @@ fn held_frames_are_limited_by_count_and_size() {
     ] {
         let (two, _) = two_legs();
         let mut assembly = Assembly::new(Instant::now(), two.tracks.clone(), false, true, None);
-        assembly.share = Share::of(&EMPTY_POOL);
+        assembly.share = Share::new(&EMPTY_POOL);
         let leg = assembly.open_leg(ms(0), &[]);
         let push = |assembly: &mut Assembly, n: usize| {
             let mut payload = vec![0x65; size];
@@ -367,7 +367,7 @@ async fn memory_pressure_abandons_only_a_failed_replay() {
         let (_, _, mut replay) = camera_that_went_off();
         let (two, _) = two_legs();
         let mut assembly = Assembly::new(Instant::now(), two.tracks.clone(), false, true, None);
-        assembly.share = Share::of(&EMPTY_POOL);
+        assembly.share = Share::new(&EMPTY_POOL);
 
         let leg = assembly.open_leg(ms(0), &[]);
         assembly.resume(vec![DeliveredFrame {

@@ -29,7 +29,7 @@ pub(super) struct Frame {
 impl Frame {
     /// Serializes an event into one or more frames. Each frame has its own ID, because clients
     /// discard duplicate IDs.
-    pub(super) fn of(event: &FleetEvent) -> Vec<Self> {
+    pub(super) fn from_event(event: &FleetEvent) -> Vec<Self> {
         let mut event = event.clone();
         let legs = event
             .what

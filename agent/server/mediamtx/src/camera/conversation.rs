@@ -183,7 +183,7 @@ fn with_unescaped_user(auth: String, user: &str) -> String {
 pub(crate) fn track_of_response(answer: &[u8]) -> Option<String> {
     let (message, length) = mtxfleet_rtsp::message::parse(answer).ok()??;
     Some(track(
-        &Response::of(message, &answer[..length])?,
+        &Response::from_message(message, &answer[..length])?,
         "rtsp://camera/",
     ))
 }

@@ -647,7 +647,7 @@ async fn recording_is_deleted_by_name_and_retention_marks_it_deletable() {
                 .recording_rules()
                 .await
                 .unwrap()
-                .of("cam1")
+                .for_stream("cam1")
                 .unwrap()
                 .retention
                 == mediamtx_config::Retention::For(mediamtx_config::ARCHIVE_BUFFER),
@@ -674,7 +674,7 @@ async fn agent_does_not_enforce_the_default_retention_of_mediamtx() {
         .recording_rules()
         .await
         .unwrap()
-        .of("cam1")
+        .for_stream("cam1")
         .unwrap();
     assert_eq!(rule.retention, mediamtx_config::Retention::Forever);
 }

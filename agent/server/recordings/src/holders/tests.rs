@@ -12,7 +12,7 @@ pub(crate) fn member(name: &str) -> MemberView {
         liveness: Liveness::Alive,
         facts: Some(NodeFacts {
             gossip: format!("{name}:7946"),
-            ..NodeFacts::of(Role::Ingestion)
+            ..NodeFacts::minimal(Role::Ingestion)
         }),
         load: Some(LoadReport::default()),
         drain: None,

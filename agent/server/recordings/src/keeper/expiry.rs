@@ -26,7 +26,7 @@ impl Expiry<'_> {
             oldest: StreamName::new(name)
                 .ok()
                 .and_then(|name| Some(self.streams.get(&name)?.oldest)),
-            former: self.rules.of(name).and_then(|rule| rule.former),
+            former: self.rules.for_stream(name).and_then(|rule| rule.former),
         };
         ledger.update(
             &stored.chain(self.rules.with_own_retention()).collect(),
@@ -36,7 +36,10 @@ impl Expiry<'_> {
     }
 
     fn setting(&self, stream: &str) -> Option<Setting> {
-        let rule = self.rules.of(stream).filter(|rule| rule.agent_expires)?;
+        let rule = self
+            .rules
+            .for_stream(stream)
+            .filter(|rule| rule.agent_expires)?;
         let of_fleet = self.policy.defaults.retention;
         let of_camera = self.policy.cameras.get(stream).and_then(|it| it.retention);
         let (retention, is_own) = match of_camera.or(of_fleet) {
@@ -58,7 +61,7 @@ impl Expiry<'_> {
 
     /// Returns what decides on a stream's files, or `None` if MediaMTX has no path for them.
     pub(super) fn entry(&self, ledger: &Ledger, stream: &StreamName) -> Option<Entry> {
-        let rule = self.rules.of(stream.as_str())?;
+        let rule = self.rules.for_stream(stream.as_str())?;
         let known = ledger.streams.get(stream.as_str()).cloned();
         if rule.agent_expires {
             return known;

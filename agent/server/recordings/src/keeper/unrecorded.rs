@@ -35,8 +35,11 @@ impl Running {
     }
 
     pub(super) fn find_unrecorded(&mut self, rules: &Rules) {
-        self.live_since
-            .retain(|stream, _| rules.of(stream.as_str()).is_some_and(|rule| rule.records));
+        self.live_since.retain(|stream, _| {
+            rules
+                .for_stream(stream.as_str())
+                .is_some_and(|rule| rule.records)
+        });
         let disk = &self.keeper.disk;
         let is_unrecorded = |stream: &StreamName| -> io::Result<bool> {
             // Use the files' own times, which may come from the camera's clock.

@@ -26,12 +26,17 @@ impl Site {
     }
 
     async fn with(resolver: Resolver, what: &str) -> Option<Self> {
-        Self::of(resolver, what, "", "").await
+        Self::with_resolver(resolver, what, "", "").await
     }
 
     /// Starts the ingestion and distribution servers. `more` adds settings to the ingestion server.
     /// `trusts` is the certificate fingerprint that the distribution server accepts.
-    async fn of(resolver: Resolver, what: &str, more: &str, trusts: &str) -> Option<Self> {
+    async fn with_resolver(
+        resolver: Resolver,
+        what: &str,
+        more: &str,
+        trusts: &str,
+    ) -> Option<Self> {
         find("ffmpeg", what)?;
         let ingestion = RealServer::start(what, &format!("{more}paths:\n  all_others:\n")).await?;
         let paths = format!(
@@ -122,7 +127,7 @@ async fn reader_gets_media_through_the_redirect() {
 async fn owner_is_read_over_tls_only_with_the_pinned_certificate() {
     let what = "TLS between nodes";
     let folder = tempfile::tempdir().unwrap();
-    let [shown, other] = [1, 2].map(|seed| mtxfleet_tls::Identity::of(&[seed; 32]));
+    let [shown, other] = [1, 2].map(|seed| mtxfleet_tls::Identity::from_seed(&[seed; 32]));
     let pem = folder.path().join("fleet.pem").display().to_string();
     let at = free_address();
     std::fs::write(&pem, shown.secret_pem()).unwrap();
@@ -131,7 +136,9 @@ async fn owner_is_read_over_tls_only_with_the_pinned_certificate() {
         "rtspEncryption: optional\nrtspsAddress: {at}\nrtspServerKey: {pem}\n\
          rtspServerCert: {pem}\n"
     );
-    let Some(site) = Site::of(start(|_| {}).await, what, &tls, &shown.fingerprint()).await else {
+    let Some(site) =
+        Site::with_resolver(start(|_| {}).await, what, &tls, &shown.fingerprint()).await
+    else {
         return;
     };
 

@@ -41,7 +41,7 @@ struct Neighbour {
 
 impl Link {
     /// Finds the Ethernet segment of `address`.
-    pub(crate) async fn of(address: IpAddr) -> anyhow::Result<Self> {
+    pub(crate) async fn find(address: IpAddr) -> anyhow::Result<Self> {
         let family = if address.is_ipv4() { "-4" } else { "-6" };
         let routes = ip(&[family, "route", "show", "match", &address.to_string()]).await?;
         choose(address, &routes, ip(&["link", "show"]).await?)

@@ -73,7 +73,7 @@ fn read(frame: &Bytes) -> FleetEvent {
 fn filtering_by_worker_keeps_drain_traffic_small() {
     let moves = (0..224).map(|number| order(vec![leg(number)]));
     let events = std::iter::once(notice((0..224).map(leg).collect())).chain(moves);
-    let frames: Vec<Frame> = events.flat_map(|event| Frame::of(&event)).collect();
+    let frames: Vec<Frame> = events.flat_map(|event| Frame::from_event(&event)).collect();
     let all: usize = frames.iter().map(|frame| WORKERS * frame.whole.len()).sum();
     let bytes_for = |number: usize| {
         let own = BTreeSet::from([worker(number)]);
@@ -94,7 +94,7 @@ fn filtering_by_worker_keeps_drain_traffic_small() {
 #[test]
 fn event_with_too_many_legs_is_split() {
     let event = notice((0..3_000).map(leg).collect());
-    let frames = Frame::of(&event);
+    let frames = Frame::from_event(&event);
     assert!(frames.iter().all(|frame| frame.whole.len() < 1 << 20));
     assert_eq!(
         frames

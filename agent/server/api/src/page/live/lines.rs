@@ -108,7 +108,7 @@ pub fn build(
         .as_ref()
         .and_then(|found| found.as_ref().ok())
         .map_or(&[][..], |found| &found.balancers);
-    let BalancerClients { viewers, cameras } = BalancerClients::of(balancers, None);
+    let BalancerClients { viewers, cameras } = BalancerClients::new(balancers, None);
     for (balancer, viewers) in viewers {
         lines.add(
             &format!("balancer/{balancer}"),
@@ -150,7 +150,7 @@ impl Lines {
 
         let streams: Vec<(&StreamName, Stream<'_>)> = by_name
             .into_iter()
-            .map(|(name, views)| (name, Stream::of(name, &views, balancers)))
+            .map(|(name, views)| (name, Stream::from_views(name, &views, balancers)))
             .collect();
 
         // A node that is still trying to connect to a camera does not count as its owner.
@@ -217,7 +217,7 @@ impl Lines {
         let has_more = lost().any(|problem| problem.more > 0);
         let to_entry = |record: &WorkerRecord| {
             let name = record.worker.reading(&record.stream);
-            let mut worker = Worker::of(record, at);
+            let mut worker = Worker::from_record(record, at);
             worker.loses = named.contains(&*name) || has_more && worker.lost + worker.missed > 0;
             (name, worker)
         };
@@ -394,8 +394,12 @@ struct Stream<'a> {
 
 impl<'a> Stream<'a> {
     /// Merges all nodes' reports on one stream.
-    fn of(name: &StreamName, views: &[&'a StreamView], balancers: &[BalancerRecord]) -> Self {
-        let through = BalancerClients::of(balancers, Some(name));
+    fn from_views(
+        name: &StreamName,
+        views: &[&'a StreamView],
+        balancers: &[BalancerRecord],
+    ) -> Self {
+        let through = BalancerClients::new(balancers, Some(name));
         let rank =
             |view: &&&StreamView| (view.stream.flowing, view.stream.ready, view.stream.claim);
         let owner = views
@@ -472,7 +476,7 @@ struct Worker {
 }
 
 impl Worker {
-    fn of(record: &WorkerRecord, at: UnixMillis) -> Self {
+    fn from_record(record: &WorkerRecord, at: UnixMillis) -> Self {
         let silent =
             at.since(record.updated).as_millis() as u64 / STALE_WORKER_MS * STALE_WORKER_MS;
         let counters = &record.counters;

@@ -24,7 +24,7 @@ pub(super) fn fleet(nodes: usize, streams: usize, second: u64) -> Snapshot {
             zone: "a".to_owned(),
             version: "1.0.0".to_owned(),
             started: UnixMillis(1),
-            ..NodeFacts::of(if n.is_multiple_of(4) {
+            ..NodeFacts::minimal(if n.is_multiple_of(4) {
                 Role::Ingestion
             } else {
                 Role::Distribution
