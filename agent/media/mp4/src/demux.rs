@@ -1,14 +1,13 @@
 //! Splits fragmented MP4 into the samples of all its tracks, without interpreting their content.
-//! Clips are joined and rewritten from these samples. Workers, which need only video, use
-//! [`crate::fmp4`] instead.
+//! Clips are joined and rewritten from these samples, and [`crate::fmp4`] splits those of the video
+//! track into NAL units for workers.
 
 use std::mem::Discriminant;
 
 use bytes::{Bytes, BytesMut};
 use mp4_atom::{Atom as _, Codec as SampleEntry, FourCC, Moof, Moov, Trak};
 
-use crate::boxes::boxes;
-use crate::boxes::{MDAT, next_box, track_samples, without_user_data, write_box};
+use crate::boxes::{MDAT, boxes, next_box, track_samples, without_user_data, write_box};
 use crate::fmp4::{Fmp4Error, Segment, VideoTrack, nal_units, video_track};
 use crate::segment::frame_hash;
 
@@ -39,13 +38,13 @@ pub(crate) struct Track {
     is_video: bool,
     codec: Option<Discriminant<SampleEntry>>,
     /// How to split the track's samples into NAL units. `None` unless the codec is H.264 or H.265.
-    nal_format: Option<VideoTrack>,
+    pub nal_format: Option<VideoTrack>,
     /// The decoder configuration of a track other than video. Its samples do not repeat it.
     configuration: Option<SampleEntry>,
 }
 
 impl Track {
-    fn of(trak: &Trak) -> Self {
+    fn from_trak(trak: &Trak) -> Self {
         let is_video = trak.mdia.hdlr.handler == FourCC::new(b"vide");
         let entry = trak.mdia.minf.stbl.stsd.codecs.first();
         Self {
@@ -116,12 +115,16 @@ pub struct Init {
     pub(crate) tracks: Vec<Track>,
     /// The index of the first video track, or 0 if there is none.
     pub(crate) main: usize,
-    /// The time at which the file's timeline starts, in nanoseconds since the Unix epoch, if the
-    /// file states it.
-    pub(crate) origin: Option<i128>,
+    pub(crate) segment: Option<Segment>,
 }
 
 impl Init {
+    /// Returns the time at which the file's timeline starts, in nanoseconds since the Unix epoch,
+    /// if the file states it.
+    pub(crate) fn origin(&self) -> Option<i128> {
+        Some(self.segment.as_ref()?.ntp.into())
+    }
+
     /// Returns this description without the segment's own metadata and duration.
     pub(crate) fn for_excerpt(&self) -> Self {
         let mut bytes = Vec::new();
@@ -149,9 +152,26 @@ impl Init {
         }
         Self {
             bytes: bytes.into(),
-            origin: None,
+            segment: None,
             ..self.clone()
         }
+    }
+}
+
+/// A `moof` box with the body of its `mdat`.
+#[derive(Debug)]
+pub(crate) struct RawFragment {
+    moof: Moof,
+    /// The offset of the `moof` in the input.
+    pub at: u64,
+    /// The number of bytes from the start of the `moof` to `data`.
+    before: usize,
+    data: Bytes,
+}
+
+impl RawFragment {
+    pub(crate) fn samples(&self, track_id: u32) -> Result<Vec<MediaSample>, Fmp4Error> {
+        track_samples(&self.moof, track_id, self.before, &self.data)
     }
 }
 
@@ -161,8 +181,12 @@ pub(crate) struct Demuxer {
     /// The boxes before and including `moov`.
     head: Vec<u8>,
     init: Option<Init>,
-    /// The `moof` that is waiting for its `mdat`, with its size.
-    fragment: Option<(Moof, usize)>,
+    /// The `moof` that is waiting for its `mdat`, with its offset and size.
+    pending: Option<(Moof, u64, usize)>,
+    /// The offset of the next box in the input.
+    pub at: u64,
+    /// The offset at which the `moov` box ends.
+    pub head_end: u64,
 }
 
 impl Demuxer {
@@ -170,41 +194,58 @@ impl Demuxer {
         self.init.as_ref()
     }
 
+    pub(crate) fn pending_moof(&self) -> Option<&Moof> {
+        self.pending.as_ref().map(|(moof, ..)| moof)
+    }
+
     /// Parses the next chunk of input and returns the samples that it completes.
     pub(crate) fn push(&mut self, chunk: &[u8]) -> Result<Vec<MediaSample>, Fmp4Error> {
-        self.buffer.extend_from_slice(chunk);
+        self.feed(chunk);
         let mut samples = Vec::new();
+        while let Some(fragment) = self.next_fragment()? {
+            for (index, track) in self.init.iter().flat_map(|init| &init.tracks).enumerate() {
+                let mut of_track = fragment.samples(track.id)?;
+                restore_pre_roll(&mut of_track);
+                samples.extend(of_track.into_iter().map(|sample| MediaSample {
+                    track: index,
+                    ..sample
+                }));
+            }
+        }
+        Ok(samples)
+    }
+
+    /// Adds input for [`Self::next_fragment`].
+    pub(crate) fn feed(&mut self, chunk: &[u8]) {
+        self.buffer.extend_from_slice(chunk);
+    }
+
+    /// Returns `None` if the input so far has no further complete fragment.
+    pub(crate) fn next_fragment(&mut self) -> Result<Option<RawFragment>, Fmp4Error> {
         while let Some((kind, header_len, body)) = next_box(&mut self.buffer)? {
+            let (at, size) = (self.at, header_len + body.len());
+            self.at += size as u64;
             match kind {
                 mp4_atom::Ftyp::KIND if self.head.is_empty() => {
                     write_box(&mut self.head, b"ftyp", &body)
                 }
                 Moov::KIND if self.init.is_none() => self.describe(&body)?,
-                Moof::KIND => {
-                    self.fragment =
-                        Some((Moof::decode_body(&mut &body[..])?, header_len + body.len()))
-                }
+                Moof::KIND => self.pending = Some((Moof::decode_body(&mut &body[..])?, at, size)),
+                MDAT if self.init.is_none() => return Err(Fmp4Error::NoTracks),
                 MDAT => {
-                    let init = self.init.as_ref().ok_or(Fmp4Error::NoTracks)?;
-                    let Some((moof, size)) = self.fragment.take() else {
-                        continue;
-                    };
-
-                    for (index, track) in init.tracks.iter().enumerate() {
-                        let mut of_track =
-                            track_samples(&moof, track.id, size + header_len, &body)?;
-                        restore_pre_roll(&mut of_track);
-                        samples.extend(of_track.into_iter().map(|sample| MediaSample {
-                            track: index,
-                            ..sample
+                    if let Some((moof, at, size)) = self.pending.take() {
+                        return Ok(Some(RawFragment {
+                            moof,
+                            at,
+                            before: size + header_len,
+                            data: body,
                         }));
                     }
                 }
                 _ => {}
             }
         }
-
-        Ok(samples)
+        Ok(None)
     }
 
     fn describe(&mut self, moov: &[u8]) -> Result<(), Fmp4Error> {
@@ -212,13 +253,14 @@ impl Demuxer {
         let tracks: Vec<Track> = Moov::decode_body(&mut &rest[..])?
             .trak
             .iter()
-            .map(Track::of)
+            .map(Track::from_trak)
             .collect();
         if tracks.is_empty() {
             return Err(Fmp4Error::NoTracks);
         }
 
         write_box(&mut self.head, b"moov", moov);
+        self.head_end = self.at;
         self.init = Some(Init {
             bytes: std::mem::take(&mut self.head).into(),
             main: tracks
@@ -226,7 +268,7 @@ impl Demuxer {
                 .position(|track| track.is_video)
                 .unwrap_or_default(),
             tracks,
-            origin: Segment::of_user_data(&user_data).map(|segment| segment.ntp.into()),
+            segment: Segment::from_user_data(&user_data),
         });
         Ok(())
     }

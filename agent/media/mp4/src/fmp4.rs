@@ -1,19 +1,20 @@
-//! An incremental parser for the fragmented MP4 that MediaMTX records and plays back (ISO/IEC
-//! 14496-12 and -15). It does no I/O.
+//! Reads video frames incrementally from the fragmented MP4 that MediaMTX records and plays back
+//! (ISO/IEC 14496-12 and -15). It does no I/O.
 //!
 //! All input comes from the network, so sizes are bounded and malformed data causes an error, never
 //! a panic. A truncated file yields the samples of its complete fragments.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::Duration;
 
-use bytes::{Buf as _, Bytes, BytesMut};
-use mp4_atom::{Atom as _, Codec as SampleEntry, FourCC, Moof, Moov, Traf, Trak, TrunEntry};
+use bytes::{Buf as _, Bytes};
+use mp4_atom::{Atom as _, Codec as SampleEntry, Moof, Traf, Trak, TrunEntry};
 use mtxfleet_stitch::Codec;
 use mtxfleet_wire::UnixMillis;
 
-use crate::boxes::{MDAT, NON_SYNC, boxes, next_box, track_samples, without_user_data};
+use crate::boxes::{NON_SYNC, boxes};
+use crate::demux::{Demuxer, RawFragment};
 
 /// The maximum number of samples examined per track and fragment. A one-second fragment has a few
 /// hundred at most.
@@ -74,7 +75,7 @@ impl Segment {
     }
 
     /// Finds the segment metadata in the body of a `udta` box.
-    pub(crate) fn of_user_data(user_data: &[u8]) -> Option<Self> {
+    pub(crate) fn from_user_data(user_data: &[u8]) -> Option<Self> {
         let (_, body) = boxes(user_data).find(|(kind, _)| kind == b"mtxi")?;
         // Skip the version and flags.
         let mut body = body.get(4..44)?;
@@ -99,23 +100,12 @@ pub struct VideoTrack {
 
 #[derive(Debug, Default)]
 pub struct Parser {
-    buffer: BytesMut,
-    video: Option<VideoTrack>,
-    /// The ID of the first video track of any codec, or of the first track if there is no video.
-    main: Option<u32>,
-    /// The timescale of each track, by track ID.
-    timescales: BTreeMap<u32, u32>,
-    described: bool,
-    segment: Option<Segment>,
-    /// The `moof` that is waiting for its `mdat`, with its file offset and total size.
-    fragment: Option<(Moof, u64, usize)>,
+    demuxer: Demuxer,
     samples: VecDeque<Sample>,
-    /// The file offset of the next box.
-    at: u64,
     /// A segment number and a file offset, for a partial download. In that segment, the input skips
     /// from the end of the `moov` box to this offset.
     resumes_at: Option<(u64, u64)>,
-    /// The file offset of the end of the last complete fragment.
+    /// The offset in the input of the end of the last complete fragment.
     whole: u64,
 }
 
@@ -134,78 +124,57 @@ impl Parser {
     /// # Errors
     /// Fails if the input is malformed. Parsing cannot continue, but earlier samples remain valid.
     pub fn push(&mut self, piece: &[u8]) -> Result<(), Fmp4Error> {
-        self.buffer.extend_from_slice(piece);
-        while let Some((kind, header_len, body)) = next_box(&mut self.buffer)? {
-            let size = header_len + body.len();
-            let at = self.at;
-            self.at += size as u64;
-            match kind {
-                Moov::KIND => {
-                    let (rest, user_data) = without_user_data(&body);
-                    let moov = Moov::decode_body(&mut &rest[..])?;
-                    self.video = moov.trak.iter().find_map(video_track);
-                    let is_video = |trak: &&Trak| trak.mdia.hdlr.handler == FourCC::new(b"vide");
-                    let main = moov.trak.iter().find(is_video).or(moov.trak.first());
-                    self.main = main.map(|trak| trak.tkhd.track_id);
-                    self.timescales = moov
-                        .trak
-                        .iter()
-                        .map(|it| (it.tkhd.track_id, it.mdia.mdhd.timescale))
-                        .collect();
-                    self.segment = Segment::of_user_data(&user_data);
-                    self.described = true;
-
-                    let number = self.segment.as_ref().map(|segment| segment.number);
-                    let resumes_at = self.resumes_at.filter(|(of, _)| Some(*of) == number);
-                    self.at = resumes_at.map_or(self.at, |(_, at)| self.at.max(at));
-                    self.whole = self.at;
-                }
-                Moof::KIND => self.fragment = Some((Moof::decode_body(&mut &body[..])?, at, size)),
-                MDAT => {
-                    if !self.described {
-                        return Err(Fmp4Error::NoTracks);
-                    }
-                    if let Some((moof, begin, size)) = self.fragment.take() {
-                        self.fragment_samples(&moof, begin, size + header_len, &body)?;
-                    }
-                    self.whole = self.at;
-                }
-                _ => {}
-            }
+        self.demuxer.feed(piece);
+        while let Some(fragment) = self.demuxer.next_fragment()? {
+            self.queue_video(&fragment)?;
+            self.whole = self.demuxer.at;
         }
-
         Ok(())
     }
 
+    /// Converts an offset in the input, at or after the end of the header, to a file offset.
+    fn file_offset(&self, in_input: u64) -> u64 {
+        match (self.resumes_at, self.segment()) {
+            (Some((number, at)), Some(segment)) if number == segment.number => {
+                in_input.saturating_add(at.saturating_sub(self.demuxer.head_end))
+            }
+            _ => in_input,
+        }
+    }
+
     /// Returns the first H.264 or H.265 track, once the `moov` box has been parsed.
-    pub const fn video(&self) -> Option<VideoTrack> {
-        self.video
+    pub fn video(&self) -> Option<VideoTrack> {
+        self.demuxer
+            .init()?
+            .tracks
+            .iter()
+            .find_map(|track| track.nal_format)
     }
 
     /// Returns a track's ticks per second, or 0 for an unknown track.
-    pub fn timescale(&self, track: u64) -> u32 {
-        u32::try_from(track)
-            .ok()
-            .and_then(|track| self.timescales.get(&track).copied())
-            .unwrap_or_default()
+    pub fn timescale(&self, id: u64) -> u32 {
+        self.demuxer
+            .init()
+            .and_then(|init| init.tracks.iter().find(|track| u64::from(track.id) == id))
+            .map_or(0, |track| track.timescale)
     }
 
     /// Returns the segment metadata, if the file has any.
-    pub const fn segment(&self) -> Option<&Segment> {
-        self.segment.as_ref()
+    pub fn segment(&self) -> Option<&Segment> {
+        self.demuxer.init()?.segment.as_ref()
     }
 
     /// Returns the start time, by the recording node's clock, of the fragment whose `moof` has been
     /// parsed but whose `mdat` has not.
     pub fn next_begin(&self) -> Option<UnixMillis> {
-        self.times(self.fragment.as_ref()?.0.traf.first()?)
+        self.times(self.demuxer.pending_moof()?.traf.first()?)
             .map(|times| UnixMillis(millis(times.start)))
     }
 
     /// Returns the latest end time among the tracks of the fragment whose `moof` has been parsed
     /// but whose `mdat` has not.
     pub fn next_end(&self) -> Option<UnixMillis> {
-        let tracks = self.fragment.as_ref()?.0.traf.iter();
+        let tracks = self.demuxer.pending_moof()?.traf.iter();
         tracks
             .filter_map(|track| self.times(track))
             .map(|times| UnixMillis(millis(times.end)))
@@ -219,9 +188,10 @@ impl Parser {
     pub fn extent(&self, fragment: &[u8]) -> Option<(Range<Duration>, bool)> {
         let (_, moof) = boxes(fragment).find(|(kind, _)| kind == b"moof")?;
         let tracks = Moof::decode_body(&mut &moof[..]).ok()?.traf;
+        let init = self.demuxer.init()?;
         let main = tracks
             .iter()
-            .find(|track| Some(track.tfhd.track_id) == self.main);
+            .find(|track| track.tfhd.track_id == init.tracks[init.main].id);
         let has_keyframe = main.is_some_and(|track| {
             let flags = |sample: TrunEntry| {
                 sample
@@ -237,8 +207,8 @@ impl Parser {
 
     /// Returns the time range of one track in a fragment, as durations since the Unix epoch.
     fn times(&self, track: &Traf) -> Option<Range<Duration>> {
-        let segment = self.segment.as_ref()?;
-        let timescale = *self.timescales.get(&track.tfhd.track_id)?;
+        let segment = self.segment()?;
+        let timescale = self.timescale(track.tfhd.track_id.into());
         let wall = |ticks: i128| {
             let since = (ticks * 1_000_000_000).checked_div(i128::from(timescale))?;
             u64::try_from(i128::from(segment.ntp) + since)
@@ -261,34 +231,27 @@ impl Parser {
     }
 
     /// Returns the file offset of the end of the last complete fragment.
-    pub const fn whole(&self) -> u64 {
-        self.whole
+    pub fn whole(&self) -> u64 {
+        self.file_offset(self.whole.max(self.demuxer.head_end))
     }
 
     /// Returns whether the `moov` box has been parsed, which makes the result of [`Parser::video`]
     /// final.
     pub const fn is_described(&self) -> bool {
-        self.described
+        self.demuxer.init().is_some()
     }
 
-    /// Queues the video samples of a fragment. `before` is the number of bytes from the start of
-    /// the `moof` to `data`.
-    fn fragment_samples(
-        &mut self,
-        moof: &Moof,
-        begin: u64,
-        before: usize,
-        data: &Bytes,
-    ) -> Result<(), Fmp4Error> {
-        let Some(video) = self.video else {
+    fn queue_video(&mut self, fragment: &RawFragment) -> Result<(), Fmp4Error> {
+        let Some(video) = self.video() else {
             return Ok(());
         };
-        let line = self.segment.as_ref().map_or(0, |segment| {
+        let line = self.segment().map_or(0, |segment| {
             // Round to the nearest tick.
             let ticks = i128::from(segment.dts) * i128::from(video.timescale) * 2 / 1_000_000_000;
             (ticks + 1).div_euclid(2) as i64
         });
-        for sample in track_samples(moof, video.id, before, data)? {
+        let at = self.file_offset(fragment.at);
+        for sample in fragment.samples(video.id)? {
             let dts = sample.dts.checked_add(line).ok_or(Fmp4Error::Outside)?;
             let pts = dts
                 .checked_add(sample.composition_offset)
@@ -301,7 +264,7 @@ impl Parser {
                 pts,
                 duration,
                 keyframe,
-                at: begin,
+                at,
                 nals,
             });
         }

@@ -25,6 +25,10 @@ use crate::fmp4::Fmp4Error;
 /// joined exactly.
 pub const OVERLAP: Duration = Duration::from_secs(10);
 
+/// A recording's first sample can lie after its requested start, because of the overlap, a clock
+/// difference and a late track. A minute covers all three.
+const PAUSE_MARGIN: Duration = Duration::from_secs(60);
+
 /// The number of recent frame hashes that are kept to find where the next recording continues. It
 /// covers twice the [`OVERLAP`] at 100 frames per second.
 const HISTORY_FRAMES: usize = 2_000;
@@ -108,7 +112,7 @@ impl Joiner {
     /// Whether a recording from `start` would leave a longer pause in a track than an MP4 index can
     /// express. That is about six and a half hours for video.
     pub fn is_too_far(&self, start: UnixMillis) -> bool {
-        let start = i128::from(start.0) * 1_000_000 - self.origin + 6 * OVERLAP.as_nanos() as i128;
+        let start = i128::from(start.0) * 1_000_000 - self.origin + PAUSE_MARGIN.as_nanos() as i128;
         let tracks = self.init.iter().flat_map(|init| &init.tracks);
         tracks.zip(&self.ends).any(|(track, end)| {
             end.is_some_and(|end| track.ticks(start).saturating_sub(end) > i32::MAX.into())
@@ -192,7 +196,7 @@ impl Joiner {
             return Ok(());
         };
         if self.init.is_none() {
-            self.origin = piece.origin.unwrap_or(self.piece.requested);
+            self.origin = piece.origin().unwrap_or(self.piece.requested);
             self.ends = vec![None; piece.tracks.len()];
             self.piece.shift = Some(0);
         }
@@ -220,7 +224,7 @@ impl Joiner {
         self.piece
             .demuxer
             .init()
-            .and_then(|init| init.origin)
+            .and_then(Init::origin)
             .unwrap_or(self.piece.requested)
             - self.origin
     }

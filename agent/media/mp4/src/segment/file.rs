@@ -9,7 +9,7 @@ use mp4_atom::{Atom as _, Moof};
 use mtxfleet_wire::UnixMillis;
 
 use super::{Head, MAX_HEAD_BYTES, end_of};
-use crate::boxes::{MAX_BOX_BYTES, boxes, track_samples, without_user_data};
+use crate::boxes::{MAX_BOX_BYTES, track_samples};
 use crate::demux::{Demuxer, Init, MediaSample, NANOS};
 use crate::fmp4::Segment;
 
@@ -75,9 +75,7 @@ impl<R: Read + Seek> SegmentFile<R> {
         else {
             return Ok(None);
         };
-        let moov = boxes(&bytes).find(|(kind, _)| kind == b"moov");
-        let stated = moov.and_then(|(_, moov)| Segment::of_user_data(&without_user_data(moov).1));
-        let Some(segment) = stated.or_else(|| unnumbered(&init, named?)) else {
+        let Some(segment) = init.segment.clone().or_else(|| unnumbered(&init, named?)) else {
             return Ok(None);
         };
 
