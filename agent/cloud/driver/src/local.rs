@@ -25,9 +25,8 @@ impl Local {
     pub(super) fn new(url: &Url) -> anyhow::Result<Self> {
         // Do not pool connections. Calls are rare, and a call on a connection that has since closed
         // would fail.
-        let client = Client::builder()
+        let client = mtxfleet_sys::agent_credentials::direct()
             .pool_max_idle_per_host(0)
-            .no_proxy()
             .build()?;
         Ok(Self {
             client,

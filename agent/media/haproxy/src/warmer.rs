@@ -65,8 +65,7 @@ impl HlsWarmer {
 
         // Skip verification, because the certificate is issued for the public name and not for this
         // local address.
-        let client = reqwest::Client::builder()
-            .no_proxy()
+        let client = mtxfleet_sys::agent_credentials::direct()
             .timeout(TIMEOUT)
             .tls_danger_accept_invalid_certs(true);
         Ok(Some(Self {

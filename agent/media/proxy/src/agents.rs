@@ -40,12 +40,11 @@ pub struct Agents {
 }
 
 pub fn client() -> reqwest::ClientBuilder {
-    let client = reqwest::Client::builder()
-        .no_proxy()
-        .pool_idle_timeout(mtxfleet_wire::CLIENT_IDLE_TIMEOUT);
     // The connect timeout is divided among all addresses of a host name, so that one dead address
     // does not use up the whole timeout.
-    client.connect_timeout(TIMEOUT / 2).timeout(TIMEOUT)
+    mtxfleet_sys::agent_credentials::direct()
+        .connect_timeout(TIMEOUT / 2)
+        .timeout(TIMEOUT)
 }
 
 impl Agents {

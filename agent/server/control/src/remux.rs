@@ -27,8 +27,7 @@ pub(crate) fn start(control: &Arc<Control>) -> reqwest::Result<()> {
         && rendered.own_settings.is_some()
     {
         // The server is on this machine, and its certificate names no address.
-        let client = reqwest::Client::builder()
-            .no_proxy()
+        let client = mtxfleet_sys::agent_credentials::direct()
             .timeout(REQUEST_INTERVAL)
             .tls_danger_accept_invalid_certs(true);
         tokio::spawn(Arc::clone(control).keep_remuxing(client.build()?));
