@@ -8,34 +8,90 @@ use serde_json::Value;
 
 use crate::{Fields, NODE_KEY};
 
-const SAFE: &str = "name source sourceFingerprint sourceOnDemand sourceOnDemandStartTimeout \
-     sourceOnDemandCloseAfter useAbsoluteTimestamp alwaysAvailable alwaysAvailableTracks forward \
-     record playback recordPartDuration recordMaxPartSize recordSegmentDuration \
-     recordDeleteAfter overridePublisher srtPublishPassphrase rtspDemuxMpegts rtspTransport \
-     rtspAnyPort rtspRangeType rtspRangeStart rtspScale rtspUDPReadBufferSize \
-     rtspUDPSourcePortRange mpegtsUDPReadBufferSize rtpSDP rtpUDPReadBufferSize moqTransport \
-     whepBearerToken whepSTUNGatherTimeout whepHandshakeTimeout whepTrackGatherTimeout \
-     runOnInitRestart runOnDemandRestart runOnDemandStartTimeout runOnDemandCloseAfter \
-     runOnAvailableRestart runOnOnlineRestart runOnReadRestart disablePublisherOverride";
+const SAFE: &[&str] = &[
+    "name",
+    "source",
+    "sourceFingerprint",
+    "sourceOnDemand",
+    "sourceOnDemandStartTimeout",
+    "sourceOnDemandCloseAfter",
+    "useAbsoluteTimestamp",
+    "alwaysAvailable",
+    "alwaysAvailableTracks",
+    "forward",
+    "record",
+    "playback",
+    "recordPartDuration",
+    "recordMaxPartSize",
+    "recordSegmentDuration",
+    "recordDeleteAfter",
+    "overridePublisher",
+    "srtPublishPassphrase",
+    "rtspDemuxMpegts",
+    "rtspTransport",
+    "rtspAnyPort",
+    "rtspRangeType",
+    "rtspRangeStart",
+    "rtspScale",
+    "rtspUDPReadBufferSize",
+    "rtspUDPSourcePortRange",
+    "mpegtsUDPReadBufferSize",
+    "rtpSDP",
+    "rtpUDPReadBufferSize",
+    "moqTransport",
+    "whepBearerToken",
+    "whepSTUNGatherTimeout",
+    "whepHandshakeTimeout",
+    "whepTrackGatherTimeout",
+    "runOnInitRestart",
+    "runOnDemandRestart",
+    "runOnDemandStartTimeout",
+    "runOnDemandCloseAfter",
+    "runOnAvailableRestart",
+    "runOnOnlineRestart",
+    "runOnReadRestart",
+    "disablePublisherOverride",
+];
 
-const RESTRICTED: &str = "alwaysAvailableFile recordPath recordFormat rpiCameraTuningFile runOnInit runOnDemand \
-     runOnUnDemand runOnAvailable runOnUnavailable runOnOnline runOnOffline runOnRead \
-     runOnUnread runOnRecordSegmentCreate runOnRecordSegmentComplete";
+const RESTRICTED: &[&str] = &[
+    "alwaysAvailableFile",
+    "recordPath",
+    "recordFormat",
+    "rpiCameraTuningFile",
+    "runOnInit",
+    "runOnDemand",
+    "runOnUnDemand",
+    "runOnAvailable",
+    "runOnUnavailable",
+    "runOnOnline",
+    "runOnOffline",
+    "runOnRead",
+    "runOnUnread",
+    "runOnRecordSegmentCreate",
+    "runOnRecordSegmentComplete",
+];
 
-pub const CREDENTIALS: &str = "publishUser publishPass publishIPs readUser readPass readIPs";
+pub const CREDENTIALS: &[&str] = &[
+    "publishUser",
+    "publishPass",
+    "publishIPs",
+    "readUser",
+    "readPass",
+    "readIPs",
+];
 
 /// The keys that a fleet cannot honour, with the reason.
-const UNSUPPORTED: [(&str, &str); 4] = [
+const UNSUPPORTED: [(&[&str], &str); 4] = [
     (
-        "maxReaders",
+        &["maxReaders"],
         "no single server sees all readers of a stream",
     ),
     (
-        "fallback sourceRedirect",
+        &["fallback", "sourceRedirect"],
         "the balancer does not redirect viewers",
     ),
     (
-        "srtReadPassphrase",
+        &["srtReadPassphrase"],
         "viewers read from other nodes; require a user's password instead",
     ),
     (CREDENTIALS, "users belong in [access]"),
@@ -56,8 +112,22 @@ pub const RETENTION: [(&str, &str); 2] = [
     ("recordSegmentDuration", "segment_duration"),
 ];
 
-const NETWORK_SCHEMES: &str =
-    "rtsp rtsps rtsp+http rtsps+http rtsp+ws rtsps+ws rtmp rtmps http https srt whep wheps moqt";
+const NETWORK_SCHEMES: &[&str] = &[
+    "rtsp",
+    "rtsps",
+    "rtsp+http",
+    "rtsps+http",
+    "rtsp+ws",
+    "rtsps+ws",
+    "rtmp",
+    "rtmps",
+    "http",
+    "https",
+    "srt",
+    "whep",
+    "wheps",
+    "moqt",
+];
 
 /// Whether a list of words contains `word`.
 pub fn lists(list: &str, word: &str) -> bool {
@@ -70,7 +140,8 @@ pub fn all() -> impl Iterator<Item = &'static str> {
         .into_iter()
         .chain(UNSUPPORTED.map(|(keys, _)| keys));
     lists
-        .flat_map(|list| list.split(' '))
+        .flatten()
+        .copied()
         .chain(RENAMED.map(|(former, _)| former))
 }
 
@@ -101,19 +172,19 @@ pub fn is_on(value: &Value) -> bool {
 }
 
 pub fn is_valid_source(source: &str) -> bool {
-    const LOCAL_SCHEMES: &str = "udp udp+mpegts unix+mpegts udp+rtp unix+rtp";
+    const LOCAL_SCHEMES: &[&str] = &["udp", "udp+mpegts", "unix+mpegts", "udp+rtp", "unix+rtp"];
     is_network_source(source)
-        || lists("publisher rpiCamera", source)
+        || matches!(source, "publisher" | "rpiCamera")
         || source
             .split_once("://")
-            .is_some_and(|(scheme, _)| lists(LOCAL_SCHEMES, scheme))
+            .is_some_and(|(scheme, _)| LOCAL_SCHEMES.contains(&scheme))
 }
 
 /// Whether any node can connect to this source.
 pub fn is_network_source(source: &str) -> bool {
     source
         .split_once("://")
-        .is_some_and(|(scheme, _)| lists(NETWORK_SCHEMES, scheme))
+        .is_some_and(|(scheme, _)| NETWORK_SCHEMES.contains(&scheme))
 }
 
 /// # Errors
@@ -124,7 +195,7 @@ pub fn check_supported(key: &str, value: &Value) -> Result<(), String> {
     } else {
         key
     };
-    match UNSUPPORTED.iter().find(|(keys, _)| lists(keys, listed)) {
+    match UNSUPPORTED.iter().find(|(keys, _)| keys.contains(&listed)) {
         Some((_, why)) if is_on(value) => Err(format!(
             "{listed} is not supported in a fleet, because {why}"
         )),
@@ -141,7 +212,7 @@ pub fn is_restricted(key: &str, value: &Value) -> bool {
         "source" => !value
             .as_str()
             .is_some_and(|source| source == "publisher" || is_network_source(source)),
-        key => lists(RESTRICTED, current_name(key)) && is_on(value),
+        key => RESTRICTED.contains(&current_name(key)) && is_on(value),
     }
 }
 
@@ -156,7 +227,12 @@ pub fn is_allowed(key: &str, value: &Value, allowed: &[String]) -> bool {
 /// Removes what MediaMTX must not get: the name, and empty values of unsupported keys. Even an
 /// empty `readUser` would replace all users.
 pub fn for_mediamtx(mut fields: Fields) -> Fields {
-    fields.retain(|key, _| key != "name" && !UNSUPPORTED.iter().any(|(keys, _)| lists(keys, key)));
+    fields.retain(|key, _| {
+        key != "name"
+            && !UNSUPPORTED
+                .iter()
+                .any(|(keys, _)| keys.contains(&key.as_str()))
+    });
     fields
 }
 

@@ -149,7 +149,7 @@ fn supported_fields(path: &Path<'_>, has_rpi_camera: bool, skipped: &mut Vec<Str
     fields.retain(|key, value| {
         let is_unused = value.is_null()
             || lists(OF_RECORDINGS, key)
-            || lists(keys::CREDENTIALS, key)
+            || keys::CREDENTIALS.contains(&key.as_str())
             || key.starts_with("rpiCamera") && !has_rpi_camera;
         !is_unused
             && keys::check_supported(key, value)
