@@ -25,10 +25,7 @@ impl CheckConfig {
         mtxfleet_daemon::account::become_owner_of(&self.file)?;
         let config = Config::load(&self.file)?;
         if let Some((_, files)) = config.http.tls.clone() {
-            files
-                .acceptor()
-                .map_err(anyhow::Error::msg)
-                .context("http.tls_listen")?;
+            files.acceptor().context("http.tls_listen")?;
         }
         if let Some(InventorySource::File(file)) =
             config.cameras.as_ref().map(|cameras| &cameras.inventory)

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mtxfleet_node::health::availability::Record;
-use mtxfleet_recordings::fetch;
+use mtxfleet_recordings::{FetchError, fetch};
 use mtxfleet_state_dir::availability_file::ADDRESS;
 use mtxfleet_state_dir::state_dir;
 use mtxfleet_wire::Liveness;
@@ -35,9 +35,10 @@ pub async fn from_others(
 ) {
     let mut answers = 0;
     for agent in others(snapshots).await {
-        let record = read(&client, &agent, ADDRESS).await;
-        match record.and_then(|record| state_dir::state(&record).map_err(|error| error.to_string()))
-        {
+        let record = read(&client, &agent, ADDRESS)
+            .await
+            .map_err(anyhow::Error::new);
+        match record.and_then(|record| Ok(state_dir::state(&record)?)) {
             Ok(record) => {
                 answers += 1;
                 if learned.send(record).await.is_err() || answers == MAX_SOURCES {
@@ -46,7 +47,7 @@ pub async fn from_others(
             }
             Err(why) => tracing::debug!(
                 agent,
-                why,
+                %why,
                 "cannot fetch availability history from this agent"
             ),
         }
@@ -95,7 +96,7 @@ fn oldest_first(seen: &Snapshot) -> Vec<String> {
         .collect()
 }
 
-async fn read(client: &reqwest::Client, agent: &str, path: &str) -> Result<Vec<u8>, String> {
+async fn read(client: &reqwest::Client, agent: &str, path: &str) -> Result<Vec<u8>, FetchError> {
     fetch(
         client
             .get(format!("{agent}{path}"))

@@ -1,5 +1,6 @@
 //! Loads the TLS certificate of the HTTP API, and reloads it when its files change.
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::SystemTime;
@@ -35,7 +36,7 @@ impl CertificateFiles {
     ///
     /// # Errors
     /// Returns the name of the file that cannot be loaded, and the reason.
-    pub fn acceptor(self) -> Result<TlsAcceptor, String> {
+    pub fn acceptor(self) -> io::Result<TlsAcceptor> {
         let loaded = Mutex::new((self.modified(), Arc::new(self.read()?)));
         let current = Arc::new(Current {
             files: self,
@@ -44,7 +45,7 @@ impl CertificateFiles {
         let builder = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()));
         let builder = builder
             .with_safe_default_protocol_versions()
-            .map_err(|error| error.to_string())?;
+            .map_err(io::Error::other)?;
         Ok(TlsAcceptor::from(Arc::new(
             builder.with_no_client_auth().with_cert_resolver(current),
         )))
@@ -58,9 +59,10 @@ impl CertificateFiles {
         })
     }
 
-    fn read(&self) -> Result<CertifiedKey, String> {
-        let fault =
-            |file: &Path, error: &dyn std::fmt::Display| format!("{}: {error}", file.display());
+    fn read(&self) -> io::Result<CertifiedKey> {
+        let fault = |file: &Path, error: &dyn std::fmt::Display| {
+            io::Error::other(format!("{}: {error}", file.display()))
+        };
         let read = |file: &Path| {
             std::fs::read(file)
                 .map(decode_pem)
@@ -96,7 +98,7 @@ impl ResolvesServerCert for Current {
                 // the previous certificate.
                 Err(fault) => {
                     tracing::warn!(
-                        fault,
+                        %fault,
                         "cannot reload the HTTP API certificate, keeping the previous one"
                     )
                 }

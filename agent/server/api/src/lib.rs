@@ -279,7 +279,7 @@ impl HttpServer {
         let address = listener.local_addr()?;
         let tls = match settings.tls {
             Some((address, files)) => {
-                let acceptor = files.acceptor().map_err(std::io::Error::other)?;
+                let acceptor = files.acceptor()?;
                 Some((TcpListener::bind(address).await?, acceptor))
             }
             None => None,

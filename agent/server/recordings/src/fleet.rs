@@ -79,23 +79,34 @@ impl Recordings {
     }
 }
 
+#[derive(Debug, thiserror::Error)]
+pub enum FetchError {
+    #[error("{}", with_causes(.0))]
+    Request(reqwest::Error),
+    #[error("the response exceeds {0} bytes")]
+    TooLarge(usize),
+}
+
 /// Sends the request and returns the body of a successful response, up to `max_bytes`.
-pub async fn fetch(request: reqwest::RequestBuilder, max_bytes: usize) -> Result<Vec<u8>, String> {
+pub async fn fetch(
+    request: reqwest::RequestBuilder,
+    max_bytes: usize,
+) -> Result<Vec<u8>, FetchError> {
     let answer = request
         .send()
         .await
         .and_then(reqwest::Response::error_for_status);
-    read_limited(answer.map_err(|error| with_causes(&error))?, max_bytes).await
+    read_limited(answer.map_err(FetchError::Request)?, max_bytes).await
 }
 
 pub(crate) async fn read_limited(
     mut answer: reqwest::Response,
     max_bytes: usize,
-) -> Result<Vec<u8>, String> {
+) -> Result<Vec<u8>, FetchError> {
     let mut body = Vec::new();
-    while let Some(piece) = answer.chunk().await.map_err(|error| with_causes(&error))? {
+    while let Some(piece) = answer.chunk().await.map_err(FetchError::Request)? {
         if body.len() + piece.len() > max_bytes {
-            return Err(format!("the response exceeds {max_bytes} bytes"));
+            return Err(FetchError::TooLarge(max_bytes));
         }
         body.extend_from_slice(&piece);
     }

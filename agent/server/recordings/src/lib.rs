@@ -43,7 +43,7 @@ use tokio::sync::Semaphore;
 use url::Url;
 
 pub use disk::Disk;
-pub use fleet::{Fleet, fetch};
+pub use fleet::{FetchError, Fleet, fetch};
 pub use holders::Holders;
 pub use keeper::{DiskState, Keeper, KeeperHandle};
 pub use playback::Playback;

@@ -167,7 +167,9 @@ impl Recordings {
             ));
         }
 
-        let body = read_limited(answer, MAX_AGENT_LIST_BYTES).await?;
+        let body = read_limited(answer, MAX_AGENT_LIST_BYTES)
+            .await
+            .map_err(|error| error.to_string())?;
         let mut view: RecordingsView =
             serde_json::from_slice(&body).map_err(|error| error.to_string())?;
         // An agent before 0.2.0 hides the errors of MediaMTX's playback server.

@@ -45,7 +45,9 @@ impl Recordings {
             .await
             .map_err(|error| with_causes(&error))?;
         let status = answer.status();
-        let body = read_limited(answer, MAX_LIST_BYTES).await?;
+        let body = read_limited(answer, MAX_LIST_BYTES)
+            .await
+            .map_err(|error| error.to_string())?;
 
         match status {
             StatusCode::NOT_FOUND => return Ok(Vec::new()),

@@ -95,9 +95,7 @@ pub async fn fetch_missing(
             .timeout(REQUEST_TIMEOUT),
         true,
     );
-    let sealed = fetch(request, MAX_RESPONSE_BYTES)
-        .await
-        .map_err(anyhow::Error::msg)?;
+    let sealed = fetch(request, MAX_RESPONSE_BYTES).await?;
     decrypt(&sealed, keys)
 }
 

@@ -116,6 +116,6 @@ async fn renewed_certificate_is_served_without_a_restart() {
         nowhere
             .acceptor()
             .err()
-            .is_some_and(|fault| fault.contains("/nowhere/tls.crt"))
+            .is_some_and(|fault| fault.to_string().contains("/nowhere/tls.crt"))
     );
 }

@@ -11,7 +11,7 @@ use mtxfleet_mp4::segment::Cut;
 use mtxfleet_wire::{StreamName, UnixMillis};
 use reqwest::Response;
 
-use super::Archive;
+use super::{Archive, StorageError};
 
 /// How much earlier video to include when playback continues in another node's recording after a
 /// camera moved.
@@ -46,15 +46,11 @@ impl Archive {
         start: UnixMillis,
         duration: Duration,
         overlap: Duration,
-    ) -> Result<Option<impl Stream<Item = io::Result<Bytes>> + Send + use<>>, String> {
+    ) -> Result<Option<impl Stream<Item = io::Result<Bytes>> + Send + use<>>, StorageError> {
         let end = UnixMillis(start.0 + duration.as_millis() as u64);
         let before = |time: Duration| UnixMillis(start.0.saturating_sub(time.as_millis() as u64));
         let earliest = before(overlap.max(RUN_OVERLAP));
-        let mut segments = self
-            .segments(stream, earliest, end)
-            .await
-            .map_err(|error| error.to_string())?
-            .found;
+        let mut segments = self.segments(stream, earliest, end).await?.found;
         let first = segments.iter().find(|segment| segment.end > start);
         let Some(run) = first.map(|first| first.run.clone()) else {
             return Ok(None);
