@@ -6,6 +6,7 @@ import time
 
 from tests.lab.case import Case, main
 from tests.lab.foreground import Foreground
+from tests.lab.numbered import Camera, Viewer, harm, wait_for_frames
 from tests.lab.programs import MEDIAMTX, plays
 from tests.lab.waiting import wait_for
 
@@ -55,6 +56,19 @@ class Operating(Case):
         wait_for("the processes to end", lambda: not plays(first.url("viewer", "door")))
         second.interrupt()
         self.assertIn("no other ingestion node can take its clients", second.process.output())
+
+    def test_drain_waits_for_the_backlog_of_a_stalled_camera(self):
+        first = Foreground(self, 1).up()
+        camera, viewer = Camera(self, first.url("camera", "lte")), Viewer(self, first.url("viewer", "lte"))
+        wait_for_frames([viewer])
+        Foreground(self, 2).join(first)
+
+        camera.stall(15)
+        time.sleep(3)
+        summary = first.mtxfleet("drain", "m1", "--wait")
+        wait_for("live video", lambda: camera.current_number() - viewer.number < camera.rate)
+        self.assertEqual({name: count for name, count in harm([camera], [viewer]).items() if count}, {})
+        self.assertIn("No frames were lost", summary)
 
     def test_backup_restores_into_a_new_fleet(self):
         lost = Foreground(self, 1).up()

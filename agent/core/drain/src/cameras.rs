@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::drain::Drain;
 use crate::observation::{IngestionSide, ObservedLeg};
+use crate::phase_3_camera_migration::SILENT_AFTER;
 
 /// The time that a worker needs to move from the camera's next owner back to a distribution node.
 /// That node may have to wait for a keyframe.
@@ -42,7 +43,7 @@ pub(crate) struct LiveCamera {
     pub(crate) is_held: bool,
     /// When another node was first seen to have the camera.
     pub(crate) owner_seen: Option<Mono>,
-    /// When a pulled camera stopped sending data.
+    /// When a pulled or held camera stopped sending data.
     pub(crate) silent_since: Option<Mono>,
     /// When this node stopped advertising itself as the owner of a publishing camera's stream.
     pub(crate) withdrawn: Option<Mono>,
@@ -249,8 +250,14 @@ impl Drain {
             let observed = side.cameras.iter().find(|camera| camera.stream == *stream);
             let here = observed.is_some();
             if let Some(observed) = observed {
+                // A stalled camera sends its backlog when it recovers, and only this node's readers
+                // are waiting for those frames.
+                let may_recover = camera
+                    .live
+                    .silent_since
+                    .is_none_or(|since| now.since(since) < SILENT_AFTER);
                 let is_expected_elsewhere =
-                    observed.is_held && observed.sending && !has_nowhere_to_go;
+                    observed.is_held && (observed.sending || may_recover) && !has_nowhere_to_go;
                 // A balancer before 0.2.0 does not name its cameras, but only a balancer can
                 // publish to two nodes. If the drain has disconnected the camera, it has come back
                 // here, and the other node's claim is stale.

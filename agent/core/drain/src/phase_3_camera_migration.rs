@@ -80,10 +80,10 @@ const MAX_MISSING: usize = 3;
 /// The drain stops waiting for a pulled camera that has been unreachable for this long. This covers
 /// two MediaMTX retries, 5 s apart.
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(12);
-/// The drain stops waiting for a pulled camera that is connected but has sent no media for this
+/// The drain stops waiting for a camera that is connected but has sent no media for this
 /// long. No other node can deliver such a camera, so it would never get a next owner. MediaMTX
 /// closes an idle connection after the same time, so a working camera cannot pause for longer.
-const SILENT_AFTER: Duration = Duration::from_secs(25);
+pub(crate) const SILENT_AFTER: Duration = Duration::from_secs(25);
 
 pub(crate) fn step(
     drain: &mut Drain,

@@ -72,6 +72,27 @@ fn held_camera_is_kept_until_a_slow_next_node_has_it() {
 }
 
 #[test]
+fn stalled_held_camera_gets_time_to_recover() {
+    for (stall_seconds, is_disconnected) in [(15, false), (40, true)] {
+        let mut world = World::new(DrainSettings::default()).camera("cam1", Pushed, None);
+        let camera = world.cameras.get_mut("cam1").expect("known");
+        (camera.is_held, camera.sending) = (true, false);
+
+        while world.now.as_secs() < stall_seconds {
+            world.poll();
+        }
+        assert_eq!(
+            world
+                .drain
+                .cameras
+                .values()
+                .any(|it| it.disconnected.is_some()),
+            is_disconnected
+        );
+    }
+}
+
+#[test]
 fn relays_switch_owners_without_affecting_their_workers() {
     let mut world = World::new(DrainSettings::default())
         .camera("cam1", Pulled, Some(20))
