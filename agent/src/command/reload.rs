@@ -67,7 +67,7 @@ fn describe(view: &ReloadView) -> String {
     let taken = taken
         .iter()
         .chain(starts_anew)
-        .map(|key| format!("{node}: {key} is now in effect\n"));
+        .map(|key| format!("{node}: the change of {key} is now in effect\n"));
     taken
         .chain(
             needs_restart
@@ -99,7 +99,7 @@ mod tests {
         let output = describe(&view(&["drain.notice"], &["http.listen"]));
         assert_eq!(
             output,
-            "i1: drain.notice is now in effect\ni1: http.listen requires an agent restart\n"
+            "i1: the change of drain.notice is now in effect\ni1: http.listen requires an agent restart\n"
         );
     }
 }

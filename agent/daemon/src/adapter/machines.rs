@@ -72,7 +72,7 @@ fn shortcomings(own: &BalancerStatus, all: &[&BalancerStatus]) -> BTreeSet<Strin
     if own.certificate.is_none()
         && (uses_tls || all.iter().any(|other| other.certificate.is_some()))
     {
-        found.insert("no TLS certificate with a matching key".to_owned());
+        found.insert("no readable TLS certificate with a matching key".to_owned());
     }
     if let (None, Some(other)) = (own.floating, all.iter().find_map(|it| it.floating)) {
         found.insert(format!(
@@ -208,7 +208,7 @@ mod tests {
         );
         assert_eq!(
             after(|_, [_, m2]| m2.certificate = None),
-            "machines_differ m2 (no TLS certificate with a matching key)"
+            "machines_differ m2 (no readable TLS certificate with a matching key)"
         );
         assert_eq!(
             after(|_, [_, m2]| m2.offers.push("RTSPS port 322".to_owned())),
@@ -228,7 +228,7 @@ mod tests {
                 balancer.urls.browser = Some("https://10.0.0.3:8888/".to_owned());
             }
         });
-        assert_eq!(found.matches("no TLS certificate").count(), 2);
+        assert_eq!(found.matches("no readable TLS certificate").count(), 2);
     }
 
     #[test]

@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use mtxfleet_rtsp::Socket;
 use rustls::ServerConfig;
-use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::pem::{self, PemObject as _};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -66,7 +66,10 @@ fn acceptor(file: &str) -> io::Result<TlsAcceptor> {
         .or_else(|error| {
             PrivateKeyDer::from_pem_file(file.with_added_extension("key")).map_err(|_| error)
         })
-        .map_err(|error| named(&error))?;
+        .map_err(|error| match error {
+            pem::Error::NoItemsFound => named(&"the file has no private key"),
+            error => named(&error),
+        })?;
     let config = ServerConfig::builder().with_no_client_auth();
     let config = config
         .with_single_cert(chain.map_err(|error| named(&error))?, key)

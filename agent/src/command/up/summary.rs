@@ -44,6 +44,7 @@ pub(super) async fn print(plan: &Plan, last_line: &str) -> anyhow::Result<()> {
     let imported = plan
         .migration
         .iter()
+        .filter(|_| plan.is_new)
         .flat_map(|migration| &migration.source.cameras)
         .map(|camera| camera.name.as_str());
     let stream = live
