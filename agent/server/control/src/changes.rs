@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use mtxfleet_node::inventory::path_name;
 use mtxfleet_paths::{Paths, is_pattern, source};
-use mtxfleet_wire::{Role, StreamName};
+use mtxfleet_wire::{Role, StreamName, UnixMillis};
 use serde_json::Value;
 use tokio::time::Instant;
 
@@ -98,33 +98,69 @@ impl Control {
         self.expect_new_cameras(&old.paths, &new.paths);
         self.forget_deleted(&old.paths, &new.paths);
 
+        let history = Arc::clone(&self.parts.host.settings().history.borrow());
+        let versions = Vec::from_iter(
+            history
+                .lineage()
+                .skip_while(|it| Some(&it.id) != new.version.as_ref()),
+        );
+        let Some(first) = versions
+            .iter()
+            .position(|it| it.from.is_some() && it.from == old.version)
+        else {
+            return Ok(new);
+        };
+
+        // A path that was deleted and added again looks unchanged in the newest version, so compare
+        // the versions in between too. Skipping those that only add text keeps a bulk import fast.
+        let mut compared = Arc::clone(&old);
+        let mut previous = old.text.as_str();
         // A node that was down or cut off learns of changes late. It must spare the clients that have
-        // connected since, so only the time of the earliest change is safe.
-        let settings = self.parts.host.settings();
-        let history = Arc::clone(&settings.history.borrow());
-        if let Some(first) = history
-            .lineage()
-            .find(|it| it.from.is_some() && it.from == old.version)
-        {
-            let now = self.parts.host.now();
-            let live = now.streams.iter().flat_map(|(_, reports)| reports.iter());
-            // Other streams come from an inventory or from overrides, whatever pattern they match.
-            let live = live.filter(|it| it.pushed || old.paths.is_on_demand(it.name.as_str()));
-            let listed = old
-                .paths
-                .paths
-                .keys()
-                .filter(|name| !is_pattern(name))
-                .map(String::as_str);
-            for stream in listed.chain(live.map(|it| it.name.as_str())) {
-                if has_ended(stream, &old.paths, &new.paths) {
-                    lock(&self.expected)
-                        .retain(|name, _| name != stream || new.paths.paths.contains_key(name));
-                    settings.revocations.end_stream(stream, first.at);
-                }
+        // connected since, so only the time of the earliest change in a comparison is safe.
+        let mut earliest = None;
+        for version in versions[1..=first].iter().rev() {
+            let at = *earliest.get_or_insert(version.at);
+            if !is_insertion(previous, &version.text)
+                && let Ok(next) = Configured::parse(None, self.with_overlay(&version.text))
+            {
+                self.end_streams(&compared.paths, &next.paths, at);
+                (compared, earliest) = (Arc::new(next), None);
+            }
+            previous = &version.text;
+        }
+        if !Arc::ptr_eq(&compared, &old) {
+            self.expect_new_cameras(&compared.paths, &new.paths);
+        }
+        self.end_streams(
+            &compared.paths,
+            &new.paths,
+            earliest.unwrap_or(versions[0].at),
+        );
+        Ok(new)
+    }
+
+    /// Disconnects the clients from before `at` of the streams that the change has ended.
+    fn end_streams(&self, old: &Paths, new: &Paths, at: UnixMillis) {
+        let now = self.parts.host.now();
+        let live = now.streams.iter().flat_map(|(_, reports)| reports.iter());
+        // Other streams come from an inventory or from overrides, whatever pattern they match.
+        let live = live.filter(|it| it.pushed || old.is_on_demand(it.name.as_str()));
+        let listed = old
+            .paths
+            .keys()
+            .filter(|name| !is_pattern(name))
+            .map(String::as_str);
+        for stream in listed.chain(live.map(|it| it.name.as_str())) {
+            if has_ended(stream, old, new) {
+                lock(&self.expected)
+                    .retain(|name, _| name != stream || new.paths.contains_key(name));
+                self.parts
+                    .host
+                    .settings()
+                    .revocations
+                    .end_stream(stream, at);
             }
         }
-        Ok(new)
     }
 
     /// A camera whose path was deleted is not missing.
@@ -153,6 +189,16 @@ impl Control {
             });
         }
     }
+}
+
+/// Whether `new` is `old` with text added in one place.
+fn is_insertion(old: &str, new: &str) -> bool {
+    let same = old
+        .bytes()
+        .zip(new.bytes())
+        .take_while(|(a, b)| a == b)
+        .count();
+    new.as_bytes()[same..].ends_with(&old.as_bytes()[same..])
 }
 
 /// New credentials do not make a source another camera.

@@ -51,11 +51,7 @@ impl Control {
             ));
         }
         let version = newest.as_ref().map(|newest| newest.id.clone());
-        let text = newest.as_ref().map_or("", |newest| &newest.text);
-        let text = settings
-            .overlay
-            .as_ref()
-            .map_or_else(|| text.to_owned(), |overlay| overlay.apply(text));
+        let text = self.with_overlay(newest.as_ref().map_or("", |newest| &newest.text));
 
         let mut cached = lock(&self.configured.configured);
         if let Some(cached) = cached
@@ -66,6 +62,11 @@ impl Control {
         }
         let configured = Configured::parse(version, text).map_err(Error::unavailable)?;
         Ok(Arc::clone(cached.insert(Arc::new(configured))))
+    }
+
+    pub(crate) fn with_overlay(&self, text: &str) -> String {
+        let overlay = self.parts.host.settings().overlay.as_ref();
+        overlay.map_or_else(|| text.to_owned(), |overlay| overlay.apply(text))
     }
 
     /// Returns every key of a path with the value that it has unless the fleet settings set it.

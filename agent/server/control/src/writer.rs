@@ -107,25 +107,7 @@ impl Control {
             let (edits, senders): (Vec<Edit>, Vec<_>) = [first].into_iter().chain(more).unzip();
             has_many_clients = edits.len() > 1;
 
-            let replies = match self.commit(&edits).await {
-                Ok(replies) => replies,
-                // One invalid edit must not fail the others.
-                Err(error)
-                    if error.status != StatusCode::SERVICE_UNAVAILABLE && edits.len() > 1 =>
-                {
-                    let mut replies = Vec::new();
-                    for edit in edits.chunks(1) {
-                        replies.extend(
-                            self.commit(edit)
-                                .await
-                                .unwrap_or_else(|error| vec![Err(error)]),
-                        );
-                    }
-                    replies
-                }
-                Err(error) => vec![Err(error); edits.len()],
-            };
-
+            let replies = self.commit_batch(&edits).await;
             if let ([edit], [Ok(_)], false) = (&edits[..], &replies[..], is_bulk) {
                 _ = timeout(LOAD_TIMEOUT, self.wait_until_loaded(edit)).await;
             }
@@ -135,6 +117,35 @@ impl Control {
                 .zip(replies)
                 .for_each(|(sender, reply)| _ = sender.send(reply));
         }
+    }
+
+    async fn commit_batch(&self, edits: &[Edit]) -> Vec<Reply> {
+        // Within one version, adding a path again would hide its deletion from the other nodes.
+        let hides_deletion = edits.iter().enumerate().any(|(index, edit)| {
+            edit.verb == Verb::Delete
+                && edits[index + 1..]
+                    .iter()
+                    .any(|later| later.name == edit.name)
+        });
+        if !hides_deletion {
+            match self.commit(edits).await {
+                Ok(replies) => return replies,
+                // One invalid edit must not fail the others.
+                Err(error)
+                    if error.status != StatusCode::SERVICE_UNAVAILABLE && edits.len() > 1 => {}
+                Err(error) => return vec![Err(error); edits.len()],
+            }
+        }
+
+        let mut replies = Vec::new();
+        for edit in edits.chunks(1) {
+            replies.extend(
+                self.commit(edit)
+                    .await
+                    .unwrap_or_else(|error| vec![Err(error)]),
+            );
+        }
+        replies
     }
 
     /// Makes one version of the settings from the edits, and repeats that if a concurrent change
