@@ -90,7 +90,10 @@ class Moves(Clients):
         self.assert_unharmed()
 
         self.restart_balancer(self.holder())
+        config = self.holder().files / "agent.toml"
+        config.write_text((valid := config.read_text()) + "[log]\nlevel = typo\n")
         self.assertIn("8 clients followed", self.move_while_connecting())
+        config.write_text(valid)
         self.assert_unharmed()
         self.assert_every_frame(player)
 
