@@ -69,6 +69,7 @@ class Operating(Case):
         wait_for("live video", lambda: camera.current_number() - viewer.number < camera.rate)
         self.assertEqual({name: count for name, count in harm([camera], [viewer]).items() if count}, {})
         self.assertIn("No frames were lost", summary)
+        self.assertIn("a client is publishing lte", first.mtxfleet("camera", "add", "lte", self.camera()))
 
     def test_backup_restores_into_a_new_fleet(self):
         lost = Foreground(self, 1).up()

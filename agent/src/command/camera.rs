@@ -1,5 +1,7 @@
 //! `mtxfleet camera` adds, lists and removes pulled cameras by editing the fleet settings.
 
+use std::io::IsTerminal as _;
+
 use anyhow::{anyhow, ensure};
 use clap::builder::BoolishValueParser;
 use mtxfleet_config::edit::{cameras, has, remove_path, tables, text};
@@ -9,7 +11,7 @@ use mtxfleet_import::camera::{
 };
 use mtxfleet_import::{plan, spreadsheet};
 use mtxfleet_mediamtx::camera;
-use mtxfleet_wire::SettingsView;
+use mtxfleet_wire::{SettingsView, StreamView};
 use toml_edit::DocumentMut;
 
 use super::api::{AgentAccess, Api};
@@ -96,6 +98,7 @@ impl Add {
         let entry = self.entry()?;
         let answer = probe(&entry).await?;
         let api = Api::new(&self.access)?;
+        warn_of_publisher(&api, name).await?;
         let add = |current: &SettingsView, document: &mut DocumentMut| {
             require_fleet_inventory(current)?;
             ensure!(
@@ -169,6 +172,22 @@ impl Add {
         entry.fields.retain(|(_, value)| value.is_some());
         Ok(entry)
     }
+}
+
+/// A pulled camera takes its name from a publisher, which may be a mistake. Scripts are not asked.
+async fn warn_of_publisher(api: &Api, name: &str) -> anyhow::Result<()> {
+    let live: Vec<StreamView> = api.get("/v1/streams").await?;
+    if live
+        .iter()
+        .any(|it| it.stream.pushed && it.stream.name.as_str() == name)
+    {
+        eprintln!(
+            "warning: a client is publishing {name}. This disconnects it and its viewers, and it \
+             cannot return until you run `mtxfleet camera remove {name}`."
+        );
+        input::confirm("Replace the publisher?", !std::io::stdin().is_terminal())?;
+    }
+    Ok(())
 }
 
 /// Whether `[paths]` gives the name a source, such as an on-demand one.

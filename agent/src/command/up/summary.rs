@@ -10,7 +10,7 @@ use super::plan::Plan;
 use super::{balancer_file, nodes};
 use crate::command::api::Api;
 use crate::command::init::host::url_host;
-use crate::command::urls;
+use crate::command::{expire, urls};
 use crate::terminal::output::print_text;
 use crate::terminal::table::Table;
 
@@ -29,6 +29,10 @@ pub(super) async fn print(plan: &Plan, last_line: &str) -> anyhow::Result<()> {
                     .any(|subject| subject.name == machine.name.as_str())
     };
     api.wait_until_solved(is_from_the_start).await;
+    if plan.is_new {
+        // The disk may have the recordings of an earlier fleet, which kept them for longer.
+        expire::warn_about_node(&api, &machine.name).await;
+    }
     let machines = api.fleet().await?.machines().len();
     let heading = format!(
         "{} is up. The fleet has {}.",
