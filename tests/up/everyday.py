@@ -11,6 +11,7 @@ import uuid
 from pathlib import Path
 
 from tests.lab.case import main
+from tests.lab.numbered import Camera, Viewer, wait_for_frames
 from tests.lab.programs import FFMPEG, TO_HASHES, execute, hashes, plays, run, transport_options
 from tests.lab.waiting import wait_for
 from tests.lab.web import request
@@ -82,6 +83,7 @@ class Events(Both):
         time.sleep(13)
         wait_for("no report of the deleted camera", lambda: "camera_gone" not in self.health())
 
+        self.check_that_a_brief_deletion_disconnects_waiting_viewers()
         self.check_that_no_node_lets_a_publisher_pose_as_a_camera()
         self.check_that_a_rejected_path_blocks_no_other()
         self.machines[0].mtxfleet("require-auth", "--yes")
@@ -140,6 +142,21 @@ class Events(Both):
         (file := self.directory / "clip.mp4").write_bytes(video)
         frames = hashes(run(*FFMPEG, "-xerror", "-i", file, *TO_HASHES))
         return round(len(set(frames)) / 10), b"moof" in video, video.index(b"moov") < video.index(b"mdat")
+
+    def check_that_a_brief_deletion_disconnects_waiting_viewers(self):
+        api(self.host, "config/paths/add/brief", "POST", {})
+        api(self.host, "config/paths/delete/all", "DELETE")
+        camera, viewer = (client(self, f"rtsp://{self.host}:8554/brief") for client in (Camera, Viewer))
+        wait_for_frames([viewer])
+        camera.stop()
+        wait_for("the stream to end", lambda: not api(self.host, "paths/get/brief")[1]["ready"])
+
+        # Nodes load a rapid series of writes together.
+        for route in "add/a", "add/b", "delete/brief", "add/brief":
+            api(self.host, f"config/paths/{route}", "POST" if "add" in route else "DELETE", {})
+        wait_for("the disconnection", lambda: viewer.disconnections, 15)
+        viewer.stop()
+        api(self.host, "config/paths/add/all", "POST", {})
 
     def check_that_no_node_lets_a_publisher_pose_as_a_camera(self):
         def is_accepted(machine):

@@ -2,7 +2,7 @@
 //! entries. It never removes a camera or a user, and applying the same source again changes
 //! nothing.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use anyhow::bail;
 use mtxfleet_config::edit::{API_USERS, cameras, set_api_password, set_path};
@@ -76,7 +76,32 @@ pub fn apply(source: &Source, document: &mut DocumentMut) -> anyhow::Result<Vec<
         bail!(InvalidEntries(errors));
     }
 
+    inherit_record(source, document)?;
     Ok(changes)
+}
+
+/// If the file's path defaults are imported too, its cameras keep following their `record`.
+fn inherit_record(source: &Source, document: &mut DocumentMut) -> anyhow::Result<()> {
+    let paths = &source.applications.paths;
+    if !paths.defaults.contains_key("record") {
+        return Ok(());
+    }
+
+    let names = source.cameras.iter().map(|camera| camera.name.as_str());
+    let inheriting: HashSet<&str> = names
+        .filter(|name| {
+            paths
+                .paths
+                .get(*name)
+                .is_none_or(|own| !own.contains_key("record"))
+        })
+        .collect();
+    for table in tables(document, "camera")?.iter_mut() {
+        if text(table, "name").is_some_and(|name| inheriting.contains(name)) {
+            table.remove("record");
+        }
+    }
+    Ok(())
 }
 
 fn apply_applications(

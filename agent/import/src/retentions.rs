@@ -4,8 +4,9 @@
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
-use mtxfleet_config::edit::{is_named, tables};
+use mtxfleet_config::edit::{is_named, tables, text};
 use mtxfleet_config::units;
+use mtxfleet_paths::Paths;
 use toml_edit::{DocumentMut, Item};
 
 use super::abbreviate;
@@ -25,6 +26,28 @@ pub fn drop_unless_longer(settings: &mut DocumentMut, stream: &str) -> anyhow::R
         .is_some_and(|(own, default)| own <= default)
     {
         tables(settings, "recording.camera")?.retain(|table| !is_named(table, stream));
+    }
+    Ok(())
+}
+
+/// Raises what [`drop_unless_longer`] has kept, if the default has overtaken it since `before`. The
+/// control API cannot show the retention of a name without a path.
+pub fn raise_with_default(
+    settings: &mut DocumentMut,
+    before: &Retentions,
+    paths: &Paths,
+) -> anyhow::Result<()> {
+    let new_default = Retentions::from_settings(settings).get(None);
+    if new_default <= before.get(None) {
+        return Ok(());
+    }
+
+    let raised = settings["recording"]["retention"].clone();
+    for table in tables(settings, "recording.camera")?.iter_mut() {
+        let own = before.get(text(table, "name").filter(|name| !paths.paths.contains_key(*name)));
+        if before.get(None) < own && own < new_default {
+            table["retention"] = raised.clone();
+        }
     }
     Ok(())
 }

@@ -496,3 +496,29 @@ fn ports_that_share_their_origins_get_the_narrower_list() {
         assert_eq!(source.applications.origins, wanted);
     }
 }
+
+#[test]
+fn migrated_paths_inherit_only_what_they_inherited_before() {
+    let file = "api: yes\npathDefaults: {recordDeleteAfter: 30d}\npaths:\n  \
+                gate: {source: 'rtsp://10.0.0.9/1'}\n  \
+                vault: {source: 'rtsp://10.0.0.9/2', record: no, recordDeleteAfter: 30d}\n";
+    let mut settings = DocumentMut::new();
+    plan::apply(
+        &read(file.as_bytes(), &Surroundings::default()).expect("valid"),
+        &mut settings,
+    )
+    .expect("valid");
+    settings["path_defaults"]["record"] = true.into();
+    settings["recording"]["retention"] = "2d".into();
+
+    let paths = mtxfleet_paths::Paths::parse(&settings.to_string()).expect("valid");
+    let retentions = retentions::Retentions::from_settings(&settings);
+    for (name, records, days) in [("gate", true, 2), ("vault", false, 30)] {
+        assert_eq!(paths.effective(name)["record"], records, "{name}");
+        assert_eq!(
+            retentions.get(Some(name)).expect("set").as_secs(),
+            days * 86_400,
+            "{name}"
+        );
+    }
+}

@@ -130,7 +130,9 @@ pub(super) fn import_policies(root: &Map, paths: &[Path<'_>], source: &mut Sourc
             .into_iter()
             .zip(policy.values().into_iter().zip(fleet.values()))
         {
-            entry.set(key, (own != fleet).then_some(own));
+            // A retention that the path states must outlast a change of the default.
+            let is_stated = key == "retention" && path.own.get("recordDeleteAfter").is_some();
+            entry.set(key, (is_stated || own != fleet).then_some(own));
         }
         source.cameras.push(entry);
     }

@@ -159,6 +159,9 @@ impl Configured {
                 .map(show_duration);
             fields.insert(key, shown.map_or(value, Value::from));
         }
+        if let Some(&Value::Bool(is_disabled)) = fields.get("disablePublisherOverride") {
+            fields.insert("overridePublisher".to_owned(), (!is_disabled).into());
+        }
         fields.remove(NODE_KEY);
         fields.insert("name".to_owned(), name.into());
         fields

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use mtxfleet_config::edit::{is_named, item_at, set_path, store_path, tables};
 use mtxfleet_import::mediamtx::retention::duration;
+use mtxfleet_import::retentions::{Retentions, drop_unless_longer, raise_with_default};
 use mtxfleet_node::inventory::{MARK_KEY, path_name};
 use mtxfleet_paths::{
     Fields, NODE_KEY, Paths, is_catch_all, is_pattern, is_set, keys, needs_node, pattern, source,
@@ -14,6 +15,8 @@ use toml_edit::{DocumentMut, Table, value};
 
 use crate::configured::Configured;
 use crate::reply::Error;
+
+const TRANSPORT: &str = "rtspTransport";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -68,6 +71,16 @@ impl Edit {
                 || ["name", MARK_KEY].contains(&key.as_str())
                 || is_local(key, value) && is_repeated)
         });
+
+        // An unset transport is shown as MediaMTX's default, but cameras use TCP. Storing that
+        // default would make them reconnect.
+        let exists = self.name.is_none() || configured.paths.paths.contains_key(name);
+        if exists
+            && self.fields.get(TRANSPORT) == built_in.get(TRANSPORT)
+            && !configured.paths.effective(name).contains_key(TRANSPORT)
+        {
+            self.fields.remove(TRANSPORT);
+        }
 
         for (key, value) in &self.fields {
             let is_known = keys::all().any(|known| known == key);
@@ -158,7 +171,7 @@ impl Edit {
 
     /// Writes the result of [`Self::apply`] into the settings.
     pub(crate) fn store(&self, paths: &Paths, settings: &mut DocumentMut) -> anyhow::Result<()> {
-        self.store_retention(settings)?;
+        self.store_retention(paths, settings)?;
         let Some(name) = self.name.as_deref() else {
             return set_path(settings, None, &paths.defaults);
         };
@@ -170,7 +183,7 @@ impl Edit {
         Ok(())
     }
 
-    fn store_retention(&self, settings: &mut DocumentMut) -> anyhow::Result<()> {
+    fn store_retention(&self, paths: &Paths, settings: &mut DocumentMut) -> anyhow::Result<()> {
         let mut rule = Vec::new();
         for (key, stored) in keys::RETENTION {
             let Some(given) = self.fields.get(key) else {
@@ -191,12 +204,14 @@ impl Edit {
         }
 
         let Some(name) = &self.name else {
-            return rule.into_iter().try_for_each(|(key, text)| {
-                item_at(settings, &format!("recording.{key}")).map(|item| *item = value(text))
-            });
+            let before = Retentions::from_settings(settings);
+            for (key, text) in rule {
+                *item_at(settings, &format!("recording.{key}"))? = value(text);
+            }
+            return raise_with_default(settings, &before, paths);
         };
         if self.verb == Verb::Delete {
-            return mtxfleet_import::retentions::drop_unless_longer(settings, name);
+            return drop_unless_longer(settings, name);
         }
         let resets = matches!(self.verb, Verb::Add | Verb::Replace)
             && settings

@@ -28,11 +28,12 @@ fn write(settings: &str, verb: Verb, name: &str, body: Value) -> Result<String, 
     let mut current = configured(settings);
     let edit = Edit {
         verb,
-        name: Some(name.to_owned()),
+        name: Some(name.to_owned()).filter(|name| !name.is_empty()),
         fields: serde_json::from_value(body).unwrap(),
         node: "m1".parse().ok(),
     };
-    let edit = edit.checked(&current, &Fields::new(), &[])?;
+    let built_in = Fields::from_iter([("rtspTransport".to_owned(), "automatic".into())]);
+    let edit = edit.checked(&current, &built_in, &[])?;
     let mut document = settings.parse().unwrap();
     edit.apply(&mut current.paths, true)?;
     edit.store(&current.paths, &mut document)
@@ -216,4 +217,56 @@ fn deleted_path_keeps_only_a_retention_that_is_longer_than_the_default() {
         let deleted = write(&added, Verb::Delete, "gate", json!({})).unwrap();
         assert_eq!(deleted.contains("gate"), stays, "{deleted}");
     }
+}
+
+#[test]
+fn retention_of_a_deleted_path_rises_with_the_default() {
+    let mut settings = "[recording]\nretention = '30d'\n".to_owned();
+    for name in ["gate", "yard"] {
+        settings = write(
+            &settings,
+            Verb::Add,
+            name,
+            json!({ "recordDeleteAfter": "40d" }),
+        )
+        .unwrap();
+    }
+    settings = write(&settings, Verb::Delete, "gate", json!({})).unwrap();
+    settings = write(
+        &settings,
+        Verb::Patch,
+        "",
+        json!({ "recordDeleteAfter": "90d" }),
+    )
+    .unwrap();
+
+    for (name, retention) in [("gate", "90d"), ("yard", "40d")] {
+        assert_eq!(
+            configured(&settings).show(&Fields::new(), name)["recordDeleteAfter"],
+            retention
+        );
+    }
+}
+
+#[test]
+fn saving_the_shown_transport_does_not_reconnect_a_camera() {
+    let settings = "[paths.gate]\nsource = 'rtsp://10.0.0.9/1'\n";
+    let body = json!({ "rtspTransport": "automatic" });
+    for name in ["gate", ""] {
+        let saved = write(settings, Verb::Patch, name, body.clone()).unwrap();
+        assert_eq!(pulled(&saved), pulled(settings));
+    }
+    assert!(
+        write("", Verb::Add, "gate", body)
+            .unwrap()
+            .contains("automatic")
+    );
+}
+
+#[test]
+fn former_key_for_publisher_overrides_is_shown_under_both_names() {
+    assert_eq!(
+        show("paths.gate.disablePublisherOverride = true")["overridePublisher"],
+        false
+    );
 }
