@@ -1,6 +1,8 @@
 //! Converts a fleet member into the [`NodeView`] that the scaling engine uses. This is where
 //! gossiped state is classified as serving, launching, draining or unhealthy.
 
+use std::collections::BTreeSet;
+
 use mtxfleet_wire::{
     InstanceId, Liveness, LoadReport, Mono, NodeId, NodeState, Phase, Role, ServerHealth,
 };
@@ -53,6 +55,34 @@ pub fn node_capacity(role: Role, rules: &[MetricRule]) -> (Metric, f64) {
         .chain(&usual.metrics)
         .find(|rule| rule.metric == metric);
     (metric, rule.map_or(f64::INFINITY, |rule| rule.per_node))
+}
+
+/// Returns the engine's view of a role's nodes, in which each camera counts once. Two nodes report
+/// a moving camera until its next keyframe, which can take longer than the scale-up window.
+pub(crate) fn nodes<'a>(
+    role: Role,
+    fleet: impl IntoIterator<Item = AssessedMember<'a>>,
+    metrics: &[MetricRule],
+) -> Vec<NodeView> {
+    let mut counted = BTreeSet::new();
+    let mut views = Vec::new();
+    for seen in fleet {
+        let Some(mut view) = node(role, seen, metrics) else {
+            continue;
+        };
+        // The engine already discounts the load of draining and silent nodes.
+        if view.condition == Condition::Serving
+            && let Some(cameras) = view.loads.get_mut(&Metric::Cameras)
+        {
+            for stream in seen.member.peer.streams.iter() {
+                if stream.owned && stream.ready && !counted.insert(&stream.name) {
+                    *cameras = (*cameras - 1.0).max(0.0);
+                }
+            }
+        }
+        views.push(view);
+    }
+    views
 }
 
 /// Returns the engine's view of a member, or `None` if it is dead, is offline or has the other
@@ -179,6 +209,24 @@ mod tests {
         load.viewers = readers;
         (load.cpu, load.inbound) = (Some(0.1), load.outbound);
         member
+    }
+
+    #[test]
+    fn moving_camera_counts_once() {
+        let fleet = [("i1", ["gate", "yard"]), ("i2", ["door", "gate"])].map(|(node, streams)| {
+            let mut member = member(node, Role::Ingestion, Some(2));
+            member.peer.streams = streams.map(|name| {
+                let report = serde_json::json!({
+                    "name": name, "owned": true, "ready": true, "flowing": node == "i1", "since": 0, "readers": 0,
+                });
+                serde_json::from_value(report).expect("valid")
+            }).into();
+            member
+        });
+
+        let mut ingestion = orchestrator(Role::Ingestion, ingestion_orchestrator::policy());
+        let seen = evaluate(&mut ingestion, 0, &fleet).decision.inputs;
+        assert_eq!(seen.loads[&Metric::Cameras].known, 3.0);
     }
 
     #[test]

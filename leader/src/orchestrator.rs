@@ -87,11 +87,7 @@ impl Orchestrator {
 
     /// Returns the engine's view of this role's nodes. Nodes of the other role are skipped.
     pub fn nodes<'a>(&self, fleet: impl IntoIterator<Item = AssessedMember<'a>>) -> Vec<NodeView> {
-        let metrics = &self.policy().metrics;
-        fleet
-            .into_iter()
-            .filter_map(|seen| node_view::node(self.role, seen, metrics))
-            .collect()
+        node_view::nodes(self.role, fleet, &self.policy().metrics)
     }
 
     /// Continues from a previous orchestrator's plan, so that its drains are recognized as planned.
