@@ -125,12 +125,15 @@ pub enum Reason {
 }
 
 fn load_needs(metric: Metric, load: f64, per_s: f64) -> String {
+    let is_rate = matches!(metric, Metric::Inbound | Metric::Outbound);
+    let per_s = if is_rate { per_s / 1e6 } else { per_s };
     let growing = if per_s > 0.0 {
         format!(", growing by {per_s:.2} per second,")
     } else {
         String::new()
     };
     match (format!("{load:.0}").as_str(), metric) {
+        _ if is_rate => format!("{:.1} Mbit/s of {metric}{growing} need", load / 1e6),
         ("1", Metric::Cameras) => format!("1 camera{growing} needs"),
         ("1", Metric::Readers) => format!("1 reader{growing} needs"),
         (load, _) => format!("{load} {metric}{growing} need"),

@@ -106,6 +106,11 @@ impl Rebalancing {
             Role::Ingestion => cameras.movable(view),
             Role::Distribution => readers::movable(view),
         };
+        if view.role() == Role::Ingestion {
+            let owned = view.server.streams.iter().filter(|it| it.owned);
+            let averaged: u64 = owned.filter_map(|it| it.bitrate).map(|it| it.0).sum();
+            catch_up_rates(own.load[Resource::Inbound] / averaged as f64, &mut clients);
+        }
         if cause == Resource::Cpu {
             share_cpu(&own, &mut clients);
             others.retain(|other| !has_handed_over(view, &other.node));
@@ -233,6 +238,17 @@ fn takes_clients(view: View<'_>, member: &Member) -> bool {
                     .disk_free
                     .is_none_or(|free| free >= view.settings.min_disk_free)
         })
+}
+
+/// A stream's bitrate is an average, which lags behind a rise in the node's measured total by
+/// `factor`. Without this correction, too many cameras would move.
+fn catch_up_rates(factor: f64, clients: &mut [Client<Movable>]) {
+    if factor.is_finite() && factor > 1.0 {
+        for client in clients {
+            client.load[Resource::Inbound] *= factor;
+            client.load[Resource::Outbound] *= factor;
+        }
+    }
 }
 
 /// Attributes an equal part of the CPU usage to each client.
