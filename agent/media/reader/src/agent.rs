@@ -63,13 +63,17 @@ pub(crate) async fn first_of<'a, T, F: Future<Output = Result<T, String>>>(
     if agents.is_empty() {
         return Err("no agent is configured".to_owned());
     }
-    let in_turn = |(asked, before): (F, u32)| {
-        Box::pin(async move {
-            tokio::time::sleep(NEXT_AFTER * before).await;
-            asked.await
+    let asked: Vec<_> = agents
+        .iter()
+        .map(ask)
+        .zip(0..)
+        .map(|(asked, before)| {
+            Box::pin(async move {
+                tokio::time::sleep(NEXT_AFTER * before).await;
+                asked.await
+            })
         })
-    };
-    let asked: Vec<_> = agents.iter().map(ask).zip(0..).map(in_turn).collect();
+        .collect();
     Ok(futures::future::select_ok(asked).await?.0)
 }
 

@@ -184,12 +184,14 @@ impl Store {
         let frames = found
             .map(|checkpoint| checkpoint.frames)
             .unwrap_or_default();
-        let known = |frame: CheckpointFrame| DeliveredFrame {
-            hash: frame.hash,
-            time: frame.time,
-            wall: Duration::from_micros(frame.wall_us),
-        };
-        let tail: Vec<DeliveredFrame> = frames.into_iter().map(known).collect();
+        let tail: Vec<DeliveredFrame> = frames
+            .into_iter()
+            .map(|frame| DeliveredFrame {
+                hash: frame.hash,
+                time: frame.time,
+                wall: Duration::from_micros(frame.wall_us),
+            })
+            .collect();
         ledger.begin_with(tail.iter().copied());
         store.resumed = ledger.done();
         Ok((
@@ -340,11 +342,6 @@ impl Store {
     }
 
     fn checkpoint(&self, track: &Track, done: u64, frames: &[DeliveredFrame]) -> Checkpoint {
-        let frame = |known: &DeliveredFrame| CheckpointFrame {
-            hash: known.hash,
-            time: known.time,
-            wall_us: u64::try_from(known.wall.as_micros()).unwrap_or(u64::MAX),
-        };
         Checkpoint {
             schema: CHECKPOINT_SCHEMA,
             worker: self.settings.worker.clone(),
@@ -352,7 +349,14 @@ impl Store {
             encoding: track.encoding.clone(),
             clock_rate: track.clock_rate,
             done,
-            frames: frames.iter().map(frame).collect(),
+            frames: frames
+                .iter()
+                .map(|known| CheckpointFrame {
+                    hash: known.hash,
+                    time: known.time,
+                    wall_us: u64::try_from(known.wall.as_micros()).unwrap_or(u64::MAX),
+                })
+                .collect(),
             updated: UnixMillis(millis(wall_now())),
         }
     }

@@ -181,9 +181,8 @@ impl Journal {
         }
 
         let bytes = std::fs::read(&self.path).map_err(io)?;
-        let damaged =
-            |error: serde_json::Error| invalid(InvalidCheckpoint::Damaged(error.to_string()));
-        let page: serde_json::Value = serde_json::from_slice(&bytes).map_err(damaged)?;
+        let page: serde_json::Value = serde_json::from_slice(&bytes)
+            .map_err(|error| invalid(InvalidCheckpoint::Damaged(error.to_string())))?;
         let epoch = page["epoch"].as_u64();
         let epoch = epoch
             .ok_or_else(|| invalid(InvalidCheckpoint::Damaged("it has no epoch".to_owned())))?;

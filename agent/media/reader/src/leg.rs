@@ -289,14 +289,13 @@ async fn connect(settings: &CheckedConfig, target: &Target) -> Result<NodeConnec
         Target::StableUrl | Target::Apart => None,
     };
     if let Some(connector) = &settings.given.connector {
-        let unreachable = |why| LegError::Unreachable {
-            address: node.unwrap_or("every node").to_owned(),
-            why,
-        };
         return connector
             .connect(node, *target == Target::Apart)
             .await
-            .map_err(unreachable);
+            .map_err(|why| LegError::Unreachable {
+                address: node.unwrap_or("every node").to_owned(),
+                why,
+            });
     }
 
     let url = match node.map(|node| (node, Url::parse(&format!("rtsp://{node}")))) {

@@ -210,12 +210,11 @@ impl Status {
     /// Returns the name and value of each status metric. Unlike [`figures`], this omits the metrics
     /// from [`Lag`].
     pub fn figures(&self) -> impl Iterator<Item = (&'static str, f64)> {
-        let known = move |(name, _, _, value_of): &MetricDefinition| {
-            Some((*name, value_of(self, &Lag::default())?))
-        };
         METRICS[..METRICS.len() - LAG_METRICS]
             .iter()
-            .filter_map(known)
+            .filter_map(move |(name, _, _, value_of)| {
+                Some((*name, value_of(self, &Lag::default())?))
+            })
     }
 }
 
@@ -223,12 +222,11 @@ impl Lag {
     /// Returns the name and value of each lag metric. Unlike [`figures`], this omits the status
     /// metrics.
     pub fn figures(&self) -> impl Iterator<Item = (&'static str, f64)> {
-        let known = move |(name, _, _, value_of): &MetricDefinition| {
-            Some((*name, value_of(&Status::opening(), self)?))
-        };
         METRICS[METRICS.len() - LAG_METRICS..]
             .iter()
-            .filter_map(known)
+            .filter_map(move |(name, _, _, value_of)| {
+                Some((*name, value_of(&Status::opening(), self)?))
+            })
     }
 }
 

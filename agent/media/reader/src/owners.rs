@@ -130,11 +130,13 @@ fn owners(fleet: &FleetView, mut streams: Vec<StreamView>) -> HashMap<StreamName
     streams.retain(|view| view.stream.owned && view.stream.ready);
     streams.sort_by_key(|view| (view.stream.flowing, view.stream.claim));
 
-    let target = |StreamView { stream, node, .. }| {
-        let rtsp = (*addresses.get(&node)?).clone();
-        Some((stream.name, Owner { node, rtsp }))
-    };
-    streams.into_iter().filter_map(target).collect()
+    streams
+        .into_iter()
+        .filter_map(|StreamView { stream, node, .. }| {
+            let rtsp = (*addresses.get(&node)?).clone();
+            Some((stream.name, Owner { node, rtsp }))
+        })
+        .collect()
 }
 
 #[cfg(test)]

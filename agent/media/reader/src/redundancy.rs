@@ -319,11 +319,14 @@ fn homes(places: &Topology, but: &NodeId, settings: &CheckedConfig) -> VecDeque<
     let score = |node: &NodeId| rendezvous_score(&key, node.as_str(), 1.0);
     nodes.sort_by(|a, b| b.2.cmp(&a.2).then(score(&b.0).total_cmp(&score(&a.0))));
 
-    let target = |(node, rtsp, _): &(NodeId, String, bool)| Target::Node {
-        node: node.clone(),
-        rtsp: rtsp.clone(),
-    };
-    nodes.into_iter().take(MAX_HOMES).map(target).collect()
+    nodes
+        .into_iter()
+        .take(MAX_HOMES)
+        .map(|(node, rtsp, _)| Target::Node {
+            node: node.clone(),
+            rtsp: rtsp.clone(),
+        })
+        .collect()
 }
 
 #[cfg(test)]

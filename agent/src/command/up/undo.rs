@@ -24,15 +24,14 @@ impl OldFiles {
                 .into_iter()
                 .filter(|file| file.exists()),
         );
-        let with_text = |file: PathBuf| {
-            Ok((
-                file.clone(),
-                file.exists().then(|| read_file(&file)).transpose()?,
-            ))
-        };
         files
             .into_iter()
-            .map(with_text)
+            .map(|file| {
+                Ok((
+                    file.clone(),
+                    file.exists().then(|| read_file(&file)).transpose()?,
+                ))
+            })
             .collect::<anyhow::Result<_>>()
             .map(Self)
     }
