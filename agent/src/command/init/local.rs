@@ -9,9 +9,10 @@ use mtxfleet_daemon::account::as_owner_of;
 use mtxfleet_node::problems::Supervisor;
 use mtxfleet_wire::FleetView;
 
-use crate::command::up::layout;
+use crate::command::up::{layout, machine};
 
 const CONFIG: &str = "/etc/mtxfleet/agent.toml";
+const DEFAULT_PORT: u16 = 8780;
 
 /// Returns the configuration of this machine's first node. That is the packaged one, unless this
 /// user can read none and runs `mtxfleet up` in the foreground.
@@ -82,19 +83,27 @@ fn access_by(config: &Path) -> (String, Option<String>) {
         Ok(config) => (Some(config.http), None),
         Err(errors) => (load_http_section(config), Some(errors)),
     };
-    let listen = http.as_ref().map_or(([127, 0, 0, 1], 8780).into(), |http| {
-        local_address(http.listen)
-    });
+    let mut listen = http.as_ref().map(|http| http.listen);
+    let mut token = http.and_then(|http| Some(http.tokens.first()?.expose().to_owned()));
+    // A typo can hide `[http]` or its address. A reboot must still be able to drain the machine.
+    if errors.is_some() {
+        if listen.is_none_or(|it| it.port() == DEFAULT_PORT && local_address(it).ip().is_loopback())
+        {
+            listen = config.parent().and_then(machine::agent_address).or(listen);
+        }
+        token = token.or_else(|| {
+            let saved = std::fs::read_to_string(config.with_file_name("http.token")).ok()?;
+            saved.lines().next().map(str::to_owned)
+        });
+    }
+    let listen = listen.map_or(([127, 0, 0, 1], DEFAULT_PORT).into(), local_address);
     let agent = format!("http://{listen}");
 
     // If the directory is not accessible, assume that the file exists.
     if let Some(errors) = errors.filter(|_| config.try_exists().unwrap_or(true)) {
         eprintln!("note: {errors}\ntrying the agent at {agent}");
     }
-    (
-        agent,
-        http.and_then(|http| Some(http.tokens.first()?.expose().to_owned())),
-    )
+    (agent, token)
 }
 
 /// Returns the address at which this machine can reach a listener. A wildcard address becomes
@@ -154,5 +163,31 @@ mod tests {
         let none = access_by(&dir.path().join("absent.toml"));
 
         assert_eq!(none, ("http://127.0.0.1:8780".to_owned(), None));
+    }
+
+    #[test]
+    fn agents_of_a_machine_are_found_despite_a_typo_in_their_address() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let listeners = mtxfleet_import::mediamtx::listeners::Listeners::default();
+        let machine =
+            serde_json::json!({ "name": "m1", "advertise": "127.0.0.7", "listeners": listeners });
+        std::fs::write(dir.path().join("machine.json"), machine.to_string()).expect("written");
+
+        for (node, port) in [("", 8780), ("distribution", 9780)] {
+            let node = dir.path().join(node);
+            std::fs::create_dir_all(&node).expect("created");
+            std::fs::write(node.join("http.token"), "0123456789abcdef\n").expect("written");
+            for typo in [
+                "[http]\nlisten = 0.0.0.0:1",
+                "[http]\nlisen = 'a'",
+                "[htp",
+                "",
+            ] {
+                std::fs::write(node.join("agent.toml"), typo).expect("written");
+                let (agent, token) = access_by(&node.join("agent.toml"));
+                assert_eq!(agent, format!("http://127.0.0.7:{port}"), "{typo}");
+                assert_eq!(token.as_deref(), Some("0123456789abcdef"), "{typo}");
+            }
+        }
     }
 }

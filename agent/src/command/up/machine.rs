@@ -81,6 +81,19 @@ pub(crate) struct Machine {
     pub imported: Option<PathBuf>,
 }
 
+/// Returns the address that `mtxfleet up` gave to the agent whose files are in `directory`.
+pub(crate) fn agent_address(directory: &Path) -> Option<SocketAddr> {
+    let (machine, role) = match Machine::load(directory).ok()? {
+        Some(machine) => (machine, Role::Ingestion),
+        None if directory.ends_with(Role::Distribution.as_str()) => (
+            Machine::load(directory.parent()?).ok()??,
+            Role::Distribution,
+        ),
+        None => return None,
+    };
+    Some(machine.internal(NodePorts::for_role(role).agent))
+}
+
 impl Machine {
     pub(super) fn new(name: NodeId, advertise: String) -> Self {
         Self {
