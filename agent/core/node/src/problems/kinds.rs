@@ -478,7 +478,7 @@ kinds! {
     /// Then run `mtxfleet up`, which applies the options and starts any stopped service.
     MACHINES_DIFFER = "machines_differ", Warning, 15,
         "A machine lacks something that clients get from the others.",
-        "on NAME: mtxfleet up, after correcting its balancer.conf or its certificate";
+        "on NAME: mtxfleet up, after correcting its agent.toml, balancer.conf or certificate";
     /// WebRTC media goes directly to a node, so machines cannot share a router's forwarded port.
     /// Impact: WebRTC viewers outside the router get no video for the streams that this node serves.
     /// Diagnosis: Compare the nodes' public addresses and ports.
@@ -603,7 +603,7 @@ kinds! {
     /// $ mtxfleet drain NAME --balancer --wait
     BALANCER_STOPPED = "balancer_stopped", Warning, 5,
         "A balancer was stopped, but its helper processes still serve clients.",
-        "mtxfleet drain NAME --balancer --wait";
+        "on NAME: systemctl start mtxfleet-lb";
     /// The machine's balancer cannot start, or the agents refuse its worker token.
     /// Impact: The machine may serve no clients, and a reboot disconnects those that it has.
     /// Diagnosis: Look for an invalid option or certificate in the balancer's log.
