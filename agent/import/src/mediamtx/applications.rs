@@ -97,7 +97,8 @@ pub(super) fn import(root: &Map, old: &[Path<'_>], listeners: &Listeners, source
     {
         source.notes.push(
             "Hooks run as MediaMTX's user on the machine that has the stream. Install their \
-             programs on every machine, and use absolute paths and addresses that work there."
+             programs on every machine, and use absolute paths and addresses that work there. \
+             They do not get the old server's environment variables."
                 .to_owned(),
         );
     }
