@@ -59,16 +59,18 @@ class Operating(Case):
 
     def test_drain_waits_for_the_backlog_of_a_stalled_camera(self):
         first = Foreground(self, 1).up()
+        Foreground(self, 2).join(first)
         camera, viewer = Camera(self, first.url("camera", "lte")), Viewer(self, first.url("viewer", "lte"))
         wait_for_frames([viewer])
-        Foreground(self, 2).join(first)
+        owner = wait_for("the owner", lambda: first.owner("lte"))
 
         camera.stall(15)
         time.sleep(3)
-        summary = first.mtxfleet("drain", "m1", "--wait")
+        summary = first.mtxfleet("drain", owner, "--wait")
         wait_for("live video", lambda: camera.current_number() - viewer.number < camera.rate)
         self.assertEqual({name: count for name, count in harm([camera], [viewer]).items() if count}, {})
-        self.assertIn("No frames were lost", summary)
+        # If the node misses a health check, the viewer leaves it before the drain, which then measures nothing.
+        self.assertNotRegex(summary, "had to reconnect|disconnected|Readers lost")
         self.assertIn("a client is publishing lte", first.mtxfleet("camera", "add", "lte", self.camera()))
 
     def test_backup_restores_into_a_new_fleet(self):
