@@ -5,7 +5,7 @@ use mtxfleet_config_reader::renamed;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use super::section::{Reader, plain};
+use super::section::{Reader, distance, plain};
 
 /// The keys of `agent.toml` that the fleet settings may contain. A section name covers all of its
 /// keys.
@@ -117,6 +117,19 @@ fn collect_fleet_keys(own: &DeTable<'_>, section: &str, keys: &mut Vec<String>) 
     }
 }
 
+/// Explains why the fleet settings cannot contain `key`.
+fn why_refused(key: &str) -> String {
+    let mut known = FLEET_KEYS
+        .iter()
+        .flat_map(|known| known.split('.').take(1).chain([*known]));
+    match known.find(|known| distance(key, known) == 1) {
+        Some(near) => format!("cannot be set in the fleet settings; did you mean {near:?}?"),
+        None => {
+            "cannot be set in the fleet settings; set this key in each node's agent.toml".to_owned()
+        }
+    }
+}
+
 fn merge_table<'a>(
     own: &mut DeTable<'a>,
     fleet_settings: DeTable<'a>,
@@ -143,11 +156,8 @@ fn merge_table<'a>(
                     .iter()
                     .any(|fleet_settings| fleet_settings.starts_with(&format!("{key}.")));
             if !contains_fleet_keys {
-                reader.refuse(
-                    name.span(),
-                    key,
-                    "cannot be set in the fleet settings; set this key in each node's agent.toml",
-                );
+                let problem = why_refused(&key);
+                reader.refuse(name.span(), key, &problem);
                 continue;
             }
         }

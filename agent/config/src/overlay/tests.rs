@@ -171,7 +171,9 @@ fn errors_point_to_the_right_text_and_line() {
 
     let first = errors("", "dran = 1\n");
     assert!(
-        first[0].starts_with("settings:1: dran: cannot be set in the fleet settings"),
+        first[0].starts_with(
+            "settings:1: dran: cannot be set in the fleet settings; did you mean \"drain\"?"
+        ),
         "{first:?}"
     );
 }

@@ -452,7 +452,7 @@ fn describe(value: &DeValue<'_>) -> String {
 }
 
 /// Returns the Levenshtein edit distance, for "did you mean" suggestions.
-fn distance(a: &str, b: &str) -> usize {
+pub fn distance(a: &str, b: &str) -> usize {
     let b: Vec<char> = b.chars().take(64).collect();
     let mut row: Vec<usize> = (0..=b.len()).collect();
     for (i, x) in a.chars().take(64).enumerate() {
