@@ -201,9 +201,18 @@ fn default_worker_token_file() -> Option<PathBuf> {
     files.into_iter().find(|file| std::fs::read(file).is_ok())
 }
 
+/// Checks that the systemd unit has passed on everything in its file of options.
+fn check_options_file() -> anyhow::Result<()> {
+    let text = std::env::var_os("MTXFLEET_BALANCER_FILE")
+        .and_then(|file| std::fs::read_to_string(file).ok());
+    let used = Vec::from_iter(std::env::args()).join(" ");
+    super::up::balancer_file::check_all_used(&text.unwrap_or_default(), &used)
+}
+
 impl Balancer {
     pub async fn run(self) -> anyhow::Result<()> {
         init_default_logging();
+        check_options_file().map_err(|error| Exit::Refused.with(error.to_string()))?;
         let stopped = stop_signal()?;
         let certificate = self.certificate.clone();
         let dir = self.dir.clone();

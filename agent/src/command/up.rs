@@ -8,7 +8,7 @@
 //! The agents need none of the old server's ports, so they find the fleet before any video is
 //! interrupted. Each step skips what is already done, and a failure undoes the setup.
 
-mod balancer_file;
+pub(super) mod balancer_file;
 mod container;
 mod download;
 mod floating;

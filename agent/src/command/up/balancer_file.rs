@@ -3,7 +3,7 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
 
 use super::ROLES;
 use super::layout::Layout;
@@ -79,6 +79,8 @@ impl Options {
             .find_map(|line| line.strip_prefix(PREFIX))
             .with_context(|| format!("{FILE} has no line that starts with {PREFIX}"))?;
 
+        check_all_used(&text, line)?;
+
         let mut options = Vec::<(String, String)>::new();
         for word in line.trim().trim_matches(['"', '\'']).split_whitespace() {
             match options.last_mut() {
@@ -116,6 +118,21 @@ impl Options {
         }
     }
 
+    /// Replaces the name and addresses in options that were copied from another machine.
+    fn adopt(&mut self, machine: &Machine) {
+        if self
+            .get("--name")
+            .is_none_or(|it| it == machine.name.as_str())
+        {
+            return;
+        }
+        for (name, value) in Self::of_machine(machine).0 {
+            if ["--name", "--agents", "--advertise", "--health-bind"].contains(&name.as_str()) {
+                self.set(&name, value);
+            }
+        }
+    }
+
     fn words(&self) -> Vec<String> {
         let words = self.0.iter().flat_map(|(name, value)| [name, value]);
         words.filter(|word| !word.is_empty()).cloned().collect()
@@ -126,6 +143,22 @@ impl fmt::Display for Options {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "{PREFIX}{}", self.words().join(" "))
     }
+}
+
+/// Fails if a line of the file has options that are missing from `used`. systemd skips such a line
+/// silently, which could turn TLS off.
+pub(in crate::command) fn check_all_used(text: &str, used: &str) -> anyhow::Result<()> {
+    for option in text
+        .lines()
+        .filter_map(|line| line.split_whitespace().next())
+    {
+        let option = option.trim_end_matches(['"', '\'', '\\']);
+        ensure!(
+            !option.starts_with("--") || used.contains(option),
+            "{FILE} has {option} on a separate line; move it to the line that starts with {PREFIX}"
+        );
+    }
+    Ok(())
 }
 
 fn join_lines(text: &str) -> String {
@@ -182,6 +215,7 @@ pub(super) fn write(plan: &Plan) -> anyhow::Result<()> {
     }
     let access = nodes::load(layout)?.access;
     edit(&file, |options| {
+        options.adopt(machine);
         if let Some(address) = machine.address {
             options.set("--floating-address", address);
             options.set("--relocation-bind", machine.internal(RELOCATION_PORT));
@@ -216,5 +250,24 @@ mod tests {
         edit(&file, change).unwrap();
         let line = "OPTIONS=--agents-bind [::]:1 --floating-address 10.0.0.1 --send-proxy\n";
         assert_eq!(read_file(&file).unwrap(), [comment, line].concat());
+    }
+
+    #[test]
+    fn option_on_a_separate_line_is_refused() {
+        let error = Options::parse("OPTIONS=--name m1\n  --certificate /site.pem\n").unwrap_err();
+        assert!(error.to_string().contains("--certificate on a separate"));
+    }
+
+    #[test]
+    fn copied_file_gets_this_machines_name_and_keeps_other_edits() {
+        let [first, second] = [("m1", "127.0.0.1"), ("m2", "127.0.0.2")]
+            .map(|(name, address)| Machine::new(name.parse().unwrap(), address.to_owned()));
+        let mut options = Options::of_machine(&first);
+        options.set("--certificate", "/site.pem");
+        options.adopt(&second);
+        assert_eq!(
+            ["--name", "--health-bind", "--certificate"].map(|name| options.get(name).unwrap()),
+            ["m2", "127.0.0.2:8781", "/site.pem"]
+        );
     }
 }
