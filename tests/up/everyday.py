@@ -85,6 +85,7 @@ class Events(Both):
 
         self.check_that_a_brief_deletion_disconnects_waiting_viewers()
         self.check_that_no_node_lets_a_publisher_pose_as_a_camera()
+        self.check_that_a_new_camera_starts_with_its_segment_length()
         self.check_that_a_rejected_path_blocks_no_other()
         self.machines[0].mtxfleet("require-auth", "--yes")
         wait_for("401 instead of 404", lambda: request(f"http://{self.host}:8888/typo/index.m3u8")[0] == 401)
@@ -169,6 +170,17 @@ class Events(Both):
         wait_for("the camera", lambda: plays(f"rtsp://{self.host}:8554/vault"))
         api(self.host, "config/paths/delete/vault", "DELETE")
         wait_for("the name to be free", lambda: all(map(is_accepted, self.machines)))
+
+    def check_that_a_new_camera_starts_with_its_segment_length(self):
+        names = "north", "east", "south"
+        for name in names:
+            api(self.host, f"config/paths/add/{name}", "POST", {"source": self.source, "recordSegmentDuration": "15m"})
+            time.sleep(1)
+        for name in names:
+            wait_for(name, lambda name=name: plays(f"rtsp://{self.host}:8554/{name}"))
+        logs = [machine.log("mediamtx-ingestion") for machine in self.machines]
+        starts = [max(log.count(f"[path {name}] [recorder] recording 1") for log in logs) for name in names]
+        self.assertEqual(starts, [1, 1, 1])
 
     def check_that_a_rejected_path_blocks_no_other(self):
         first = self.machines[0]

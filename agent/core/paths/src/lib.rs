@@ -152,6 +152,18 @@ impl Paths {
     }
 }
 
+/// Returns the names in the `[[recording.camera]]` tables of the fleet settings.
+pub fn with_own_recording(settings: &str) -> Vec<String> {
+    let settings: Value = toml::from_str(settings).unwrap_or_default();
+    let cameras = settings["recording"]["camera"]
+        .as_array()
+        .into_iter()
+        .flatten();
+    cameras
+        .filter_map(|it| Some(it["name"].as_str()?.to_owned()))
+        .collect()
+}
+
 pub fn is_catch_all(name: &str) -> bool {
     [CATCH_ALL, "all", "~^.*$"].contains(&name)
 }

@@ -17,6 +17,8 @@ use tokio::io::AsyncReadExt as _;
 use tokio::sync::{mpsc, watch};
 use tokio::time::MissedTickBehavior;
 
+use super::new_cameras::NewCameras;
+
 /// How often the file is read. Unchanged contents are not parsed again.
 const READ_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -62,6 +64,7 @@ pub fn watch_file(path: PathBuf, key: ClusterKey) -> mpsc::Receiver<InventoryUpd
 pub fn watch_settings(
     mut texts: watch::Receiver<Option<Arc<str>>>,
     key: ClusterKey,
+    mut new_cameras: NewCameras,
     for_node: impl Fn(Fields) -> Fields + Send + Sync + 'static,
 ) -> mpsc::Receiver<InventoryUpdate> {
     let (update, receiver) = mpsc::channel(4);
@@ -74,7 +77,10 @@ pub fn watch_settings(
         let mut has_begun = false;
         loop {
             let text = texts.borrow_and_update().as_ref().map(ToString::to_string);
-            let found = text.and_then(|text| reading.process(Ok(text)));
+            let found = text.clone().and_then(|text| reading.process(Ok(text)));
+            if let (Some(InventoryUpdate::Loaded(inventory)), Some(text)) = (&found, &text) {
+                new_cameras.prepare(inventory, text).await;
+            }
             has_begun |= match &found {
                 Some(InventoryUpdate::Loaded(inventory)) => inventory.names().next().is_some(),
                 found => found.is_some(),

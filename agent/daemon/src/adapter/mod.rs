@@ -12,6 +12,7 @@ pub mod forwarder;
 pub mod frames_lost;
 pub mod inventory;
 pub mod machines;
+pub mod new_cameras;
 pub mod open_access;
 pub mod relay_process;
 pub mod revocation;

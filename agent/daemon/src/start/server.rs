@@ -12,6 +12,7 @@ use mtxfleet_wire::Role;
 
 use super::settings::certificate_files;
 use super::wiring::Wiring;
+use crate::adapter::new_cameras::NewCameras;
 use crate::adapter::server_file::ServerFileWriter;
 use crate::adapter::server_file::paths::for_camera;
 use crate::adapter::server_upgrade::UpgradeWatcher;
@@ -52,27 +53,6 @@ impl Server {
                 .for_each(|pulls| pulls.set_desired(DesiredPulls::default()));
         }
 
-        let inventory = match config.cameras.as_ref().map(|cameras| &cameras.inventory) {
-            Some(InventorySource::File(file)) => Some(inventory::watch_file(file.clone(), key)),
-            Some(InventorySource::Redis) => None,
-            Some(InventorySource::Fleet) | None => pulls_here.then(|| {
-                let config = Arc::clone(&config);
-                inventory::watch_settings(wiring.fleet_settings.subscribe(), key, move |fields| {
-                    for_camera(fields, &config)
-                })
-            }),
-        };
-        inventory
-            .into_iter()
-            .for_each(|updates| wiring.add_event_source(updates, Event::Inventory));
-
-        let passwords = config
-            .cameras
-            .as_ref()
-            .map(|cameras| cameras.password_dir.clone());
-        let inventory =
-            inventory::InventoryReader::for_registry(passwords.unwrap_or_default(), key);
-
         // Write the certificate before the MediaMTX configuration that refers to it.
         let path = wiring.path.clone();
         wiring.apply(move |config| tokens::write_secret_files(&path, config));
@@ -96,6 +76,33 @@ impl Server {
                 .then(|| wiring.disk_state.subscribe());
             tokio::spawn(writer.run(wiring.unwritten.clone()));
         }
+
+        // Reload hooks run in order, and `NewCameras` needs the file's writer to be notified first.
+        let inventory = match config.cameras.as_ref().map(|cameras| &cameras.inventory) {
+            Some(InventorySource::File(file)) => Some(inventory::watch_file(file.clone(), key)),
+            Some(InventorySource::Redis) => None,
+            Some(InventorySource::Fleet) | None => pulls_here.then(|| {
+                let config = Arc::clone(&config);
+                let policy = wiring.watch(|config| config.recording.clone());
+                let new_cameras = NewCameras::new(policy, Arc::clone(&mediamtx));
+                inventory::watch_settings(
+                    wiring.fleet_settings.subscribe(),
+                    key,
+                    new_cameras,
+                    move |fields| for_camera(fields, &config),
+                )
+            }),
+        };
+        inventory
+            .into_iter()
+            .for_each(|updates| wiring.add_event_source(updates, Event::Inventory));
+
+        let passwords = config
+            .cameras
+            .as_ref()
+            .map(|cameras| cameras.password_dir.clone());
+        let inventory =
+            inventory::InventoryReader::for_registry(passwords.unwrap_or_default(), key);
 
         wiring.add_problem_source(certificates::watch(
             config.node.id.clone(),
