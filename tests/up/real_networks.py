@@ -89,6 +89,11 @@ class Setup(NetworkCase):
         self.check_refused_joins(first, second)
         self.check_alike(second.join(first))
 
+        add_rule(second, "tcp dport 18888 drop")
+        wait_for("the closed port", lambda: f"no HLS at {second.address}:18888" in first.mtxfleet("status"), 90, 1)
+        second.run(ALLOW_ALL)
+        wait_for("the open port", lambda: "balancer_impaired" not in problems(first), 60, 1)
+
         for host in self.fleet:
             add_rule(host, DROP_VRRP)
         wait_for("the conflict", lambda: "address_conflict" in problems(first), 60, 1)

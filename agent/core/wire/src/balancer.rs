@@ -96,6 +96,9 @@ pub struct BalancerStatus {
     /// A checksum of the TLS certificate, if there is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub certificate: Option<String>,
+    /// What keeps the balancer from working as its options say, such as a closed port of a node.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub faults: Vec<String>,
 }
 
 impl BalancerStatus {

@@ -11,14 +11,11 @@ use mtxfleet_wire::{
 
 pub fn problems(members: &[MemberView], balancers: &[BalancerView]) -> Vec<ProblemReport> {
     let mut found = Vec::new();
-    for (address, holders) in BalancerView::holders(balancers) {
-        match holders.len() {
-            0 => found.push(kinds::ADDRESS_UNHELD.found(address, "")),
-            1 => {}
-            _ => found.push(
-                kinds::ADDRESS_CONFLICT.found(address, format!("on {}", holders.join(" and "))),
-            ),
-        }
+    for view in balancers.iter().filter(|it| it.responding) {
+        let BalancerStatus {
+            balancer, faults, ..
+        } = &view.status;
+        found.extend(kinds::BALANCER_IMPAIRED.found_for(balancer, faults.iter().cloned()));
     }
 
     // Balancers on their own machines may have different jobs.
@@ -31,12 +28,27 @@ pub fn problems(members: &[MemberView], balancers: &[BalancerView]) -> Vec<Probl
     let alike = Vec::from_iter(responding.filter(|it| {
         is_on_node(it) && it.serves_cameras && it.serves_viewers && !it.offers.is_empty()
     }));
+    let addresses = BTreeSet::from_iter(alike.iter().filter_map(|it| Some(it.floating?.address)));
+    let mut doubtful = Vec::new();
+    for (address, holders) in BalancerView::holders(balancers) {
+        match holders.len() {
+            // A balancer with a mistyped address does not notice that its machine has the right one.
+            0 if addresses.len() > 1 && addresses.contains(&address) => doubtful.push(address),
+            0 => found.push(kinds::ADDRESS_UNHELD.found(address, "")),
+            1 => {}
+            _ => found.push(
+                kinds::ADDRESS_CONFLICT.found(address, format!("on {}", holders.join(" and "))),
+            ),
+        }
+    }
+
     let certificates = BTreeSet::from_iter(alike.iter().flat_map(|it| &it.certificate));
     for status in &alike {
-        found.extend(
-            kinds::MACHINES_DIFFER
-                .found_for(&status.balancer, shortcomings(status, &alike).into_iter()),
-        );
+        let mut differences = shortcomings(status, &alike);
+        if let Some(floating) = status.floating.filter(|it| doubtful.contains(&it.address)) {
+            differences.insert(format!("uses the floating address {}", floating.address));
+        }
+        found.extend(kinds::MACHINES_DIFFER.found_for(&status.balancer, differences.into_iter()));
         if let Some(checksum) = status
             .certificate
             .as_ref()
@@ -248,5 +260,17 @@ mod tests {
             });
             assert_eq!(found, expected);
         }
+    }
+
+    #[test]
+    fn mistyped_floating_address_is_a_difference_and_no_outage() {
+        let found = after(|_, [m1, _]| {
+            let floating = m1.floating.as_mut().unwrap();
+            (floating.address, floating.is_held) = ([10, 0, 0, 30].into(), false);
+        });
+        assert!(
+            found.starts_with("machines_differ m1 (uses the floating address 10.0.0.30)"),
+            "{found}"
+        );
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use mediamtx_config::Haproxy;
 use mtxfleet_proxy::agents::Agents;
-use mtxfleet_proxy::control_files::{DrainFile, Presence};
+use mtxfleet_proxy::control_files::{DrainFile, Presence, set_faults};
 use mtxfleet_proxy::drain::DrainSettings;
 use mtxfleet_proxy::fleet::{Fleet, SAVED_FILE, server_name};
 use mtxfleet_proxy::process::{Ports, Process, RtspSettings};
@@ -330,6 +330,7 @@ impl Balancer {
             .as_ref()
             .is_some_and(|running| running.description != self.description);
         let rtsp = self.rtsp.ensure_running(has_other_settings).await;
+        set_faults(&self.dir, &self.faults(now, running.as_ref()));
         let are_ports_taken = rtsp
             .as_ref()
             .is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse);
@@ -365,6 +366,21 @@ impl Balancer {
             // Report a certificate error only after everything else, so that HAProxy's servers are
             // still updated while it uses its old certificate.
             _ => renewal,
+        }
+    }
+
+    /// The old processes keep serving if new ones cannot start, so only the supervisor sees that.
+    fn faults(&self, now: Mono, haproxy: Option<&Running>) -> Vec<String> {
+        let fleet = &self.known.fleet;
+        match haproxy {
+            _ if DrainFile::read(&self.dir).is_some() => Vec::new(),
+            _ if !self.rtsp.has_run() => vec!["its new options are not in effect".to_owned()],
+            None => vec!["HAProxy is not running".to_owned()],
+            Some(_) if !fleet.is_fresh(now) => Vec::new(),
+            Some(haproxy) if haproxy.description != self.description => {
+                vec!["HAProxy has not loaded the new options".to_owned()]
+            }
+            Some(haproxy) => live::unreachable_ports(&haproxy.servers, fleet),
         }
     }
 

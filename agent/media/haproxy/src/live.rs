@@ -7,7 +7,7 @@ use std::fmt::Write as _;
 use std::net::{IpAddr, SocketAddr};
 
 use mediamtx_config::haproxy::LiveServer;
-use mtxfleet_proxy::fleet::Member;
+use mtxfleet_proxy::fleet::{Fleet, Member, node_of};
 
 /// The `srv_admin_state` bit for forced maintenance. `DRAIN` is the bit for a forced drain. Agent
 /// checks set and clear the same bits.
@@ -32,6 +32,8 @@ pub struct Server {
     pub has_tls: bool,
     /// Whether the server's health checks pass.
     pub is_up: bool,
+    /// Whether the check of the server's own port fails, whatever its agent says.
+    pub fails_check: bool,
     admin: u32,
     weight: u32,
 }
@@ -81,6 +83,7 @@ pub fn servers(table: &str) -> Vec<Server> {
             has_tls: field("srv_use_ssl") == Some("1"),
             // State 0 is stopped. States 1 to 3 are starting, running and stopping.
             is_up: field("srv_op_state")? != "0",
+            fails_check: field("srv_check_health") == Some("0"),
             admin: field("srv_admin_state")?.parse().ok()?,
             weight: field("srv_uweight")?.parse().ok()?,
         })
@@ -89,6 +92,26 @@ pub fn servers(table: &str) -> Vec<Server> {
     lines
         .map_while(|line| (!line.is_empty()).then(|| read(line)))
         .flatten()
+        .collect()
+}
+
+/// Describes each media port that does not answer, although its node says that it is serving.
+pub fn unreachable_ports(servers: &[Server], fleet: &Fleet) -> Vec<String> {
+    servers
+        .iter()
+        .filter(|server| !server.is_up && server.fails_check && !server.is_closed())
+        .filter_map(|server| {
+            let protocol = match server.backend.as_str() {
+                "ingestion" | "distribution_rtsp" => "RTSP",
+                "ingestion_rtmp" | "distribution_rtmp" => "RTMP",
+                "ingestion_whip" | "distribution_whep" => "WebRTC",
+                "distribution_hls" => "HLS",
+                _ => return None,
+            };
+            let node = fleet.nodes.get(&node_of(&server.name)?)?;
+            (node.is_in_service() && !node.is_down && node.was_seen_recently(false))
+                .then(|| format!("no {protocol} at {}", server.address))
+        })
         .collect()
 }
 

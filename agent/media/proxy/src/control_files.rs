@@ -1,4 +1,4 @@
-//! The files in the balancer's directory through which its processes coordinate a drain. These are
+//! The files in the balancer's directory through which its processes coordinate. These are
 //! `mtxfleet balancer` (the supervisor), the current proxy process, and any retired proxy processes
 //! that still have clients.
 
@@ -95,6 +95,29 @@ pub(crate) fn set_preferred(dir: &Path, is_preferred: bool) {
         dir.join(PREFERRED_FILE),
         if is_preferred { "1\n" } else { "0\n" },
     );
+}
+
+const FAULTS_FILE: &str = "faults";
+/// Faults outlast a restart of the supervisor, but nobody updates them once it has stopped.
+const FAULTS_EXPIRE_AFTER: Duration = Duration::from_secs(10);
+
+/// Passes the faults that the supervisor sees to the proxy process, which reports them to the fleet.
+/// Errors are ignored, because the next poll writes them again.
+pub fn set_faults(dir: &Path, faults: &[String]) {
+    let path = dir.join(FAULTS_FILE);
+    let new = path.with_extension("new");
+    _ = if faults.is_empty() {
+        std::fs::remove_file(path)
+    } else {
+        std::fs::write(&new, faults.join("\n")).and_then(|()| std::fs::rename(new, path))
+    };
+}
+
+pub(crate) fn faults(dir: &Path) -> Option<Vec<String>> {
+    let path = dir.join(FAULTS_FILE);
+    let age = path.metadata().ok()?.modified().ok()?.elapsed().ok()?;
+    let text = std::fs::read_to_string(path).ok()?;
+    (age < FAULTS_EXPIRE_AFTER).then(|| text.lines().map(str::to_owned).collect())
 }
 
 /// A kind of balancer process. Each process shows that it is running by holding a shared file lock

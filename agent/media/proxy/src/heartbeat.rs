@@ -18,7 +18,7 @@ use tokio::time::timeout;
 
 use crate::certificate;
 use crate::connections::Connections;
-use crate::control_files::DrainFile;
+use crate::control_files::{self, DrainFile};
 use crate::drain::{Drain, Stage};
 use crate::nodes::Nodes;
 use crate::process::RtspSettings;
@@ -113,6 +113,7 @@ impl<'a> Heartbeat<'a> {
             urls: self.settings.urls.clone(),
             offers: self.settings.offers.clone(),
             certificate: self.settings.certificate.as_deref().and_then(checksum),
+            faults: control_files::faults(&self.drain.dir).unwrap_or_default(),
             floating: self
                 .settings
                 .drain
