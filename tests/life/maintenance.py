@@ -26,6 +26,11 @@ def dispensable(*options):
     return lambda model: product(model.dispensable(), *options)
 
 
+def drainable(model):
+    """A drain waits without a limit for its uploads, as the manual says."""
+    return product([] if "archive" in model.outages else model.dispensable())
+
+
 def having(state, *options):
     return lambda model: product(model.having(state), *options)
 
@@ -57,7 +62,7 @@ def forget(site, name, machine):
         site.model.forget(name)
 
 
-@step(dispensable(), weight=1)
+@step(drainable, weight=1)
 def remove(site, name):
     if site.command(name, "drain", "--machine"):
         shut_down(site, name)
@@ -65,7 +70,7 @@ def remove(site, name):
         forget(site, name, site.model.serving()[0])
 
 
-@step(dispensable())
+@step(drainable)
 def drain(site, name):
     if site.command(name, "drain", "--machine"):
         site.model.machines[name] = DRAINED
@@ -102,7 +107,7 @@ def upgrade(site, name):
     site.machines[name].upgrade(site.release)
 
 
-@step(dispensable(), weight=1)
+@step(drainable, weight=1)
 def upgrade_mediamtx(site, name):
     site.machines[name].install_mediamtx()
     site.command(name, "apply")

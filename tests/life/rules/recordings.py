@@ -49,7 +49,9 @@ def check(site):
 
 def export(site, name, recording):
     machine = site.machines[name]
-    options = ("--start", stamp(recording.start), "--duration", "8s", "--output", machine.disk / "clip.mp4")
+    # After a crash, a recording's times can be 4.5 seconds late.
+    duration = "13s" if recording.is_live else "8s"
+    options = ("--start", stamp(recording.start), "--duration", duration, "--output", machine.disk / "clip.mp4")
     done, video = site.ask(name, "clip", recording.stream, *options), b""
     for file in machine.outside(machine.disk).glob("clip*.mp4"):
         video += file.read_bytes()
