@@ -11,7 +11,7 @@ from tests.lab.numbered import Camera, Viewer, harm, wait_for_frames
 from tests.lab.programs import shell
 from tests.lab.waiting import wait_for
 from tests.lab.web import request
-from tests.up.floating import NetworkCase, add_rule
+from tests.up.floating import NetworkCase, add_rule, count_active_machines
 
 DROP_VRRP, ALLOW_ALL = "meta l4proto 112 drop", "nft flush ruleset"
 
@@ -66,6 +66,14 @@ class Outages(NetworkCase):
         self.assertIs(self.holder(), standby)
         stale = f"ss -Htn state established src {self.address}"
         wait_for("the end of the stale connections", lambda: not holder.run(stale).strip(), 30, 1)
+
+        # A holder that can only send still advertises the address.
+        wait_for("both machines", lambda: count_active_machines(standby) == 2, 60, 1)
+        wait_for_frames(viewers)
+        rule = f"type filter hook postrouting priority 0; oifname {standby.link.port} drop;"
+        shell(f"nft 'table bridge deaf {{ chain out {{ {rule} }}; }}'")
+        wait_for("the address to leave", lambda: holder.link.has(self.address) and not standby.link.has(self.address))
+        shell("nft delete table bridge deaf")
 
 
 class Setup(NetworkCase):

@@ -74,6 +74,8 @@ pub(crate) struct Drain {
     /// Set once a newer proxy process has taken over. In a drain, this process then disconnects
     /// only its own clients.
     pub is_retired: AtomicBool,
+    /// Set while nothing arrives on the network of the floating address, although it has clients.
+    pub is_deaf: AtomicBool,
     pub disconnected: AtomicUsize,
     pub haproxy_sessions: AtomicUsize,
 }
@@ -89,12 +91,13 @@ impl Drain {
                 Some(_) => Stage::Closed,
             },
         );
-        let (is_retired, disconnected, haproxy_sessions) = Default::default();
+        let (is_retired, is_deaf, disconnected, haproxy_sessions) = Default::default();
         Self {
             dir: dir.to_owned(),
             settings,
             stage,
             is_retired,
+            is_deaf,
             disconnected,
             haproxy_sessions,
         }

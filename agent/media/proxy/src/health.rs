@@ -2,6 +2,7 @@
 //! Kubernetes.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use mtxfleet_reader::text_endpoint::{self, StatusCode};
@@ -49,8 +50,8 @@ impl Health {
 
     /// Returns the reason why the balancer should get no new clients, if there is one.
     ///
-    /// The state of the nodes is deliberately ignored. If it counted, all balancers would fail
-    /// their checks at the same time.
+    /// Failed nodes alone are no such reason. If they were, all balancers would fail their checks
+    /// at the same time.
     pub(crate) async fn not_ready(&self) -> Option<&'static str> {
         let stage = *self.drain.stage.borrow();
         match stage {
@@ -59,6 +60,7 @@ impl Health {
             Stage::Serving if self.nodes.watch().borrow().is_empty() => {
                 Some("no agent has responded yet")
             }
+            Stage::Serving if self.is_cut_off() => Some("this machine receives no packets"),
             Stage::Serving
                 if self.needs_haproxy && !haproxy::is_accepting(&self.drain.dir).await =>
             {
@@ -66,6 +68,17 @@ impl Health {
             }
             Stage::Serving | Stage::Relocating => None,
         }
+    }
+
+    /// Clients may just be idle, so another machine must have fallen silent too.
+    fn is_cut_off(&self) -> bool {
+        self.drain.is_deaf.load(Relaxed)
+            && self
+                .nodes
+                .watch()
+                .borrow()
+                .iter()
+                .any(|it| !it.is_responding)
     }
 
     async fn respond(self: Arc<Self>, path: String) -> (StatusCode, String) {

@@ -15,6 +15,7 @@
 //! keeps a copy of it that expires automatically. After a failure, the side that has the sockets
 //! closes them.
 
+mod deafness;
 mod holder;
 mod receiver;
 mod resets;

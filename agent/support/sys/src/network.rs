@@ -17,17 +17,19 @@ pub fn has_address(address: IpAddr) -> bool {
         && (address.is_loopback() || address.is_unspecified() || is_assigned())
 }
 
-/// Returns the number of packets that the interface with this address has received.
-pub fn received_packets(address: IpAddr) -> Option<u64> {
-    let interface = if_addrs::get_if_addrs()
-        .ok()?
-        .into_iter()
-        .find(|it| it.ip() == address)?;
+/// Returns the name of the interface that has this address.
+pub fn interface_with(address: IpAddr) -> Option<String> {
+    let all = if_addrs::get_if_addrs().ok()?;
+    Some(all.into_iter().find(|it| it.ip() == address)?.name)
+}
+
+/// Returns the number of packets that an interface has received.
+pub fn received_packets(interface: &str) -> Option<u64> {
     let table = std::fs::read_to_string("/proc/net/dev").ok()?;
     let (_, counters) = table
         .lines()
         .filter_map(|line| line.split_once(':'))
-        .find(|(name, _)| name.trim() == interface.name)?;
+        .find(|(name, _)| name.trim() == interface)?;
     counters.split_whitespace().nth(1)?.parse().ok()
 }
 

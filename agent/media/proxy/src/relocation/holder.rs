@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::Path;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
@@ -15,6 +16,7 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
+use super::deafness::Deafness;
 use super::{Relocation, resets};
 use crate::control_files::set_preferred;
 use crate::drain::Drain;
@@ -101,8 +103,14 @@ impl Relocation {
         set_preferred(&drain.dir, false);
         let (current, to_share) = watch::channel(None);
         let polling = async {
+            let (mut interface, mut deafness) = (None, Deafness::default());
             loop {
-                let received = network::received_packets(self.address);
+                // A deaf machine gives up the address, and must then keep watching the interface.
+                let held_at = network::interface_with(self.address);
+                let is_holder = held_at.is_some();
+                interface = held_at.or(interface);
+                let counter = interface.as_deref().and_then(network::received_packets);
+                let received = counter.filter(|_| is_holder);
                 let mut clients = match received {
                     Some(_) => self.connections().await,
                     None => BTreeSet::new(),
@@ -111,9 +119,12 @@ impl Relocation {
                 {
                     tokio::spawn(resets::reset(lost));
                 }
-                for peer in self.update_holder(&drain.dir, |holder| holder.peers_to_ping()) {
-                    _ = resets::ping(peer);
+                let pinged = self.update_holder(&drain.dir, |holder| holder.peers_to_ping());
+                for peer in &pinged {
+                    _ = resets::ping(*peer);
                 }
+                let is_deaf = deafness.poll(counter, !clients.is_empty() || !pinged.is_empty());
+                drain.is_deaf.store(is_deaf, Relaxed);
                 clients.retain(|ends| self.media_ports.contains(&ends.local.port()));
                 current.send_replace(received.map(|_| clients));
                 sleep(POLL_INTERVAL).await;
