@@ -41,6 +41,8 @@ pub(crate) struct LiveCamera {
     /// The camera publishes through `mtxfleet balancer`, which sends its stream to both this node
     /// and another node. The camera therefore moves without a disconnect, like a pulled camera.
     pub(crate) is_held: bool,
+    /// Whether the camera has been in the inventory during this drain.
+    was_listed: bool,
     /// When another node was first seen to have the camera.
     pub(crate) owner_seen: Option<Mono>,
     /// When a pulled or held camera stopped sending data.
@@ -243,6 +245,20 @@ impl Drain {
                 .or_insert_with(new)
                 .source = seen.source;
         }
+
+        // A deleted camera does not return, and its readers have not moved.
+        self.cameras.retain(|stream, camera| {
+            let is_listed = side.listed.contains(stream);
+            camera.live.was_listed |= is_listed;
+            let is_deleted = camera.live.was_listed
+                && !is_listed
+                && !side.has(stream)
+                && camera.end == CameraEnd::Here;
+            if is_deleted {
+                self.legs.retain(|_, leg| leg.stream != *stream);
+            }
+            !is_deleted
+        });
 
         let mut has_moved = false;
         for (stream, camera) in &mut self.cameras {

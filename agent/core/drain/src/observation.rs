@@ -77,6 +77,8 @@ pub struct Archived {
 pub struct IngestionSide {
     /// The streams that this node receives directly from cameras.
     pub cameras: Vec<ObservedCamera>,
+    /// The drain's streams that are in the inventory of pulled cameras.
+    pub listed: BTreeSet<StreamName>,
     /// Legs that read this node's cameras through nodes that pull from this node.
     pub legs_elsewhere: Vec<ObservedLeg>,
     /// The worker legs that are connected directly to other ingestion nodes.

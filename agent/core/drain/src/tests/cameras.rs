@@ -427,6 +427,7 @@ impl World {
                 .into(),
             owners,
             recording_readers: 0,
+            listed: self.cameras.keys().map(|name| id(name)).collect(),
             cameras,
         };
 

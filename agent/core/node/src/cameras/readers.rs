@@ -49,6 +49,14 @@ impl Cameras {
             distribution: view.candidates(Role::Distribution),
             owners: self.next_owners(view, &streams),
             recording_readers: self.recordings.wanted_by(),
+            listed: streams
+                .into_iter()
+                .filter(|stream| {
+                    self.inventory.as_ref().is_some_and(|it| {
+                        it.cameras.contains_key(stream) || it.is_unreadable(stream)
+                    })
+                })
+                .collect(),
             cameras,
         }
     }

@@ -72,6 +72,19 @@ fn held_camera_is_kept_until_a_slow_next_node_has_it() {
 }
 
 #[test]
+fn deleted_camera_leaves_the_drain() {
+    let mut world = World::new(DrainSettings::default()).camera("cam1", Pulled, None);
+    while world.now.as_secs() < 5 {
+        world.poll();
+    }
+    assert_eq!(world.drain.cameras.len(), 1);
+
+    world.cameras.clear();
+    world.poll();
+    assert!(world.drain.cameras.is_empty());
+}
+
+#[test]
 fn stalled_held_camera_gets_time_to_recover() {
     for (stall_seconds, is_disconnected) in [(15, false), (40, true)] {
         let mut world = World::new(DrainSettings::default()).camera("cam1", Pushed, None);
