@@ -84,6 +84,7 @@ class Events(Both):
         wait_for("no report of the deleted camera", lambda: "camera_gone" not in self.health())
 
         self.check_that_a_brief_deletion_disconnects_waiting_viewers()
+        self.check_that_a_reused_name_shows_no_old_frame()
         self.check_that_no_node_lets_a_publisher_pose_as_a_camera()
         self.check_that_a_new_camera_starts_with_its_segment_length()
         self.check_that_a_rejected_path_blocks_no_other()
@@ -158,6 +159,23 @@ class Events(Both):
         wait_for("the disconnection", lambda: viewer.disconnections, 15)
         viewer.stop()
         api(self.host, "config/paths/add/all", "POST", {})
+
+    def check_that_a_reused_name_shows_no_old_frame(self):
+        sources = [f"rtsp://{self.single}:8554/{name}" for name in ("old", "new")]
+        old, new = Camera(self, sources[0]), Camera(self, sources[1], began=time.monotonic() - 10**5)
+        wait_for("the cameras", lambda: old.is_connected and new.is_connected)
+        api(self.host, "config/paths/add/reused", "POST", {"source": sources[0], "rtspTransport": "tcp"})
+        earlier = Viewer(self, f"rtsp://{self.host}:8554/reused")
+        wait_for_frames([earlier])
+        earlier.stop()
+
+        api(self.host, "config/paths/patch/reused", "PATCH", {"source": sources[1]})
+        later = Viewer(self, f"rtsp://{self.host}:8554/reused")
+        wait_for("the new camera", lambda: later.number > 10**6)
+        self.assertLess(later.lost, 10**5, "the viewer got a frame of the old camera first")
+        api(self.host, "config/paths/delete/reused", "DELETE")
+        for client in old, new, later:
+            client.stop()
 
     def check_that_no_node_lets_a_publisher_pose_as_a_camera(self):
         def is_accepted(machine):

@@ -22,6 +22,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub struct Revoker {
     pub revocations: Arc<Revocations>,
     pub mediamtx: Arc<MediaMtx>,
+    pub resolver: Option<Arc<mtxfleet_resolver::Resolver>>,
     pub file: StateFile<Ledger>,
     pub access: watch::Receiver<Option<Access>>,
     /// True while `mediamtx.yml` lacks the current users.
@@ -43,6 +44,12 @@ impl Revoker {
                 }
                 ledger.clone()
             };
+            if let Some(resolver) = &self.resolver {
+                for (stream, at) in ledger.ended_since(&saved) {
+                    resolver.end_stream(stream, now.since(at));
+                }
+            }
+
             let revision = ledger.revision(now);
             let is_settled = revision == checked_revision;
             if !is_settled {

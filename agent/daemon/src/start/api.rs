@@ -66,6 +66,7 @@ impl Api {
         let revoker = Revoker {
             revocations: Arc::clone(&revocations),
             mediamtx: Arc::clone(mediamtx),
+            resolver: fleet.resolver.clone(),
             file,
             access: wiring.watch(|config| config.access.clone()),
             unwritten: wiring.unwritten.subscribe(),

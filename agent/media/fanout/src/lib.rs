@@ -37,4 +37,4 @@ pub use metrics::example as metrics;
 pub use relay::{Error, Relay, RelayConfig, worker};
 pub use shared::{Joined, Shared, SharedConfig, Viewer};
 pub use source::{Find, Source, SourceConfig};
-pub use streams::{JoinError, StreamStatus, Totals, Upstream};
+pub use streams::{JoinError, OpenUpstream, StreamStatus, Totals, Upstream};

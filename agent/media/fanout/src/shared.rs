@@ -200,6 +200,10 @@ impl Shared {
         self.streams.close_unused.notify_waiters();
     }
 
+    pub fn upstreams(&self) -> Vec<crate::OpenUpstream> {
+        self.streams.upstreams()
+    }
+
     /// The open streams, sorted by name.
     pub fn status(&self) -> Vec<StreamStatus> {
         self.streams.status()

@@ -135,6 +135,15 @@ impl Source {
         Ok(())
     }
 
+    /// Closes the stream if it has been open for at least `age`.
+    pub fn end(&self, stream: &str, age: Duration) {
+        for upstream in self.streams.upstreams() {
+            if upstream.stream.as_str() == stream && upstream.age >= age {
+                upstream.close.cancel();
+            }
+        }
+    }
+
     pub fn totals(&self) -> Totals {
         self.streams.totals()
     }

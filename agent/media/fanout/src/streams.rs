@@ -42,6 +42,15 @@ pub struct StreamStatus {
     pub readers: Vec<(u64, u64)>,
 }
 
+/// A stream that is being read from the fleet.
+#[derive(Debug)]
+pub struct OpenUpstream {
+    pub stream: StreamName,
+    pub age: Duration,
+    /// Disconnects the viewers, and discards the frames that are kept for the next one.
+    pub close: CancellationToken,
+}
+
 /// Totals over all streams since the start.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Totals {
@@ -116,6 +125,7 @@ struct Entry {
     state: watch::Receiver<Opening>,
     /// The number of viewer connections that are keeping the stream open.
     leases: watch::Sender<usize>,
+    opened: Instant,
 }
 
 #[derive(Debug, Clone)]
@@ -226,6 +236,22 @@ impl Streams {
         all
     }
 
+    pub(crate) fn upstreams(&self) -> Vec<OpenUpstream> {
+        let open = self.lock();
+        let upstreams =
+            open.streams
+                .iter()
+                .filter_map(|(stream, entry)| match &*entry.state.borrow() {
+                    Opening::Open(channel, _) => Some(OpenUpstream {
+                        stream: stream.clone(),
+                        age: entry.opened.elapsed(),
+                        close: channel.closed.clone(),
+                    }),
+                    _ => None,
+                });
+        upstreams.collect()
+    }
+
     pub(crate) fn keyframes(&self, stream: &StreamName) -> Option<KeyframeClock> {
         match &*self.lock().streams.get(stream)?.state.borrow() {
             Opening::Open(channel, _) => Some(channel.keyframes.clone()),
@@ -274,6 +300,7 @@ impl Streams {
             Entry {
                 state: state.clone(),
                 leases: leases.clone(),
+                opened: Instant::now(),
             },
         );
 
@@ -393,6 +420,7 @@ impl Streams {
                     let has_node = matches!(upstream.borrow().state, State::Opening | State::Live | State::Moving);
                     channel.keep_alive(self.settings.waits_for_camera || has_node);
                 }
+                () = channel.closed.cancelled() => return "its path was deleted or has another source",
                 () = self.shutdown.cancelled() => return "the server is stopping",
             }
         }
@@ -435,6 +463,7 @@ impl Streams {
             Entry {
                 state,
                 leases: watch::Sender::new(0),
+                opened: Instant::now(),
             },
         );
     }

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use mtxfleet_connections::node::Node;
 use mtxfleet_connections::{AgentClient, Sessions};
+use mtxfleet_fanout::OpenUpstream;
 use mtxfleet_wire::{BalancerSession, NodeId, SessionCheck, SessionCheckResult};
 use tokio::sync::watch;
 
@@ -30,9 +31,15 @@ const MAX_REQUEST_BYTES: usize = 40 * 1024;
 /// Approximate size of a session in JSON, without its names.
 const SESSION_OVERHEAD_BYTES: usize = 100;
 
+/// The name that agents reserve for the fleet's own connections.
+const FLEET_USER: &str = "fleet";
+
+type Upstreams = Box<dyn Fn() -> Vec<OpenUpstream> + Send + Sync>;
+
 pub(super) struct RevocationPoller {
     balancer: String,
     sessions: Sessions,
+    upstreams: Upstreams,
     agents: AgentClient,
     /// Each agent's revocation counter when it last checked all sessions. The counter changes when
     /// access is revoked, and the sessions are then checked again.
@@ -40,10 +47,16 @@ pub(super) struct RevocationPoller {
 }
 
 impl RevocationPoller {
-    pub(super) fn new(balancer: &str, sessions: Sessions, agents: AgentClient) -> Self {
+    pub(super) fn new(
+        balancer: &str,
+        sessions: Sessions,
+        upstreams: Upstreams,
+        agents: AgentClient,
+    ) -> Self {
         Self {
             balancer: balancer.to_owned(),
             sessions,
+            upstreams,
             agents,
             revisions: HashMap::new(),
         }
@@ -91,6 +104,17 @@ impl RevocationPoller {
         }
 
         let mut remaining = self.sessions.list();
+        // An upstream outlives its viewers, and would give a deleted camera's frames to the next one.
+        remaining.extend((self.upstreams)().into_iter().map(|upstream| {
+            let session = BalancerSession {
+                user: FLEET_USER.to_owned(),
+                address: String::new(),
+                publishes: false,
+                stream: upstream.stream.to_string(),
+                age_ms: upstream.age.as_millis() as u64,
+            };
+            (session, upstream.close)
+        }));
         if remaining.is_empty() {
             // The agent records every check as a confirmation, which commands wait for.
             self.check(node, &[]).await?;

@@ -120,8 +120,14 @@ pub async fn run(settings: RtspSettings, dir: &Path) -> io::Result<()> {
     let drain = Arc::new(Drain::new(dir, settings.drain));
     let server = Arc::new(Server::new(&settings, nodes, &agents_url, successor)?);
     let agent_client = AgentClient::new(settings.worker_token_file.clone());
-    let revocations =
-        RevocationPoller::new(&settings.name, server.gate.sessions.clone(), agent_client);
+    let serving = Arc::clone(&server);
+    let upstreams = Box::new(move || serving.gate.shared.upstreams());
+    let revocations = RevocationPoller::new(
+        &settings.name,
+        server.gate.sessions.clone(),
+        upstreams,
+        agent_client,
+    );
     tokio::spawn(revocations.run(server.gate.nodes.watch()));
     tokio::spawn(Arc::clone(&server.gate.nodes.tickets).renew_forever(server.gate.nodes.watch()));
 

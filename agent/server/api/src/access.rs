@@ -10,6 +10,7 @@ use axum::extract::Query;
 use axum::extract::rejection::QueryRejection;
 use axum::{Extension, Json};
 use mtxfleet_auth::revocation::Session;
+use mtxfleet_config_reader::FLEET_USER;
 use mtxfleet_sys::clock::Clock;
 use mtxfleet_wire::{
     BalancerSession, BasicCredentials, EndedSession, GrantRequest, GrantView, RevocationsView,
@@ -161,7 +162,8 @@ async fn check(
     let began = Clock::wall();
     let result = find_revoked(&app, remote, &sessions);
     let short = |name: &str| name.chars().take(MAX_NAME_CHARS).collect::<String>();
-    for session in result.revoked.iter().map(|index| &sessions[*index]) {
+    let revoked = result.revoked.iter().map(|index| &sessions[*index]);
+    for session in revoked.filter(|it| it.user != FLEET_USER) {
         app.settings.revocations.record_ended(EndedSession {
             at: Clock::wall(),
             user: short(split_ticket_user(&session.user).0),
@@ -212,7 +214,9 @@ fn find_revoked(
             stream: &reported.stream,
             started: UnixMillis(now.0.saturating_sub(reported.age_ms)),
         };
+        // A balancer lists its own upstreams under the fleet's user, which never loses its access.
         ledger.is_revoked(&session, now, Duration::ZERO)
+            || ledger.has_ended(&session, now, Duration::ZERO)
     };
 
     let revoked = (0..sessions.len())

@@ -203,17 +203,33 @@ impl Ledger {
             .map_or(0, |at| at.0)
     }
 
+    /// Returns whether the session began when its stream's name meant another camera.
+    pub fn has_ended(&self, session: &Session<'_>, now: UnixMillis, delay: Duration) -> bool {
+        self.ended_streams
+            .get(session.stream)
+            .is_some_and(|it| session.started <= it.at && after(it.noticed, delay) <= now)
+    }
+
+    /// Returns when this agent last learned that the stream has ended.
+    pub fn end_noticed(&self, stream: &str) -> Option<UnixMillis> {
+        Some(self.ended_streams.get(stream)?.noticed)
+    }
+
+    /// Returns the streams that have ended since the `earlier` ledger, each with its time.
+    pub fn ended_since(&self, earlier: &Self) -> impl Iterator<Item = (&str, UnixMillis)> {
+        self.ended_streams
+            .iter()
+            .filter(|(name, end)| earlier.ended_streams.get(*name) != Some(end))
+            .map(|(name, end)| (name.as_str(), end.at))
+    }
+
     /// Returns whether the session has lost its permission and must be disconnected. `delay`
     /// postpones the effect of each withdrawn permission.
     pub fn is_revoked(&self, session: &Session<'_>, now: UnixMillis, delay: Duration) -> bool {
         if session.user == FLEET_USER {
             return false;
         }
-        if self
-            .ended_streams
-            .get(session.stream)
-            .is_some_and(|it| session.started <= it.at && after(it.noticed, delay) <= now)
-        {
+        if self.has_ended(session, now, delay) {
             return true;
         }
         let has_ticket = split_ticket_user(session.user).1.is_some();
@@ -290,6 +306,7 @@ impl Revocations {
         let noticed = mtxfleet_sys::clock::Clock::wall();
         let ended = &mut self.ledger().ended_streams;
         ended.retain(|_, it| noticed.since(it.noticed) < ENDED_STREAM_RETENTION);
+        let at = ended.get(stream).map_or(at, |known| known.at.max(at));
         ended.insert(stream.to_owned(), EndedStream { at, noticed });
         self.stream_ended.notify_one();
     }

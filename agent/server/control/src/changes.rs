@@ -6,73 +6,19 @@ use std::time::Duration;
 
 use mtxfleet_node::inventory::path_name;
 use mtxfleet_paths::{Paths, is_pattern, source};
-use mtxfleet_wire::{Role, StreamName, UnixMillis};
-use serde_json::Value;
+use mtxfleet_wire::UnixMillis;
 use tokio::time::Instant;
 
 use crate::configured::Configured;
-use crate::edit::{Edit, Verb};
-use crate::peers::Call;
-use crate::reply::{Error, elements};
+use crate::reply::Error;
 use crate::{Control, lock};
 
 /// Limits the work during a bulk change.
 const MIN_INTERVAL: Duration = Duration::from_millis(200);
 /// A camera that is still live this long after its path was deleted matches another path.
 const DISCONNECT_TIME: Duration = Duration::from_secs(30);
-/// How long a write waits for the stream that it ends. This is within common client timeouts.
-const END_TIMEOUT: Duration = Duration::from_secs(8);
-
-/// A stream as it was before a write.
-pub(crate) struct Running {
-    stream: StreamName,
-    settings: Arc<Configured>,
-    starts: Vec<Value>,
-}
 
 impl Control {
-    /// Returns the live stream that an edit may end.
-    pub(crate) async fn running_stream(&self, edit: &Edit) -> Option<Running> {
-        let name = edit.name.as_deref().filter(|_| edit.verb != Verb::Add)?;
-        let stream = path_name(name).ok()?;
-        let starts = Some(self.starts(&stream).await).filter(|it| !it.is_empty())?;
-        Some(Running {
-            stream,
-            settings: self.configured().ok()?,
-            starts,
-        })
-    }
-
-    /// Delays the response to a write, so that the application's next viewer cannot get the old camera.
-    pub(crate) async fn wait_if_ended(&self, old: Running) {
-        let Ok(new) = self.configured() else { return };
-        if !has_ended(old.stream.as_str(), &old.settings.paths, &new.paths) {
-            return;
-        }
-        _ = tokio::time::timeout(END_TIMEOUT, async {
-            while self
-                .starts(&old.stream)
-                .await
-                .iter()
-                .any(|it| old.starts.contains(it))
-            {
-                tokio::time::sleep(MIN_INTERVAL / 4).await;
-            }
-        })
-        .await;
-    }
-
-    /// Returns when the stream started on each ingestion node that has it.
-    async fn starts(&self, stream: &StreamName) -> Vec<Value> {
-        let call = Call::Streams(Some(stream.clone()));
-        let answers = self.ask_all(Some(Role::Ingestion), &call).await;
-        let paths = answers
-            .into_iter()
-            .flatten()
-            .flat_map(|(_, it)| elements(it));
-        paths.map(|mut path| path["readyTime"].take()).collect()
-    }
-
     pub(crate) async fn follow_changes(self: Arc<Self>) {
         let mut history = self.parts.host.settings().history.clone();
         loop {

@@ -13,6 +13,7 @@ mod changes;
 mod configured;
 mod demand;
 mod edit;
+mod ending;
 mod global;
 pub mod hooks;
 mod metrics;

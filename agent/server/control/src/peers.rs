@@ -42,6 +42,8 @@ pub(crate) enum Call {
         start: String,
     },
     Write(Edit),
+    /// Says that the names of these streams no longer mean the same cameras.
+    End(Vec<String>),
     /// Fetches a version of the settings from a node, and returns whether it won over any
     /// concurrent one.
     Adopt {
@@ -226,6 +228,10 @@ impl Control {
                     .await
                     .map(|_| ok())
                     .map_err(Error::unavailable)
+            }
+            Call::End(streams) => {
+                self.end_now(&streams);
+                Ok(ok())
             }
             Call::Write(edit) => self.enqueue(edit).await,
             Call::Adopt { from, version } => self.adopt(&from, &version).await.map(Value::from),

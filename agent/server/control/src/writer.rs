@@ -57,7 +57,7 @@ impl Control {
             .min_by_key(|member| is_in(member, NodeState::Offline))
             .ok_or_else(|| Error::unavailable("the agent is starting"))?;
 
-        let running = self.running_stream(&edit).await;
+        let running = self.running_streams(&edit).await;
         let reply = self.ask(writer, &Call::Write(edit)).await?;
         if let Some(running) = running {
             self.wait_if_ended(running).await;

@@ -274,6 +274,13 @@ impl Resolver {
         self.shared.relay.get()?.totals()
     }
 
+    /// Stops relaying a stream that ended `since` ago, so that MediaMTX discards its HLS segments.
+    pub fn end_stream(&self, stream: &str, since: Duration) {
+        if let Some(relay) = self.shared.relay.get() {
+            relay.end_stream(stream, since);
+        }
+    }
+
     /// Returns why new streams are redirected although the node is in relay mode.
     pub fn relay_failure(&self) -> Option<String> {
         self.shared.relay.get()?.failure()

@@ -39,6 +39,10 @@ pub(super) enum Command {
         is_full: oneshot::Sender<bool>,
     },
     Retire,
+    End {
+        stream: String,
+        since: Duration,
+    },
 }
 
 /// Serves the relay at `socket` until it has exited. `report` gets each status, or `None` when the
@@ -104,6 +108,7 @@ async fn converse(
             }
             Some(command) = commands.recv() => match command {
                 Command::Retire => status = exchange(&mut relay, &Request::Retire, &[]).await?,
+                Command::End { stream, since } => status = exchange(&mut relay, &Request::End { stream, since }, &[]).await?,
                 Command::Serve { max_streams, is_full, .. } if status.connections >= max_streams => {
                     _ = is_full.send(true);
                     // Refresh the relay's connection count, which may have dropped. A steady flow

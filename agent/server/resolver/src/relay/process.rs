@@ -175,6 +175,11 @@ impl Relay {
                 self.usage.send_modify(|usage| usage.is_retired = true);
                 self.successor.started.cancel();
             }
+            Request::End { stream, since } => {
+                if let Some((_, source)) = self.source.get() {
+                    source.end(&stream, since);
+                }
+            }
             Request::Status => {}
         }
 

@@ -30,6 +30,11 @@ pub(super) enum Request {
     /// Tells an outdated relay process to hand its connections to the relay that replaces it, and
     /// to exit when it has none left.
     Retire,
+    /// The stream's name has meant another camera for this long.
+    End {
+        stream: String,
+        since: std::time::Duration,
+    },
     Status,
 }
 

@@ -186,6 +186,13 @@ impl Supervisor {
             .send_modify(|state| state.max_streams = max_streams);
     }
 
+    pub(crate) fn end_stream(&self, stream: &str, since: Duration) {
+        for process in self.state.borrow().processes.values() {
+            let stream = stream.to_owned();
+            _ = process.commands.send(Command::End { stream, since });
+        }
+    }
+
     pub(crate) fn is_enabled(&self) -> bool {
         self.state.borrow().max_streams.is_some()
     }
