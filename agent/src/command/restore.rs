@@ -178,6 +178,10 @@ fn entries(settings: &toml::Table) -> BTreeMap<(&'static str, String), Vec<&Valu
         .collect();
     while let Some((key, value)) = pending.pop() {
         match (key.as_str(), value) {
+            // A path without settings still admits clients.
+            (_, Value::Table(table)) if table.is_empty() && key.starts_with("paths.") => {
+                _ = all.insert(("setting", key), vec![value])
+            }
             (_, Value::Table(table)) => pending.extend(
                 table
                     .iter()
@@ -257,6 +261,7 @@ mod tests {
             ["add gate", "remove yard", "change http.token", "change a"]
         );
         assert_eq!(restore(&once), once);
+        assert_eq!(changes("", "[paths.door]"), ["add paths.door"]);
         assert_eq!(
             changes("", "[[applications.api_user]]\nname = 'app'"),
             ["add app"]
