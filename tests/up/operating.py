@@ -71,7 +71,10 @@ class Operating(Case):
         self.assertEqual({name: count for name, count in harm([camera], [viewer]).items() if count}, {})
         # If the node misses a health check, the viewer leaves it before the drain, which then measures nothing.
         self.assertNotRegex(summary, "had to reconnect|disconnected|Readers lost")
-        self.assertIn("a client is publishing lte", first.mtxfleet("camera", "add", "lte", self.camera()))
+
+        warning = first.mtxfleet("camera", "add", "lte", self.camera())
+        first.mtxfleet(*re.search(r"a client is publishing lte.*`mtxfleet (settings .*)`", warning)[1].split())
+        self.assertNotIn("lte", first.mtxfleet("camera", "list"))
 
     def test_backup_restores_into_a_new_fleet(self):
         lost = Foreground(self, 1).up()

@@ -181,9 +181,14 @@ async fn warn_of_publisher(api: &Api, name: &str) -> anyhow::Result<()> {
         .iter()
         .any(|it| it.stream.pushed && it.stream.name.as_str() == name)
     {
+        // `camera remove` would delete the publisher's own path too.
+        let undo = match api.settings(None).await?.version {
+            Some(current) => format!("settings restore {}", current.version),
+            None => format!("camera remove {name}"),
+        };
         eprintln!(
             "warning: a client is publishing {name}. This disconnects it and its viewers, and it \
-             cannot return until you run `mtxfleet camera remove {name}`."
+             cannot return. If that is a mistake, run `mtxfleet {undo}` before any other change."
         );
         input::confirm("Replace the publisher?", !std::io::stdin().is_terminal())?;
     }

@@ -222,7 +222,7 @@ async fn reconcile_forever(
         tokio::select! {
             changed = wanted.changed() => if changed.is_err() { return },
             _ = starts.changed() => {}
-            _ = marks.changed(), if pause.is_none() => {}
+            _ = marks.changed(), if pause.is_none_or(|it| it == CONFLICT_CHECK_INTERVAL) => {}
             () = tokio::time::sleep(pause.unwrap_or_default()), if pause.is_some() => {}
         }
     }

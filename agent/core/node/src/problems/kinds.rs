@@ -275,7 +275,7 @@ kinds! {
     /// $ mtxfleet check-config /etc/mtxfleet/agent.toml
     /// Fix: Correct the camera's entry. If two entries or paths have the same name, rename one of
     /// them.
-    CAMERA_REFUSED = "camera_refused", Critical, 0,
+    CAMERA_REFUSED = "camera_refused", Critical, 6,
         "A configured camera cannot be pulled.",
         "mtxfleet check-config /etc/mtxfleet/agent.toml";
     /// Impact: The workers never received these frames, because no recording contained them.
