@@ -96,6 +96,10 @@ fn access_by(config: &Path) -> (String, Option<String>) {
             saved.lines().next().map(str::to_owned)
         });
     }
+    // A file that was copied from another machine must not make a reboot drain that machine.
+    if listen.is_some_and(|it| !super::host::has_address(it.ip())) {
+        listen = config.parent().and_then(machine::agent_address).or(listen);
+    }
     let listen = listen.map_or(([127, 0, 0, 1], DEFAULT_PORT).into(), local_address);
     let agent = format!("http://{listen}");
 
@@ -181,6 +185,7 @@ mod tests {
                 "[http]\nlisten = 0.0.0.0:1",
                 "[http]\nlisen = 'a'",
                 "[htp",
+                "[http]\nlisten = '192.0.2.77:8780'",
                 "",
             ] {
                 std::fs::write(node.join("agent.toml"), typo).expect("written");
