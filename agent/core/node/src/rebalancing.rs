@@ -268,3 +268,23 @@ fn has_handed_over(view: View<'_>, node: &NodeId) -> bool {
     };
     age().is_some_and(|age| age < CPU_PERIOD)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rates_follow_only_a_measurable_rise() {
+        for (factor, expected) in [(2.0, 8), (0.5, 4), (f64::INFINITY, 4), (f64::NAN, 4)] {
+            let mut clients = [Client {
+                key: Movable::Player(1),
+                load: Default::default(),
+                cost: 1,
+                moves_in_group: false,
+            }];
+            clients[0].load[Resource::Inbound] = 4.0;
+            catch_up_rates(factor, &mut clients);
+            assert_eq!(clients[0].load[Resource::Inbound] as u32, expected);
+        }
+    }
+}
