@@ -99,6 +99,9 @@ pub struct BalancerStatus {
     /// What keeps the balancer from working as its options say, such as a closed port of a node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub faults: Vec<String>,
+    /// For each other machine of the floating address, whether packets reach its RTSP port.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub reaches: BTreeMap<String, bool>,
 }
 
 impl BalancerStatus {

@@ -92,6 +92,16 @@ fn shortcomings(own: &BalancerStatus, all: &[&BalancerStatus]) -> BTreeSet<Strin
             other.address
         ));
     }
+    // Firewalls may admit only the clients' networks, so only a difference between machines counts.
+    let probes = || all.iter().flat_map(|it| &it.reaches);
+    let own_results = BTreeSet::from_iter(
+        probes()
+            .filter(|(name, _)| **name == own.balancer)
+            .map(|(_, is_open)| *is_open),
+    );
+    if own_results == [false].into() && probes().any(|(_, is_open)| *is_open) {
+        found.insert("a firewall blocks its RTSP port".to_owned());
+    }
     if own.floating.is_some_and(|it| it.is_stopped) {
         found.insert("mtxfleet-address or mtxfleet-socket-mover is stopped".to_owned());
     }
@@ -272,5 +282,19 @@ mod tests {
             found.starts_with("machines_differ m1 (uses the floating address 10.0.0.30)"),
             "{found}"
         );
+    }
+
+    #[test]
+    fn blocked_port_counts_only_if_another_machine_has_it_open() {
+        for (is_open, expected) in [
+            (true, "machines_differ m2 (a firewall blocks its RTSP port)"),
+            (false, ""),
+        ] {
+            let found = after(|_, [m1, m2]| {
+                m1.reaches.insert("m2".to_owned(), false);
+                m2.reaches.insert("m1".to_owned(), is_open);
+            });
+            assert_eq!(found, expected);
+        }
     }
 }

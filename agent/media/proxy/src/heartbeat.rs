@@ -113,6 +113,10 @@ impl<'a> Heartbeat<'a> {
             urls: self.settings.urls.clone(),
             offers: self.settings.offers.clone(),
             certificate: self.settings.certificate.as_deref().and_then(checksum),
+            reaches: self
+                .relocation
+                .map(|it| it.probes.borrow().clone())
+                .unwrap_or_default(),
             faults: control_files::faults(&self.drain.dir).unwrap_or_default(),
             floating: self
                 .settings

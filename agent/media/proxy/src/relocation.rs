@@ -17,12 +17,13 @@
 
 mod deafness;
 mod holder;
+mod probes;
 mod receiver;
 mod resets;
 mod sender;
 mod silent_ports;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -72,6 +73,8 @@ pub(crate) struct Relocation {
     pub ports: Vec<u16>,
     /// The ports whose clients may only receive, and would not notice a lost connection.
     pub media_ports: Vec<u16>,
+    /// Whether each other machine lets packets through to its RTSP port.
+    pub probes: watch::Sender<BTreeMap<String, bool>>,
     pub holder: Mutex<Holder>,
     /// Locked while clients move to this balancer, which must not start to drain then.
     pub receiving: tokio::sync::Mutex<()>,

@@ -382,6 +382,7 @@ impl Server {
                 .iter()
                 .map(|bind| bind.address.port())
                 .collect(),
+            probes: Default::default(),
             holder: Default::default(),
             receiving: Default::default(),
             nodes: Arc::clone(&self.gate.nodes),
@@ -423,6 +424,7 @@ impl Server {
                 .clone()
                 .run_until_cancelled_owned(running),
         );
+        tokio::spawn(Arc::clone(&relocation).keep_probing());
         tokio::spawn(Arc::clone(&relocation).keep_predicting(Arc::clone(drain)));
         Ok(Some(relocation))
     }

@@ -478,7 +478,8 @@ kinds! {
     /// Then run `mtxfleet up`, which applies the options and starts any stopped service.
     MACHINES_DIFFER = "machines_differ", Warning, 15,
         "A machine lacks something that clients get from the others.",
-        "on NAME: mtxfleet up, after correcting its agent.toml, balancer.conf or certificate";
+        "on NAME: mtxfleet up, after correcting its agent.toml, balancer.conf, certificate or \
+         firewall";
     /// WebRTC media goes directly to a node, so machines cannot share a router's forwarded port.
     /// Impact: WebRTC viewers outside the router get no video for the streams that this node serves.
     /// Diagnosis: Compare the nodes' public addresses and ports.

@@ -83,6 +83,7 @@ impl Handover {
             address: balancer.ip(),
             ports: Vec::new(),
             media_ports: Vec::new(),
+            probes: Default::default(),
             holder: Default::default(),
             receiving: Default::default(),
             nodes: Arc::clone(&nodes),
