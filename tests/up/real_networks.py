@@ -71,9 +71,9 @@ class Outages(NetworkCase):
         wait_for("both machines", lambda: count_active_machines(standby) == 2, 60, 1)
         wait_for_frames(viewers)
         rule = f"type filter hook postrouting priority 0; oifname {standby.link.port} drop;"
-        shell(f"nft 'table bridge deaf {{ chain out {{ {rule} }}; }}'")
+        shell(f"nft 'table bridge one_way {{ chain out {{ {rule} }}; }}'")
         wait_for("the address to leave", lambda: holder.link.has(self.address) and not standby.link.has(self.address))
-        shell("nft delete table bridge deaf")
+        shell("nft delete table bridge one_way")
 
 
 class Setup(NetworkCase):

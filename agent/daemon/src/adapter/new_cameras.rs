@@ -31,7 +31,7 @@ impl NewCameras {
         }
     }
 
-    /// Returns at once unless `inventory` adds a camera that has recording settings in `settings`.
+    /// Waits until MediaMTX's file has the recording settings of the cameras that `inventory` adds.
     pub(super) async fn prepare(&mut self, inventory: &Arc<Inventory>, settings: &str) {
         let Some(known) = self.known.replace(Arc::clone(inventory)) else {
             return;

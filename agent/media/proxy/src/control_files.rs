@@ -98,7 +98,7 @@ pub(crate) fn set_preferred(dir: &Path, is_preferred: bool) {
 }
 
 const FAULTS_FILE: &str = "faults";
-/// Faults outlast a restart of the supervisor, but nobody updates them once it has stopped.
+/// The file stays valid while the supervisor restarts, and expires if it has stopped.
 const FAULTS_EXPIRE_AFTER: Duration = Duration::from_secs(10);
 
 /// Passes the faults that the supervisor sees to the proxy process, which reports them to the fleet.

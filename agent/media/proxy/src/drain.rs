@@ -75,7 +75,7 @@ pub(crate) struct Drain {
     /// only its own clients.
     pub is_retired: AtomicBool,
     /// Set while nothing arrives on the network of the floating address, although it has clients.
-    pub is_deaf: AtomicBool,
+    pub is_isolated: AtomicBool,
     pub disconnected: AtomicUsize,
     pub haproxy_sessions: AtomicUsize,
 }
@@ -91,13 +91,13 @@ impl Drain {
                 Some(_) => Stage::Closed,
             },
         );
-        let (is_retired, is_deaf, disconnected, haproxy_sessions) = Default::default();
+        let (is_retired, is_isolated, disconnected, haproxy_sessions) = Default::default();
         Self {
             dir: dir.to_owned(),
             settings,
             stage,
             is_retired,
-            is_deaf,
+            is_isolated,
             disconnected,
             haproxy_sessions,
         }

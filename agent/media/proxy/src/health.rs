@@ -72,7 +72,7 @@ impl Health {
 
     /// Clients may just be idle, so another machine must have fallen silent too.
     fn is_cut_off(&self) -> bool {
-        self.drain.is_deaf.load(Relaxed)
+        self.drain.is_isolated.load(Relaxed)
             && self
                 .nodes
                 .watch()

@@ -15,8 +15,8 @@
 //! keeps a copy of it that expires automatically. After a failure, the side that has the sockets
 //! closes them.
 
-mod deafness;
 mod holder;
+mod isolation;
 mod probes;
 mod receiver;
 mod resets;

@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-use super::deafness::Deafness;
+use super::isolation::Isolation;
 use super::{Relocation, resets};
 use crate::control_files::set_preferred;
 use crate::drain::Drain;
@@ -103,9 +103,9 @@ impl Relocation {
         set_preferred(&drain.dir, false);
         let (current, to_share) = watch::channel(None);
         let polling = async {
-            let (mut interface, mut deafness) = (None, Deafness::default());
+            let (mut interface, mut isolation) = (None, Isolation::default());
             loop {
-                // A deaf machine gives up the address, and must then keep watching the interface.
+                // Remember the interface, because an isolated machine gives up the address.
                 let held_at = network::interface_with(self.address);
                 let is_holder = held_at.is_some();
                 interface = held_at.or(interface);
@@ -123,8 +123,9 @@ impl Relocation {
                 for peer in &pinged {
                     _ = resets::ping(*peer);
                 }
-                let is_deaf = deafness.poll(counter, !clients.is_empty() || !pinged.is_empty());
-                drain.is_deaf.store(is_deaf, Relaxed);
+                let is_isolated =
+                    isolation.poll(counter, !clients.is_empty() || !pinged.is_empty());
+                drain.is_isolated.store(is_isolated, Relaxed);
                 clients.retain(|ends| self.media_ports.contains(&ends.local.port()));
                 current.send_replace(received.map(|_| clients));
                 sleep(POLL_INTERVAL).await;

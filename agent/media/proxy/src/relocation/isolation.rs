@@ -6,14 +6,14 @@
 const SILENT_POLLS: u32 = 8;
 
 #[derive(Debug, Default)]
-pub(super) struct Deafness {
+pub(super) struct Isolation {
     received: Option<u64>,
     silent_polls: u32,
 }
 
-impl Deafness {
-    /// Takes the interface's packet counter, and returns whether the machine is deaf. It stays deaf
-    /// until a packet arrives, even when it no longer expects any.
+impl Isolation {
+    /// Takes the interface's packet counter, and returns whether the expected packets have stopped.
+    /// The result stays true until a packet arrives, even after the clients have timed out.
     pub(super) fn poll(&mut self, received: Option<u64>, expects_packets: bool) -> bool {
         let before = std::mem::replace(&mut self.received, received);
         self.silent_polls = match received.is_some() && received == before {
@@ -29,14 +29,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_silent_clients_make_a_machine_deaf_until_the_next_packet() {
-        let mut deafness = Deafness::default();
-        assert!(!(0..60).any(|_| deafness.poll(Some(1), false)));
+    fn isolation_needs_clients_and_ends_with_the_next_packet() {
+        let mut isolation = Isolation::default();
+        assert!(!(0..60).any(|_| isolation.poll(Some(1), false)));
         assert_eq!(
-            (1..60).find(|_| deafness.poll(Some(1), true)),
+            (1..60).find(|_| isolation.poll(Some(1), true)),
             Some(SILENT_POLLS)
         );
-        assert!(deafness.poll(Some(1), false));
-        assert!(!deafness.poll(Some(2), true));
+        assert!(isolation.poll(Some(1), false));
+        assert!(!isolation.poll(Some(2), true));
     }
 }
