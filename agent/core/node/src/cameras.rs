@@ -327,6 +327,8 @@ impl Cameras {
             return;
         };
 
+        self.reassigned
+            .avoid_unreachable(view, &self.placed, &eligible_nodes);
         let has_new_exceptions = self.reassigned.update(view, inventory, &eligible_nodes);
         let of = (inventory.hash.clone(), eligible_nodes);
         if has_new_exceptions || self.placement_inputs.as_ref() != Some(&of) {

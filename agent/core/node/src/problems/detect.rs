@@ -77,7 +77,7 @@ pub fn all(view: View<'_>, of: Parts<'_>, more: &[ProblemReport]) -> Found {
         }
 
         if let Some(cameras) = member.peer.cameras.as_ref().filter(|_| member.is_alive()) {
-            check_cameras(member, cameras, &mut detected);
+            check_cameras(view, member, cameras, &mut detected);
         }
     }
 
@@ -169,15 +169,32 @@ fn check_load(member: &Member, load: &LoadReport, detected: &mut Detected) {
     }
 }
 
-fn check_cameras(member: &Member, cameras: &CamerasReport, detected: &mut Detected) {
+fn check_cameras(
+    view: View<'_>,
+    member: &Member,
+    cameras: &CamerasReport,
+    detected: &mut Detected,
+) {
     let node = &member.peer.node;
+    let delivered_elsewhere: BTreeSet<_> = view
+        .fleet
+        .everyone_alive()
+        .filter(|other| !cameras.unreachable.is_empty() && other.peer.node != *node)
+        .flat_map(|other| other.streams())
+        .filter(|report| report.is_delivered())
+        .map(|report| &report.name)
+        .collect();
     for stream in &cameras.unreachable.first {
         let why = cameras
             .why
             .get(stream)
-            .map(ToString::to_string)
-            .unwrap_or_default();
-        detected.add(&kinds::CAMERA_SILENT, stream, why);
+            .map_or_else(|| format!("on {node}"), |why| format!("{node}: {why}"));
+        let kind = if delivered_elsewhere.contains(stream) {
+            &kinds::CAMERA_CANNOT_MOVE
+        } else {
+            &kinds::CAMERA_SILENT
+        };
+        detected.add(kind, stream, why);
     }
 
     let mut refused = |names: &StreamList, why: &str| {

@@ -503,6 +503,16 @@ kinds! {
     NODE_SILENT = "node_silent", Warning, 6,
         "A node is not responding to this agent.",
         "on NAME: systemctl status mtxfleet";
+    /// The camera sends video to one node, but not to the node that should take it over.
+    /// Impact: The video can stop if its current node fails. A drain tries the other nodes in turn.
+    /// Diagnosis: The status output names the node and the
+    /// [reason](../ref/cameras.md#camera-errors). This command shows which node has the video.
+    /// $ mtxfleet streams
+    /// Fix: Give every ingestion node a route to the camera, and allow it in the firewalls. If the
+    /// camera accepts only one connection, set `single_connection` for it.
+    CAMERA_CANNOT_MOVE = "camera_cannot_move", Warning, 5,
+        "A node cannot pull a camera that works on another node.",
+        "mtxfleet streams, after correcting that node's route or firewall";
     /// The node is healthy, but the listed nodes cannot connect to its RTSP port.
     /// Impact: The listed nodes cannot read streams from this node.
     /// Diagnosis: Check the routes and firewall rules between the machines.

@@ -429,6 +429,13 @@ fn pulled_camera_is_reported_when_unreachable_but_not_when_removed() {
     });
     advance(&mut world, 5, &at);
     assert_eq!(reported(&health(&world)), [("camera_silent", vec!["cam7"])]);
+
+    at[1].streams = Arc::new([stream("cam7", true, &[])]);
+    advance(&mut world, 20, &at);
+    assert_eq!(
+        reported(&health(&world)),
+        [("camera_cannot_move", vec!["cam7"])]
+    );
 }
 
 #[test]

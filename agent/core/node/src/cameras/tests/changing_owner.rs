@@ -333,3 +333,43 @@ fn single_connection_camera_stays_until_next_owner_will_pull_it() {
         "the peer is trying to connect and cannot while this node is connected"
     );
 }
+
+#[test]
+fn drain_tries_each_node_once_for_a_camera_that_the_next_owner_cannot_reach() {
+    for (fault, has_video, expected) in [
+        (CameraFault::Unreachable, true, Some(id("b"))),
+        (CameraFault::Unreachable, false, None),
+        (CameraFault::Password, true, None),
+    ] {
+        let mut site = Site::in_service("");
+        for load in site.peers.values_mut().flat_map(|peer| &mut peer.load) {
+            load.rebalancing = Some(Default::default());
+        }
+        let for_a = &site.share("a", [id("a"), id("b")].into()) & &site.paths;
+        let camera = for_a.first().expect("some");
+        site.silent.extend((!has_video).then(|| camera.clone()));
+        site.apply(Event::DrainRequested {
+            ticket: Ticket(1),
+            order: DrainCommand::default(),
+        });
+        site.advance(2);
+
+        for failing in ["a", "b"] {
+            let report = site
+                .peers
+                .get_mut(failing)
+                .unwrap()
+                .cameras
+                .as_mut()
+                .unwrap();
+            report.unreachable = [camera].into_iter().collect();
+            report.why.insert(camera.clone(), fault);
+            site.advance(2);
+            let reassigned = site.world.node.cameras.report().reassigned.remove(camera);
+            assert_eq!(
+                reassigned.map(|it| (it.node, it.version)),
+                expected.clone().zip(Some(0))
+            );
+        }
+    }
+}
