@@ -97,9 +97,10 @@ class Setup(NetworkCase):
         self.check_refused_joins(first, second)
         self.check_alike(second.join(first))
 
-        add_rule(second, "tcp dport { 8554, 18888 } drop")
+        add_rule(second, "tcp dport { 8554, 8782, 18888 } drop")
         wait_for("the closed port", lambda: f"no HLS at {second.address}:18888" in first.mtxfleet("status"), 90, 1)
-        wait_for("the RTSP port", lambda: "m2 (a firewall blocks" in first.mtxfleet("status"), 90, 1)
+        for port in "RTSP port", "TCP port 8782":
+            wait_for(port, lambda port=port: f"a firewall blocks its {port}" in first.mtxfleet("status"), 90, 1)
         second.run(ALLOW_ALL)
         wait_for("the open ports", lambda: not {"balancer_impaired", "machines_differ"} & problems(first), 60, 1)
 

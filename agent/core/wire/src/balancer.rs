@@ -102,6 +102,10 @@ pub struct BalancerStatus {
     /// For each other machine of the floating address, whether packets reach its RTSP port.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub reaches: BTreeMap<String, bool>,
+    /// The machines to which this balancer could not move its connections, each with the TCP port
+    /// that packets do not reach.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub blocked_handover_ports: BTreeMap<String, u16>,
 }
 
 impl BalancerStatus {

@@ -15,7 +15,16 @@ pub fn problems(members: &[MemberView], balancers: &[BalancerView]) -> Vec<Probl
         let BalancerStatus {
             balancer, faults, ..
         } = &view.status;
-        found.extend(kinds::BALANCER_IMPAIRED.found_for(balancer, faults.iter().cloned()));
+        let blocked = balancers
+            .iter()
+            .filter(|other| other.responding)
+            .find_map(|other| other.status.blocked_handover_ports.get(balancer))
+            .map(|port| {
+                format!("a firewall blocks its TCP port {port}, so connections cannot move there")
+            });
+        found.extend(
+            kinds::BALANCER_IMPAIRED.found_for(balancer, faults.iter().cloned().chain(blocked)),
+        );
     }
 
     // Balancers on their own machines may have different jobs.

@@ -115,7 +115,11 @@ impl<'a> Heartbeat<'a> {
             certificate: self.settings.certificate.as_deref().and_then(checksum),
             reaches: self
                 .relocation
-                .map(|it| it.probes.borrow().clone())
+                .map(|it| it.probes.borrow().rtsp.clone())
+                .unwrap_or_default(),
+            blocked_handover_ports: self
+                .relocation
+                .map(|it| it.probes.borrow().blocked_handover_ports.clone())
                 .unwrap_or_default(),
             faults: control_files::faults(&self.drain.dir).unwrap_or_default(),
             floating: self

@@ -23,7 +23,7 @@ mod resets;
 mod sender;
 mod silent_ports;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -73,8 +73,7 @@ pub(crate) struct Relocation {
     pub ports: Vec<u16>,
     /// The ports whose clients may only receive, and would not notice a lost connection.
     pub media_ports: Vec<u16>,
-    /// Whether each other machine lets packets through to its RTSP port.
-    pub probes: watch::Sender<BTreeMap<String, bool>>,
+    pub probes: watch::Sender<probes::Probes>,
     pub holder: Mutex<Holder>,
     /// Locked while clients move to this balancer, which must not start to drain then.
     pub receiving: tokio::sync::Mutex<()>,

@@ -615,9 +615,11 @@ kinds! {
     BALANCER_STOPPED = "balancer_stopped", Warning, 5,
         "A balancer was stopped, but its helper processes still serve clients.",
         "on NAME: systemctl start mtxfleet-lb";
-    /// The balancer cannot reach a port of a working node, or cannot apply its options.
+    /// The balancer cannot reach a port of a working node, cannot apply its options, or cannot be
+    /// reached by other balancers.
     /// Impact: Clients of that protocol fail or crowd onto other nodes. With options that it cannot
-    /// apply, the balancer does not start after a reboot.
+    /// apply, the balancer does not start after a reboot. If other balancers cannot reach it, clients
+    /// are disconnected when the floating address moves there.
     /// Diagnosis: The status output names the port, and the log names the address that the balancer
     /// cannot listen on.
     /// $ journalctl --unit mtxfleet-lb --since -10min
