@@ -95,7 +95,10 @@ class Operating(Case):
         program = machine.home / "bin/mediamtx"
         program.unlink()
         program.symlink_to("/bin/false")
-        self.assertIn("No settings are pending", machine.mtxfleet("apply"))
+        self.assertRegex(machine.mtxfleet("apply"), "(?s)(?=.*No settings are pending).*would not start")
+        program.unlink()
+        program.write_text("")
+        wait_for("the report of the mode", lambda: "not executable" in machine.mtxfleet("status"))
 
         shutil.copy(MEDIAMTX, machine.home / "new")
         (machine.home / "new").rename(program)

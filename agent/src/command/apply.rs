@@ -114,7 +114,7 @@ impl Apply {
             Ok(())
         } else {
             // A change that MediaMTX would reject, such as a damaged binary, never becomes pending.
-            for member in &fleet.members {
+            for member in live_members(&api.fleet().await?) {
                 for note in member.load.iter().flat_map(|load| &load.notes) {
                     eprintln!("warning: {}: {note}", member.node);
                 }

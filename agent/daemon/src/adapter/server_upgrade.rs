@@ -58,15 +58,19 @@ impl UpgradeWatcher {
         while !state.is_closed() {
             let last_poll = Clock::wall();
             sleep(POLL_INTERVAL).await;
-            if let Some((id, changed)) = self.installed()
-                && known.replace(id) != Some(id)
-            {
+            let Some((id, changed)) = self.installed() else {
+                let why = format!("{} is missing or not executable", self.program);
+                state.send_replace(Upgrade::Unusable(why));
+                continue;
+            };
+            if known.replace(id) != Some(id) {
                 // A symbolic link may have been pointed at an old file.
                 installed_at = Some(changed.max(last_poll));
                 state.send_replace(Upgrade::None);
             }
 
             let Some(installed) = installed_at else {
+                state.send_replace(Upgrade::None);
                 continue;
             };
             let Some((_, started)) = self.mediamtx.running_version().await else {
