@@ -7,6 +7,7 @@
 //!                                 +--> reported as a problem; the old configuration stays
 //! ```
 
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -98,6 +99,20 @@ impl Reloader {
                 Config::load_with_settings(path, machine, fleet_settings.as_deref())
             })
             .await?;
+        if let (Some(old), Some(new)) = (
+            &self.running.mediamtx.recording_dir,
+            &new.mediamtx.recording_dir,
+        ) && old != new
+            && loses_write_access(old, new)
+        {
+            return Err(format!(
+                "{}: mediamtx.recording_dir: MediaMTX cannot write to {}; give that directory the \
+                 owner and mode of {}",
+                self.path.display(),
+                new.display(),
+                old.display()
+            ));
+        }
         let changes = self.running.change_to(&new);
         let restarts = !changes.pending_restart.is_empty()
             && changes.can_self_restart()
@@ -192,6 +207,16 @@ impl Reloader {
     }
 }
 
+/// Whether the owner of `old` cannot create files in `new`. The agent cannot try it, because
+/// MediaMTX has another account. Any group that may write is assumed to include MediaMTX.
+fn loses_write_access(old: &Path, new: &Path) -> bool {
+    let existing = new.ancestors().find_map(|it| it.metadata().ok());
+    old.metadata()
+        .ok()
+        .zip(existing)
+        .is_some_and(|(old, new)| old.uid() != 0 && new.uid() == 0 && new.mode() & 0o022 == 0)
+}
+
 /// Sleeps until the next password expires. If that time has passed because the reload failed,
 /// sleeps for the retry interval.
 async fn sleep_until_expiry(end: Option<UnixMillis>) {
@@ -232,4 +257,22 @@ pub fn config_problems(
 fn error_location(errors: &str) -> String {
     let first = errors.lines().next().unwrap_or_default();
     first.splitn(3, ": ").take(2).collect::<Vec<_>>().join(": ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn recordings_cannot_move_to_a_directory_that_only_root_may_change() {
+        let old = tempfile::tempdir().unwrap();
+        let old = old.path();
+        if old.metadata().unwrap().uid() == 0 {
+            assert!(!loses_write_access(old, Path::new("/usr")));
+            std::os::unix::fs::chown(old, Some(1), None).unwrap();
+        }
+        assert!(loses_write_access(old, Path::new("/usr")));
+        assert!(loses_write_access(old, Path::new("/usr/not/created")));
+        assert!(!loses_write_access(old, &old.join("new")));
+    }
 }

@@ -37,13 +37,13 @@ pub enum User {
         name: String,
         /// Streams that the user may publish, such as gate, 'gate/*', '*', or a regular expression
         /// after '~'. Can be repeated.
-        #[arg(long, value_name = "STREAMS")]
+        #[arg(long, value_name = "STREAMS", value_parser = stream_pattern)]
         publish: Vec<String>,
         /// Streams that the user may watch. Can be repeated.
-        #[arg(long, value_name = "STREAMS")]
+        #[arg(long, value_name = "STREAMS", value_parser = stream_pattern)]
         watch: Vec<String>,
         /// Streams whose recordings the user may play. Can be repeated.
-        #[arg(long, value_name = "STREAMS")]
+        #[arg(long, value_name = "STREAMS", value_parser = stream_pattern)]
         recordings: Vec<String>,
         /// Let the user use the control API, which shows camera passwords and changes all paths.
         #[arg(long)]
@@ -439,6 +439,17 @@ async fn connection_details(
     } else {
         text
     }
+}
+
+/// Refuses a pattern that can match nothing. The fleet settings must accept it, because a stored user
+/// may have one.
+fn stream_pattern(text: &str) -> Result<String, &'static str> {
+    if !text.starts_with('~') && (text.starts_with('/') || text.ends_with('/')) {
+        return Err(
+            "no stream's name starts or ends with a slash; write for example gate or 'gate/*'",
+        );
+    }
+    Ok(text.to_owned())
 }
 
 #[cfg(test)]
