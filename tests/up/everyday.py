@@ -8,6 +8,7 @@ import signal
 import time
 import unittest
 import uuid
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from tests.lab.case import main
@@ -85,6 +86,7 @@ class Events(Both):
 
         self.check_that_a_brief_deletion_disconnects_waiting_viewers()
         self.check_that_a_reused_name_shows_no_old_frame()
+        self.check_that_a_replaced_publisher_cannot_return_during_other_writes()
         self.check_that_no_node_lets_a_publisher_pose_as_a_camera()
         self.check_that_a_new_camera_starts_with_its_segment_length()
         self.check_that_a_rejected_path_blocks_no_other()
@@ -176,6 +178,25 @@ class Events(Both):
         api(self.host, "config/paths/delete/reused", "DELETE")
         for client in old, new, later:
             client.stop()
+
+    def check_that_a_replaced_publisher_cannot_return_during_other_writes(self):
+        api(self.host, "config/paths/add/replaced", "POST", {})
+
+        def replace():
+            time.sleep(0.5)
+            api(self.host, "config/paths/patch/replaced", "PATCH", {"source": f"rtsp://{self.single}:8554/offline"})
+            old = Camera(self, f"rtsp://{self.host}:8554/replaced")
+            time.sleep(1)
+            old.stop()
+            return old.is_connected or old.disconnections
+
+        with ThreadPoolExecutor() as pool:
+            was_admitted, record = pool.submit(replace), False
+            while not was_admitted.done():
+                api(self.host, "config/paths/replace/unrelated", "POST", {"record": (record := not record)})
+                time.sleep(0.1)
+        self.assertFalse(was_admitted.result())
+        api(self.host, "config/paths/delete/replaced", "DELETE")
 
     def check_that_no_node_lets_a_publisher_pose_as_a_camera(self):
         def is_accepted(machine):

@@ -15,6 +15,8 @@ use crate::{Control, lock};
 
 /// Limits the work during a bulk change.
 const MIN_INTERVAL: Duration = Duration::from_millis(200);
+/// Every node has loaded a version after this long, even in a bulk change.
+pub(crate) const LOAD_TIME: Duration = Duration::from_secs(6);
 /// A camera that is still live this long after its path was deleted matches another path.
 const DISCONNECT_TIME: Duration = Duration::from_secs(30);
 
@@ -109,10 +111,11 @@ impl Control {
         }
     }
 
-    /// A camera whose path was deleted is not missing.
+    /// A publisher whose path was deleted or now has another source is not missing.
     fn forget_deleted(&self, old: &Paths, new: &Paths) {
         let published = old.paths.keys().filter(|name| {
-            !new.paths.contains_key(*name) && source(&old.effective(name)) == "publisher"
+            (!new.paths.contains_key(*name) || has_ended(name, old, new))
+                && source(&old.effective(name)) == "publisher"
         });
         for stream in published.filter_map(|name| path_name(name).ok()) {
             let host = self.parts.host.clone();
@@ -122,16 +125,20 @@ impl Control {
                         .streams
                         .iter()
                         .flat_map(|(_, reports)| reports.iter())
-                        .any(|it| it.name == stream && it.owned)
+                        .any(|it| it.name == stream && it.owned && it.pushed)
                 };
                 let deadline = Instant::now() + DISCONNECT_TIME;
-                while is_live() {
-                    if Instant::now() > deadline {
-                        return;
+                // The publisher can reconnect until the nodes have loaded the change.
+                for delay in [Duration::ZERO, LOAD_TIME] {
+                    tokio::time::sleep(delay).await;
+                    while is_live() {
+                        if Instant::now() > deadline {
+                            return;
+                        }
+                        tokio::time::sleep(MIN_INTERVAL).await;
                     }
-                    tokio::time::sleep(MIN_INTERVAL).await;
+                    host.forget(stream.clone()).await;
                 }
-                host.forget(stream).await;
             });
         }
     }

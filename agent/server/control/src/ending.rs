@@ -6,13 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mtxfleet_node::inventory::path_name;
-use mtxfleet_paths::{is_catch_all, is_pattern};
+use mtxfleet_paths::{CATCH_ALL, Fields, Paths, is_catch_all, is_pattern};
 use mtxfleet_sys::clock::Clock;
 use mtxfleet_wire::{Role, StreamName};
 use tokio::time::{sleep, timeout};
 
 use crate::Control;
-use crate::changes::has_ended;
+use crate::changes::{LOAD_TIME, has_ended};
 use crate::configured::Configured;
 use crate::edit::{Edit, Verb};
 use crate::peers::Call;
@@ -21,6 +21,8 @@ use crate::reply::{elements, text};
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// With `BALANCER_DELAY`, this is within common client timeouts.
 const END_TIMEOUT: Duration = Duration::from_secs(7);
+/// With the update of MediaMTX's file, this is within the time limit of a call.
+const RELOAD_WAIT: Duration = Duration::from_millis(500);
 /// Balancers ask for ended streams twice per second.
 const BALANCER_DELAY: Duration = Duration::from_secs(1);
 
@@ -29,6 +31,8 @@ type Starts = BTreeSet<(String, String)>;
 
 /// The streams that a write may end, as they were before it.
 pub(crate) struct Running {
+    /// `None` if the write changes the defaults.
+    name: Option<String>,
     /// `None` if the write changes a pattern or the defaults.
     only: Option<StreamName>,
     settings: Arc<Configured>,
@@ -51,6 +55,7 @@ impl Control {
                     .any(|it| it.name == *stream)
             });
         Some(Running {
+            name: edit.name.clone(),
             settings: self.configured().ok()?,
             starts: if is_unused {
                 Starts::new()
@@ -65,8 +70,25 @@ impl Control {
         let Ok(new) = self.configured() else { return };
         old.starts
             .retain(|(stream, _)| has_ended(stream, &old.settings.paths, &new.paths));
-        let mut remaining = old.starts.clone();
+        let mut ended = BTreeSet::from_iter(old.starts.iter().map(|(stream, _)| stream.clone()));
+        // An idle path counts too, because its old publisher or on-demand source could still start.
+        ended.extend(
+            old.name
+                .filter(|name| self.is_reused(name, &old.settings.paths, &new.paths)),
+        );
+        if ended.is_empty() {
+            return;
+        }
+
+        let mut remaining = old.starts;
+        let load = Call::Load(Vec::from_iter(ended.clone()));
         _ = timeout(END_TIMEOUT, async {
+            // A disconnected publisher can return until every MediaMTX has the change.
+            while let Ok(answers) = self.ask_all(Some(Role::Ingestion), &load).await
+                && answers.iter().any(|(_, is_loaded)| *is_loaded == false)
+            {
+                sleep(POLL_INTERVAL).await;
+            }
             while !remaining.is_empty() {
                 sleep(POLL_INTERVAL).await;
                 remaining = &self.starts(&old.only).await & &remaining;
@@ -76,29 +98,58 @@ impl Control {
 
         // Clients that have connected since the write got the old camera too. A node that misses
         // this call still ends the earlier ones.
-        let ended = Vec::from_iter(
-            old.starts
-                .difference(&remaining)
-                .map(|(stream, _)| stream.clone()),
-        );
-        let is_reused = ended.iter().any(|it| new.paths.find(it).is_some());
-        if !ended.is_empty() {
-            _ = self.ask_all(None, &Call::End(ended)).await;
-        }
+        ended.retain(|name| !is_pattern(name) && remaining.iter().all(|(live, _)| live != name));
+        let admits_viewers = ended.iter().any(|it| new.paths.find(it).is_some());
+        _ = self.ask_all(None, &Call::End(Vec::from_iter(ended))).await;
 
         // A name without a path admits no viewer, so the write that adds it again waits instead.
-        if is_reused {
+        if admits_viewers {
             sleep(BALANCER_DELAY).await;
-        } else if let Some(stream) = old.only.as_ref().map(StreamName::as_str) {
-            let revocations = &self.parts.host.settings().revocations;
-            if old.settings.paths.paths.contains_key(stream) {
-                _ = self.notice_changes();
+        }
+    }
+
+    /// Whether a write has given the path another source, or has added it again just after its deletion.
+    fn is_reused(&self, name: &str, old: &Paths, new: &Paths) -> bool {
+        match (old.paths.contains_key(name), new.paths.contains_key(name)) {
+            (true, true) => has_ended(name, old, new),
+            (false, true) => {
+                let noticed = self
+                    .parts
+                    .host
+                    .settings()
+                    .revocations
+                    .ledger()
+                    .end_noticed(name);
+                noticed.is_some_and(|at| Clock::wall().since(at) < LOAD_TIME)
             }
-            let noticed = revocations.ledger().end_noticed(stream);
-            if let Some(noticed) = noticed.filter(|_| new.paths.paths.contains_key(stream)) {
-                sleep(BALANCER_DELAY.saturating_sub(Clock::wall().since(noticed))).await;
+            (_, false) => {
+                // This records the time of the deletion for the next write.
+                _ = self.notice_changes();
+                false
             }
         }
+    }
+
+    /// Waits briefly until this node's MediaMTX has the newest sources of these names. Returns
+    /// whether it has.
+    pub(crate) async fn load(&self, names: &[String]) -> bool {
+        let mut configs = self.parts.config.clone();
+        let reloaded = configs.wait_for(|config| {
+            let mut loaded = Paths::clone(&config.applications.paths);
+            if loaded.catch_all().is_none() && config.applications.unlisted_paths {
+                loaded.paths.insert(CATCH_ALL.to_owned(), Fields::new());
+            }
+            self.configured().is_ok_and(|newest| {
+                !names
+                    .iter()
+                    .any(|name| has_ended(name, &loaded, &newest.paths))
+            })
+        });
+        let is_loaded = timeout(RELOAD_WAIT, reloaded).await.is_ok();
+        if is_loaded {
+            self.parts.mediamtx.update_file().await;
+        }
+        is_loaded
     }
 
     /// Ends the sessions that these streams have now.

@@ -42,6 +42,8 @@ pub(crate) enum Call {
         start: String,
     },
     Write(Edit),
+    /// Returns whether the node's MediaMTX has the newest sources of these streams or patterns.
+    Load(Vec<String>),
     /// Says that the names of these streams no longer mean the same cameras.
     End(Vec<String>),
     /// Fetches a version of the settings from a node, and returns whether it won over any
@@ -229,6 +231,7 @@ impl Control {
                     .map(|_| ok())
                     .map_err(Error::unavailable)
             }
+            Call::Load(names) => Ok(self.load(&names).await.into()),
             Call::End(streams) => {
                 self.end_now(&streams);
                 Ok(ok())

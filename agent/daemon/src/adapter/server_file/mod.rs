@@ -22,13 +22,14 @@ use anyhow::Context as _;
 use compose::base_document;
 pub use compose::{Composed, compose};
 use mediamtx_config::Document;
-use mtxfleet_config::Config;
+use mtxfleet_config::{Config, InventorySource};
 use mtxfleet_mediamtx::file::back_up;
 pub use mtxfleet_mediamtx::file::{
     Refusal, SECRET_MODE, accepts, check_resources, replace, replace_and_reload,
 };
 use mtxfleet_mediamtx::{MARK, MARK_KEY, MediaMtx, camera_path};
 use mtxfleet_node::effect::DesiredPulls;
+use mtxfleet_node::inventory::path_name;
 use mtxfleet_node::server::sample::{FileStatus, ServerProblem, ServerSample};
 use mtxfleet_recordings::DiskState;
 use mtxfleet_sys::clock::Clock;
@@ -254,9 +255,20 @@ impl ServerFileWriter {
                 composed.adapt_to(disk, old.as_ref());
             }
             match (reserved, &old) {
-                (Some(Some(names)), _) => composed
-                    .document
-                    .reserve(names.iter().map(|name| name.as_str())),
+                (Some(Some(names)), _) => {
+                    // The inventory follows the settings a moment later. A publisher whose path has
+                    // become a pulled camera would fall to the catch-all path in between.
+                    let mut names = BTreeSet::from_iter(names.iter().map(|name| name.as_str()));
+                    if config
+                        .cameras
+                        .iter()
+                        .any(|it| matches!(it.inventory, InventorySource::Fleet))
+                    {
+                        let pulled = config.applications.paths.pulled();
+                        names.extend(pulled.filter(|name| path_name(name).is_ok()));
+                    }
+                    composed.document.reserve(names);
+                }
                 // The agent has not read the inventory yet.
                 (Some(None), Some(old)) => composed.document.keep_reservations_of(old),
                 _ => {}
