@@ -22,6 +22,7 @@ class Operating(Case):
         self.assertTrue(
             plays(re.search(r"rtsp://\S+:8554/yard", first.mtxfleet("user", "add", "anna", "--watch", "*"))[0])
         )
+        self.assertIn("slash", first.mtxfleet("user", "add", "typo", "--watch", "/yard", status=2))
 
         second = Foreground(self, 2).join(first)
         self.publish(second.url("camera", "door"))
