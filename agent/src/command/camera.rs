@@ -256,7 +256,7 @@ async fn probe(entry: &CameraEntry) -> anyhow::Result<String> {
     };
 
     Ok(match camera::probe(&found).await {
-        Ok(()) => "The camera is reachable.".to_owned(),
+        Ok(()) => "The camera is reachable from this machine.".to_owned(),
         Err(fault) => format!(
             "Cannot read the camera from this machine: {fault}. The fleet will keep retrying."
         ),

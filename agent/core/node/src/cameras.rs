@@ -26,6 +26,7 @@ mod probes;
 pub(super) mod readers;
 mod reassigned;
 mod recordings;
+mod takeovers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -92,6 +93,7 @@ pub struct Cameras {
     /// inventory. The value is the time at which that was first seen.
     orphans: BTreeMap<StreamName, Mono>,
     crashed: Crashed,
+    takeovers: BTreeMap<StreamName, takeovers::Takeover>,
     desired_pulls: Option<DesiredPulls>,
     /// Cameras pulled here that deliver nothing, with the time at which each stopped.
     silent: BTreeMap<StreamName, Mono>,
@@ -281,6 +283,7 @@ impl Cameras {
                 .update(view.now.mono, Duration::MAX, &BTreeMap::new());
             return self.step_handover(view, out);
         };
+        self.pass_on_unreachable(view);
         self.place(view, settings);
         self.detect_orphans(view);
         self.detect_crashed_nodes(view, out);
@@ -327,8 +330,6 @@ impl Cameras {
             return;
         };
 
-        self.reassigned
-            .avoid_unreachable(view, &self.placed, &eligible_nodes);
         let has_new_exceptions = self.reassigned.update(view, inventory, &eligible_nodes);
         let of = (inventory.hash.clone(), eligible_nodes);
         if has_new_exceptions || self.placement_inputs.as_ref() != Some(&of) {

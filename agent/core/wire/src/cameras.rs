@@ -54,7 +54,7 @@ pub struct CamerasReport {
     /// credentials.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub refused_logins: BTreeSet<String>,
-    /// The cameras that rebalancing or a drain has reassigned, on any node.
+    /// The cameras that rebalancing or a failed takeover has reassigned, on any node.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub reassigned: BTreeMap<StreamName, crate::Reassignment>,
     /// The error in the newest inventory, if the node rejected that inventory or skipped some of

@@ -1,4 +1,4 @@
-//! Keeps the exceptions that rebalancing and drains have made to the placement of pulled cameras.
+//! Keeps the exceptions that rebalancing and failed takeovers have made to the placement of pulled cameras.
 //!
 //! Every ingestion node gossips all of them, so they survive the restart of an agent. An exception
 //! ends when its node leaves service.
@@ -6,9 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mtxfleet_leader::rebalance::MOVE_TIMEOUT;
-use mtxfleet_wire::{
-    CameraFault, Liveness, Mono, NodeId, Reassignment, Role, StreamName, rendezvous_score,
-};
+use mtxfleet_wire::{Liveness, Mono, NodeId, Reassignment, Role, StreamName};
 
 use super::delivers;
 use crate::View;
@@ -24,8 +22,6 @@ pub struct Reassigned {
     pub(super) applied: BTreeMap<StreamName, NodeId>,
     /// The cameras that this node has sent to a node that does not deliver them yet.
     sent: BTreeMap<StreamName, Mono>,
-    /// For each camera, the nodes that could not reach it since this node left service.
-    tried: BTreeMap<StreamName, BTreeSet<NodeId>>,
 }
 
 /// An agent of an earlier release would keep pulling the cameras that hashing gives it.
@@ -45,7 +41,7 @@ impl Reassigned {
         self.assign(stream, to);
     }
 
-    fn assign(&mut self, stream: StreamName, node: NodeId) {
+    pub(super) fn assign(&mut self, stream: StreamName, node: NodeId) {
         let version = self
             .known
             .get(&stream)
@@ -93,47 +89,6 @@ impl Reassigned {
             .iter()
             .map(|(stream, it)| (stream.clone(), it.node.clone()));
         std::mem::replace(&mut self.applied, applied.collect()) != self.applied
-    }
-
-    /// While this node is leaving service, sends each camera that its next owner cannot reach to
-    /// another node. Only cameras that send video here count, so an offline one stays where it is.
-    pub(super) fn avoid_unreachable(
-        &mut self,
-        view: View<'_>,
-        placed: &BTreeMap<StreamName, NodeId>,
-        eligible: &BTreeSet<NodeId>,
-    ) {
-        if eligible.contains(&view.settings.id) {
-            return self.tried.clear();
-        }
-        for member in view.fleet.others_alive() {
-            let Some(report) = &member.peer.cameras else {
-                continue;
-            };
-            for stream in &report.unreachable.first {
-                // Every node would get these answers, and more logins could lock the account.
-                let fails_everywhere = report
-                    .why
-                    .get(stream)
-                    .is_some_and(|why| why.is_auth_failure() || *why == CameraFault::Busy);
-                let has_video = view
-                    .server
-                    .stream(stream)
-                    .is_some_and(|it| it.ready && it.flowing);
-                if fails_everywhere || !has_video || placed.get(stream) != Some(&member.peer.node) {
-                    continue;
-                }
-
-                let tried = self.tried.entry(stream.clone()).or_default();
-                tried.insert(member.peer.node.clone());
-                let next = eligible.difference(tried).max_by_key(|node| {
-                    rendezvous_score(stream.as_str(), node.as_str(), 1.0).to_bits()
-                });
-                if let Some(next) = next.cloned() {
-                    self.assign(stream.clone(), next);
-                }
-            }
-        }
     }
 
     /// The next owner may be unable to reach the camera, or the camera may refuse a second connection.

@@ -504,7 +504,7 @@ kinds! {
         "A node is not responding to this agent.",
         "on NAME: systemctl status mtxfleet";
     /// The camera sends video to one node, but not to the node that should take it over.
-    /// Impact: The video can stop if its current node fails. A drain tries the other nodes in turn.
+    /// Impact: The video has a longer gap if its current node fails, and a drain takes longer.
     /// Diagnosis: The status output names the node and the
     /// [reason](../ref/cameras.md#camera-errors). This command shows which node has the video.
     /// $ mtxfleet streams

@@ -335,41 +335,75 @@ fn single_connection_camera_stays_until_next_owner_will_pull_it() {
 }
 
 #[test]
-fn drain_tries_each_node_once_for_a_camera_that_the_next_owner_cannot_reach() {
-    for (fault, has_video, expected) in [
-        (CameraFault::Unreachable, true, Some(id("b"))),
-        (CameraFault::Unreachable, false, None),
-        (CameraFault::Password, true, None),
+fn camera_that_this_node_cannot_take_over_is_passed_on_once_and_then_returned() {
+    for (fault, had_video, has_crashed, is_passed_on) in [
+        (CameraFault::Unreachable, true, false, true),
+        (CameraFault::Refused, true, true, true),
+        (CameraFault::Unreachable, false, false, false),
+        (CameraFault::Busy, true, false, false),
     ] {
         let mut site = Site::in_service("");
         for load in site.peers.values_mut().flat_map(|peer| &mut peer.load) {
             load.rebalancing = Some(Default::default());
         }
-        let for_a = &site.share("a", [id("a"), id("b")].into()) & &site.paths;
-        let camera = for_a.first().expect("some");
-        site.silent.extend((!has_video).then(|| camera.clone()));
-        site.apply(Event::DrainRequested {
-            ticket: Ticket(1),
-            order: DrainCommand::default(),
-        });
-        site.advance(2);
-
-        for failing in ["a", "b"] {
-            let report = site
-                .peers
-                .get_mut(failing)
-                .unwrap()
-                .cameras
-                .as_mut()
-                .unwrap();
-            report.unreachable = [camera].into_iter().collect();
-            report.why.insert(camera.clone(), fault);
-            site.advance(2);
-            let reassigned = site.world.node.cameras.report().reassigned.remove(camera);
-            assert_eq!(
-                reassigned.map(|it| (it.node, it.version)),
-                expected.clone().zip(Some(0))
-            );
+        let coming = &site.share("me", [id("b"), id("me")].into())
+            & &site.share("a", [id("a"), id("b"), id("me")].into());
+        let camera = coming.first().expect("some");
+        site.silent.insert(camera.clone());
+        site.fault = fault;
+        if had_video {
+            site.delivers("a", &coming);
         }
+        site.advance(1);
+
+        if has_crashed {
+            site.peers.get_mut("a").unwrap().alive = false;
+            site.peers
+                .get_mut("b")
+                .unwrap()
+                .load
+                .as_mut()
+                .unwrap()
+                .suspects = vec![id("a")];
+            site.advance(8);
+        } else {
+            site.peers
+                .get_mut("a")
+                .unwrap()
+                .load
+                .as_mut()
+                .unwrap()
+                .state = NodeState::Draining;
+        }
+        site.advance(8);
+        let owner = |site: &Site| site.world.node.cameras.placed[camera].clone();
+        assert_eq!(
+            owner(&site),
+            id(if is_passed_on { "b" } else { "me" }),
+            "{fault}"
+        );
+        if !is_passed_on || has_crashed {
+            continue;
+        }
+
+        // The node `b` fails too, and passes the camera back.
+        site.world
+            .node
+            .cameras
+            .reassigned
+            .assign(camera.clone(), id("me"));
+        site.delivers("a", &BTreeSet::new());
+        site.advance(20);
+        assert_eq!(owner(&site), id("me"));
+
+        site.peers
+            .get_mut("a")
+            .unwrap()
+            .load
+            .as_mut()
+            .unwrap()
+            .state = NodeState::Active;
+        site.advance(10);
+        assert_eq!(owner(&site), id("a"));
     }
 }
