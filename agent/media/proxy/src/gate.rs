@@ -333,6 +333,12 @@ impl Gate {
                 continue;
             };
 
+            // Status 404 also shows that the credentials were accepted.
+            describe.iter().for_each(|describe| {
+                self.logins
+                    .record_response(client.ends.1, describe, response.status())
+            });
+
             if node.is_owner()
                 && !matches!(response.status(), StatusCode::Ok | StatusCode::Unauthorized)
             {
@@ -348,11 +354,6 @@ impl Gate {
                 client.unread(bytes);
                 continue;
             }
-
-            describe.iter().for_each(|describe| {
-                self.logins
-                    .record_response(client.ends.1, describe, response.status())
-            });
 
             if describe.is_none() || response.status() != StatusCode::Ok {
                 client.socket.write_all(&response_bytes).await?;
