@@ -86,6 +86,7 @@ class Events(Both):
 
         self.check_that_a_brief_deletion_disconnects_waiting_viewers()
         self.check_that_a_reused_name_shows_no_old_frame()
+        self.check_that_a_new_path_disconnects_those_who_wait_under_a_pattern()
         self.check_that_a_replaced_publisher_cannot_return_during_other_writes()
         self.check_that_no_node_lets_a_publisher_pose_as_a_camera()
         self.check_that_a_new_camera_starts_with_its_segment_length()
@@ -178,6 +179,17 @@ class Events(Both):
         api(self.host, "config/paths/delete/reused", "DELETE")
         for client in old, new, later:
             client.stop()
+
+    def check_that_a_new_path_disconnects_those_who_wait_under_a_pattern(self):
+        camera, viewer = (client(self, f"rtsp://{self.host}:8554/unlisted") for client in (Camera, Viewer))
+        wait_for_frames([viewer])
+        camera.stop()
+        # Gossip must no longer list the stream.
+        time.sleep(4)
+        api(self.host, "config/paths/add/unlisted", "POST", {"source": f"rtsp://{self.single}:8554/offline"})
+        wait_for("the disconnection", lambda: viewer.disconnections, 15)
+        viewer.stop()
+        api(self.host, "config/paths/delete/unlisted", "DELETE")
 
     def check_that_a_replaced_publisher_cannot_return_during_other_writes(self):
         api(self.host, "config/paths/add/replaced", "POST", {})

@@ -1,7 +1,8 @@
 //! Disconnects the clients of a stream whose path was deleted or now has another source. They would
 //! otherwise wait for the stream, and get the video of the next camera with that name.
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use mtxfleet_node::inventory::path_name;
@@ -19,6 +20,10 @@ const MIN_INTERVAL: Duration = Duration::from_millis(200);
 pub(crate) const LOAD_TIME: Duration = Duration::from_secs(6);
 /// A camera that is still live this long after its path was deleted matches another path.
 const DISCONNECT_TIME: Duration = Duration::from_secs(30);
+const PUBLISHER_RETENTION: Duration = Duration::from_secs(3600);
+
+/// When each stream last had a publisher.
+pub(crate) type Published = Mutex<BTreeMap<String, Instant>>;
 
 impl Control {
     pub(crate) async fn follow_changes(self: Arc<Self>) {
@@ -31,6 +36,17 @@ impl Control {
                 return;
             }
         }
+    }
+
+    pub(crate) fn remember_publishers(&self) {
+        let now = self.parts.host.now();
+        let live = now.streams.iter().flat_map(|(_, reports)| reports.iter());
+        let mut published = lock(&self.published);
+        published.retain(|_, seen| seen.elapsed() < PUBLISHER_RETENTION);
+        published.extend(
+            live.filter(|it| it.pushed)
+                .map(|it| (it.name.to_string(), Instant::now())),
+        );
     }
 
     /// Acts on the differences since the last call, and returns the newest settings.
@@ -92,14 +108,25 @@ impl Control {
         let now = self.parts.host.now();
         let live = now.streams.iter().flat_map(|(_, reports)| reports.iter());
         // Other streams come from an inventory or from overrides, whatever pattern they match.
-        let live = live.filter(|it| it.pushed || old.is_on_demand(it.name.as_str()));
-        let listed = old
+        let (live, foreign): (Vec<_>, Vec<_>) =
+            live.partition(|it| it.pushed || old.is_on_demand(it.name.as_str()));
+        // Viewers wait for a publisher that has left, also if only a pattern covered its name.
+        let published = Vec::from_iter(lock(&self.published).keys().cloned());
+        let added = new.paths.keys().filter(|name| {
+            !old.paths.contains_key(*name) && foreign.iter().all(|it| it.name.as_str() != *name)
+        });
+        let names = old
             .paths
             .keys()
-            .filter(|name| !is_pattern(name))
-            .map(String::as_str);
-        for stream in listed.chain(live.map(|it| it.name.as_str())) {
+            .chain(added)
+            .chain(&published)
+            .filter(|name| !is_pattern(name));
+        for stream in names
+            .map(String::as_str)
+            .chain(live.iter().map(|it| it.name.as_str()))
+        {
             if has_ended(stream, old, new) {
+                lock(&self.published).remove(stream);
                 lock(&self.expected)
                     .retain(|name, _| name != stream || new.paths.contains_key(name));
                 self.parts

@@ -68,6 +68,7 @@ impl Control {
             _ = ticks.tick() => {
                 self.demand.update(None);
                 self.expect_drained_cameras();
+                self.remember_publishers();
                 self.in_need_of_an_owner()
             }
             };

@@ -11,12 +11,13 @@ use mtxfleet_sys::clock::Clock;
 use mtxfleet_wire::{Role, StreamName};
 use tokio::time::{sleep, timeout};
 
-use crate::Control;
 use crate::changes::{LOAD_TIME, has_ended};
 use crate::configured::Configured;
 use crate::edit::{Edit, Verb};
 use crate::peers::Call;
 use crate::reply::{elements, text};
+use crate::writer::BULK_INTERVAL;
+use crate::{Control, lock};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// With `BALANCER_DELAY`, this is within common client timeouts.
@@ -37,6 +38,10 @@ pub(crate) struct Running {
     only: Option<StreamName>,
     settings: Arc<Configured>,
     starts: Starts,
+    /// Whether the name's path was deleted so recently that a node may still have it.
+    had_just_ended: bool,
+    /// Whether the name had a publisher, whose last frames a balancer may still have.
+    was_published: bool,
 }
 
 impl Control {
@@ -45,16 +50,29 @@ impl Control {
             Some(name) if !is_pattern(name) && !is_catch_all(name) => Some(path_name(name).ok()?),
             _ => None,
         };
-        // A new path rarely takes a live stream from a pattern, so a bulk import asks no node.
+        // A new path rarely takes a live stream from a pattern, so a bulk import relies on gossip.
         let now = self.parts.host.now();
+        let last_write = self
+            .parts
+            .host
+            .settings()
+            .history
+            .borrow()
+            .newest()
+            .map(|it| it.at);
         let is_unused = edit.verb == Verb::Add
+            && last_write.is_some_and(|at| Clock::wall().since(at) < BULK_INTERVAL)
             && only.as_ref().is_some_and(|stream| {
                 !now.streams
                     .iter()
                     .flat_map(|(_, reports)| reports.iter())
                     .any(|it| it.name == *stream)
             });
+        let name = edit.name.as_deref().unwrap_or_default();
+        let was_published = lock(&self.published).contains_key(name);
         Some(Running {
+            was_published,
+            had_just_ended: self.has_just_ended(name),
             name: edit.name.clone(),
             settings: self.configured().ok()?,
             starts: if is_unused {
@@ -72,10 +90,23 @@ impl Control {
             .retain(|(stream, _)| has_ended(stream, &old.settings.paths, &new.paths));
         let mut ended = BTreeSet::from_iter(old.starts.iter().map(|(stream, _)| stream.clone()));
         // An idle path counts too, because its old publisher or on-demand source could still start.
-        ended.extend(
-            old.name
-                .filter(|name| self.is_reused(name, &old.settings.paths, &new.paths)),
-        );
+        if let Some(name) = old.name {
+            let before = &old.settings.paths;
+            let is_changed = has_ended(&name, before, &new.paths);
+            let is_reused = match (
+                before.paths.contains_key(&name),
+                new.paths.paths.contains_key(&name),
+            ) {
+                (true, true) => is_changed,
+                (false, true) => old.had_just_ended || old.was_published && is_changed,
+                (_, false) => {
+                    // This records the time of the deletion for the next write.
+                    _ = self.notice_changes();
+                    false
+                }
+            };
+            ended.extend(is_reused.then_some(name));
+        }
         if ended.is_empty() {
             return;
         }
@@ -108,26 +139,11 @@ impl Control {
         }
     }
 
-    /// Whether a write has given the path another source, or has added it again just after its deletion.
-    fn is_reused(&self, name: &str, old: &Paths, new: &Paths) -> bool {
-        match (old.paths.contains_key(name), new.paths.contains_key(name)) {
-            (true, true) => has_ended(name, old, new),
-            (false, true) => {
-                let noticed = self
-                    .parts
-                    .host
-                    .settings()
-                    .revocations
-                    .ledger()
-                    .end_noticed(name);
-                noticed.is_some_and(|at| Clock::wall().since(at) < LOAD_TIME)
-            }
-            (_, false) => {
-                // This records the time of the deletion for the next write.
-                _ = self.notice_changes();
-                false
-            }
-        }
+    pub(crate) fn has_just_ended(&self, stream: &str) -> bool {
+        let ledger = self.parts.host.settings().revocations.ledger();
+        ledger
+            .end_noticed(stream)
+            .is_some_and(|at| Clock::wall().since(at) < LOAD_TIME)
     }
 
     /// Waits briefly until this node's MediaMTX has the newest sources of these names. Returns

@@ -73,6 +73,7 @@ struct Control {
     streams: streams::Cache,
     demand: demand::Demand,
     expected: presence::Expected,
+    published: changes::Published,
     /// The settings whose changes have been acted on.
     noticed: Mutex<Option<Arc<configured::Configured>>>,
     local_paths: Mutex<Option<LocalPaths>>,
@@ -99,6 +100,7 @@ pub fn start(
         balancers: Default::default(),
         streams: Default::default(),
         expected: Default::default(),
+        published: Default::default(),
         noticed: Default::default(),
         local_paths: Default::default(),
         demand: demand::Demand::new(warmer),

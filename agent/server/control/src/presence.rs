@@ -87,7 +87,8 @@ impl Control {
             .filter(|(node, _)| *node == now.node.node && is_in(&now.node, NodeState::Draining));
         self.expect(
             own.flat_map(|(_, reports)| reports.iter())
-                .map(|it| it.name.to_string()),
+                .map(|it| it.name.to_string())
+                .filter(|it| !self.has_just_ended(it)),
             RECONNECT_TIME,
         );
     }

@@ -32,7 +32,7 @@ const MAX_ATTEMPTS: usize = 5;
 const BATCH_DELAY: Duration = Duration::from_millis(10);
 /// A write that follows another within this time is part of a bulk change, and does not wait for
 /// MediaMTX to load it.
-const BULK_INTERVAL: Duration = Duration::from_secs(1);
+pub(crate) const BULK_INTERVAL: Duration = Duration::from_secs(1);
 const LOAD_TIMEOUT: Duration = Duration::from_secs(4);
 
 pub(crate) type Queued = (Edit, oneshot::Sender<Reply>);
