@@ -6,6 +6,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 
 use mtxfleet_connections::HandoverConnection;
+use mtxfleet_connections::departure::Ends;
 use serde::de::DeserializeOwned;
 use socket2::{Domain, Socket, Type};
 use tokio::net::UnixStream;
@@ -58,6 +59,11 @@ impl Mover {
     /// Resets one frozen connection.
     pub async fn reset(&mut self, socket: BorrowedFd<'_>) -> io::Result<()> {
         self.ask(&Request::Reset, &[socket]).await
+    }
+
+    /// Removes what a stateful firewall remembers of connections that were on this machine earlier.
+    pub async fn forget(&mut self, connections: Vec<Ends>) -> io::Result<()> {
+        self.ask(&Request::Forget(connections), &[]).await
     }
 
     /// Lets the frozen sockets close without notifying their peers.

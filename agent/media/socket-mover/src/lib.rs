@@ -15,6 +15,7 @@ mod tcp;
 use std::net::SocketAddr;
 
 pub use client::{MAX_BATCH, Mover};
+use mtxfleet_connections::departure::Ends;
 use serde::{Deserialize, Serialize};
 pub use server::serve;
 
@@ -49,4 +50,5 @@ enum Request {
     Reset,
     Restore(Vec<Option<SocketState>>),
     Activate,
+    Forget(Vec<Ends>),
 }

@@ -84,6 +84,15 @@ impl Sockets {
                         .for_each(|socket| tcp::abort(&socket));
                     proxy.send_reply(&Ok(())).await?;
                 }
+                Request::Forget(connections) => {
+                    for ends in connections
+                        .iter()
+                        .filter(|it| it.local.ip() == self.address)
+                    {
+                        conntrack::forget(ends.peer, ends.local);
+                    }
+                    proxy.send_reply(&Ok(())).await?;
+                }
                 Request::Discard => {
                     self.alias = None;
                     self.frozen.clear();

@@ -115,9 +115,9 @@ impl Relocation {
                     Some(_) => self.connections().await,
                     None => BTreeSet::new(),
                 };
-                for lost in self.update_holder(&drain.dir, |holder| holder.poll(received, &clients))
-                {
-                    tokio::spawn(resets::reset(lost));
+                let lost = self.update_holder(&drain.dir, |holder| holder.poll(received, &clients));
+                if !lost.is_empty() {
+                    tokio::spawn(Arc::clone(&self).reset_all(Vec::from_iter(lost)));
                 }
                 let pinged = self.update_holder(&drain.dir, |holder| holder.peers_to_ping());
                 for peer in &pinged {

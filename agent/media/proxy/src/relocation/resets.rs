@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -36,7 +37,7 @@ pub(super) struct ConnectionList {
 
 /// Connects to the client with the addresses of the lost connection. The client acknowledges its old
 /// sequence number, and this kernel answers that with a reset (RFC 9293, section 3.5.1).
-pub(super) async fn reset(lost: Ends) -> io::Result<()> {
+async fn reset(lost: Ends) -> io::Result<()> {
     let socket = TcpSocket::from_std_stream(Socket::from(listeners::bind(lost.local)?).into());
     timeout(RESET_TIMEOUT, socket.connect(lost.peer))
         .await?
@@ -53,6 +54,16 @@ pub(super) fn ping(peer: IpAddr) -> io::Result<()> {
 }
 
 impl Relocation {
+    pub(super) async fn reset_all(self: Arc<Self>, lost: Vec<Ends>) {
+        // A firewall that remembers old sequence numbers would drop the clients' answers. Without
+        // one, the resets work even if this fails.
+        _ = timeout(SEND_TIMEOUT, async {
+            self.mover().await?.forget(lost.clone()).await
+        })
+        .await;
+        join_all(lost.into_iter().map(reset)).await;
+    }
+
     /// `current` is `None` while this machine does not have the address.
     pub(super) async fn share_connections(
         &self,
