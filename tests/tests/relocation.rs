@@ -19,5 +19,9 @@ async fn hls_and_silent_tracks_continue_and_srt_clients_are_named() -> anyhow::R
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn setup_is_safe_and_firewalls_are_reported() -> anyhow::Result<()> {
-    run_with_subnets("real_networks", &["Setup", "Leaving", "OneWay"]).await
+    run_with_subnets(
+        "real_networks",
+        &["Setup", "Leaving", "OneWay", "Firewalls", "OfflineCamera"],
+    )
+    .await
 }

@@ -3,12 +3,13 @@
 import json
 import re
 import signal
+import time
 
 from tests.lab.case import main
 from tests.lab.foreground import Namespaced
 from tests.lab.network import isolate, switch
 from tests.lab.numbered import Camera, Viewer, harm, wait_for_frames
-from tests.lab.programs import shell
+from tests.lab.programs import plays, shell
 from tests.lab.waiting import wait_for
 from tests.lab.web import request
 from tests.up.floating import NetworkCase, add_rule, count_active_machines
@@ -74,6 +75,61 @@ class Outages(NetworkCase):
         shell(f"nft 'table bridge one_way {{ chain out {{ {rule} }}; }}'")
         wait_for("the address to leave", lambda: holder.link.has(self.address) and not standby.link.has(self.address))
         shell("nft delete table bridge one_way")
+
+
+class Firewalls(NetworkCase):
+    def test_lost_connection_is_reset_by_a_machine_that_had_it_before(self):
+        self.start_fleet(2)
+        for host in self.fleet:
+            add_rule(host, "ct state invalid drop")
+        camera = Camera(self, self.url("camera", "door"), frame_bytes=20_000)
+        wait_for_frames([viewer := Viewer(self, self.url("viewer", "door"))])
+        self.move()
+        # The sequence numbers must leave the window that the first machine remembers.
+        time.sleep(20)
+
+        camera.stop()
+        self.assertEqual(viewer.disconnections, 0)
+        self.holder().link.unplug()
+        wait_for("the reset", lambda: viewer.disconnections, 20)
+
+    def test_short_drain_avoids_a_node_that_cannot_reach_the_camera(self):
+        self.start_fleet(3)
+        first, source = self.fleet[0], f"{self.subnet}254"
+        self.mediamtx(source)
+        camera = Camera(self, f"rtsp://{source}:8554/yard")
+        wait_for("the camera", lambda: camera.is_connected)
+        first.mtxfleet("camera", "add", "yard", f"rtsp://{source}:8554/yard")
+        wait_for_frames([viewer := Viewer(self, self.url("viewer", "yard"))])
+
+        for verdict in ["reject with tcp reset"] * 3 + ["drop"] * 3:
+            # The camera may return to a node that has just entered service.
+            time.sleep(10)
+            owner = wait_for("the owner", lambda: first.owner("yard"))
+            self.fleet.reverse()
+            blocked = next(host for host in self.fleet if host.name != owner)
+            rule = f"type filter hook output priority 0; ip daddr {source} tcp dport 8554 {verdict};"
+            blocked.run(f"nft 'table inet test {{ chain out {{ {rule} }}; }}'")
+            first.mtxfleet("drain", owner, "--within", "30s", "--wait")
+            wait_for_frames([viewer])
+            self.assertEqual((viewer.lost, viewer.disconnections), (0, 0), verdict)
+            blocked.run(ALLOW_ALL)
+            first.mtxfleet("undrain", owner)
+
+
+class OfflineCamera(NetworkCase):
+    def test_only_a_viewer_with_a_wrong_password_is_reported(self):
+        self.start_fleet(1)
+        wrong = re.sub(r":\w+@", ":wrong@", self.url("viewer", "mistyped"))
+        plays(self.url("viewer", "offline"))
+        time.sleep(5)
+
+        def report():
+            plays(self.url("viewer", "offline"))
+            plays(wrong)
+            return re.search(r"login_refused.*mistyped.*", self.fleet[0].mtxfleet("status"))
+
+        self.assertNotIn("offline", wait_for("the report", report, 120, 5)[0])
 
 
 class Setup(NetworkCase):

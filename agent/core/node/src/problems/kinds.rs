@@ -503,7 +503,8 @@ kinds! {
     NODE_SILENT = "node_silent", Warning, 6,
         "A node is not responding to this agent.",
         "on NAME: systemctl status mtxfleet";
-    /// The camera sends video to one node, but not to the node that should take it over.
+    /// The camera sends video to one node, but not to the node that should take it over. Nodes do
+    /// not test cameras in advance, so this is reported only while that node keeps trying.
     /// Impact: The video has a longer gap if its current node fails, and a drain takes longer.
     /// Diagnosis: The status output names the node and the
     /// [reason](../ref/cameras.md#camera-errors). This command shows which node has the video.
