@@ -176,8 +176,16 @@ class Events(Both):
         later = Viewer(self, f"rtsp://{self.host}:8554/reused")
         wait_for("the new camera", lambda: later.number > 10**6)
         self.assertLess(later.lost, 10**5, "the viewer got a frame of the old camera first")
+        later.stop()
+
+        # The viewers must be gone before a node switches, or they could get the next camera.
+        wait_for_frames([last := Viewer(self, f"rtsp://{self.host}:8554/reused")])
+        with ThreadPoolExecutor() as pool:
+            pool.submit(api, self.host, "config/paths/patch/reused", "PATCH", {"source": sources[0]})
+            wait_for("the switch", lambda: api(self.single, "paths/get/old")[1]["readers"], 30, 0.02)
+            self.assertTrue(last.disconnections)
         api(self.host, "config/paths/delete/reused", "DELETE")
-        for client in old, new, later:
+        for client in old, new, last:
             client.stop()
 
     def check_that_a_new_path_disconnects_those_who_wait_under_a_pattern(self):

@@ -26,6 +26,7 @@ mod probes;
 pub(super) mod readers;
 mod reassigned;
 mod recordings;
+mod replaced;
 mod takeovers;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -93,6 +94,7 @@ pub struct Cameras {
     /// inventory. The value is the time at which that was first seen.
     orphans: BTreeMap<StreamName, Mono>,
     crashed: Crashed,
+    replaced: replaced::Replaced,
     takeovers: BTreeMap<StreamName, takeovers::Takeover>,
     desired_pulls: Option<DesiredPulls>,
     /// Cameras pulled here that deliver nothing, with the time at which each stopped.
@@ -283,6 +285,7 @@ impl Cameras {
                 .update(view.now.mono, Duration::MAX, &BTreeMap::new());
             return self.step_handover(view, out);
         };
+        self.replaced.update(view.now.mono, self.inventory.as_ref());
         self.pass_on_unreachable(view);
         self.place(view, settings);
         self.detect_orphans(view);
@@ -404,6 +407,7 @@ impl Cameras {
             .cameras
             .values()
             .filter(is_pulled)
+            .filter(|camera| !self.replaced.is_paused(&camera.name))
             .map(|listed| self.credentials.effective(listed));
         let (asked, pull): (Vec<_>, Vec<_>) = pulled
             .cloned()

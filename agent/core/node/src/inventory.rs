@@ -27,6 +27,10 @@ use mtxfleet_wire::StreamName;
 use serde_json::Value;
 use url::Url;
 
+/// How long no node pulls a camera whose URL has changed. In this time, the change reaches the other
+/// agents, and every balancer asks one of them.
+pub const REPLACEMENT_PAUSE: std::time::Duration = std::time::Duration::from_secs(2);
+
 /// The maximum number of cameras in an inventory. MediaMTX and gossip can handle this many, and
 /// more is almost certainly a mistake.
 const MAX_CAMERAS: usize = 20_000;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::State;
 use axum::http::request::Parts;
-use mtxfleet_node::inventory::path_name;
+use mtxfleet_node::inventory::{REPLACEMENT_PAUSE, path_name};
 use mtxfleet_paths::is_pulled;
 use mtxfleet_wire::{Liveness, MemberView, NodeState, Presence, Role, StreamName};
 use tokio::time::Instant;
@@ -76,7 +76,11 @@ impl Control {
         let changed = new.paths.iter().filter(|(name, path)| {
             old.paths.get(*name) != Some(path) && is_pulled(name, &new.effective(name))
         });
-        self.expect(changed.map(|(name, _)| name.clone()), CONNECT_TIME);
+        let (edited, added): (Vec<_>, Vec<_>) = changed
+            .map(|(name, _)| name.clone())
+            .partition(|name| old.paths.contains_key(name));
+        self.expect(edited.into_iter(), REPLACEMENT_PAUSE + CONNECT_TIME);
+        self.expect(added.into_iter(), CONNECT_TIME);
     }
 
     pub(crate) fn expect_drained_cameras(&self) {

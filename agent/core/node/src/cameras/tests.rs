@@ -685,6 +685,24 @@ fn camera_removed_from_inventory_is_released_immediately() {
 }
 
 #[test]
+fn camera_with_a_new_url_stops_immediately_and_starts_after_a_pause() {
+    let mut site = Site::in_service("");
+    let camera = site.paths.first().expect("some").clone();
+    let entries = NAMES.map(|name| {
+        let host = if name == camera.as_str() { 2 } else { 1 };
+        format!("[[camera]]\nname = '{name}'\nurl = 'rtsp://10.0.0.{host}/{name}'\n")
+    });
+    site.inventory =
+        Arc::new(Inventory::parse(&entries.concat(), "cameras.toml", &KEY).expect("valid"));
+    site.load_inventory();
+    site.advance(1);
+    assert_eq!(&site.mine() - &site.paths, [camera].into());
+
+    site.advance(2);
+    assert_eq!(site.paths, site.mine());
+}
+
+#[test]
 fn paths_lost_by_mediamtx_are_restored() {
     let mut site = Site::in_service("");
     site.effects.clear();
