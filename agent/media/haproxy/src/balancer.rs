@@ -360,7 +360,7 @@ impl Balancer {
             Err(error) if !self.known.fleet.is_fresh(now) => {
                 let error = mtxfleet_wire::with_causes(&error);
                 Err(io::Error::other(format!(
-                    "no agent is responding, so HAProxy keeps its current servers: {error}"
+                    "cannot update the list of nodes, so HAProxy keeps its current servers: {error}"
                 )))
             }
             // Report a certificate error only after everything else, so that HAProxy's servers are
