@@ -30,8 +30,8 @@ class Outages(NetworkCase):
         self.start_fleet(2)
         holder, standby = self.fleet
         standby.run("sysctl -q net.ipv4.ip_nonlocal_bind=1")
-        cameras = [Camera(self, self.url("camera", "door"))]
-        viewers = [Viewer(self, self.url("viewer", "door"))]
+        cameras = [Camera(self, self.url("camera", "lobby"))]
+        viewers = [Viewer(self, self.url("viewer", "lobby"))]
         wait_for_frames(viewers)
         self.assertIn(f"{self.address} is on m1.", standby.mtxfleet("status"))
         page = request(f"http://{self.address}:8780/page.json")[1]
@@ -61,7 +61,7 @@ class Outages(NetworkCase):
         wait_for("the end of the report", lambda: not alerts & problems(standby), 60, 1)
         self.assertIn("has 1 machine", standby.mtxfleet("status"))
 
-        Camera(self, self.url("camera", "door"))
+        Camera(self, self.url("camera", "lobby"))
         wait_for_frames(viewers)
         holder.link.plug()
         self.assertIs(self.holder(), standby)
@@ -82,8 +82,8 @@ class Firewalls(NetworkCase):
         self.start_fleet(2)
         for host in self.fleet:
             add_rule(host, "ct state invalid drop")
-        camera = Camera(self, self.url("camera", "door"), frame_bytes=20_000)
-        wait_for_frames([viewer := Viewer(self, self.url("viewer", "door"))])
+        camera = Camera(self, self.url("camera", "lobby"), frame_bytes=20_000)
+        wait_for_frames([viewer := Viewer(self, self.url("viewer", "lobby"))])
         self.move()
         # The sequence numbers must leave the window that the first machine remembers.
         time.sleep(20)
@@ -102,17 +102,17 @@ class Firewalls(NetworkCase):
         first.mtxfleet("camera", "add", "yard", f"rtsp://{source}:8554/yard")
         wait_for_frames([viewer := Viewer(self, self.url("viewer", "yard"))])
 
-        for verdict in ["reject with tcp reset"] * 3 + ["drop"] * 3:
+        for action in ["reject with tcp reset"] * 3 + ["drop"] * 3:
             # The camera may return to a node that has just entered service.
             time.sleep(10)
             owner = wait_for("the owner", lambda: first.owner("yard"))
             self.fleet.reverse()
             blocked = next(host for host in self.fleet if host.name != owner)
-            rule = f"type filter hook output priority 0; ip daddr {source} tcp dport 8554 {verdict};"
+            rule = f"type filter hook output priority 0; ip daddr {source} tcp dport 8554 {action};"
             blocked.run(f"nft 'table inet test {{ chain out {{ {rule} }}; }}'")
             first.mtxfleet("drain", owner, "--within", "30s", "--wait")
             wait_for_frames([viewer])
-            self.assertEqual((viewer.lost, viewer.disconnections), (0, 0), verdict)
+            self.assertEqual((viewer.lost, viewer.disconnections), (0, 0), action)
             blocked.run(ALLOW_ALL)
             first.mtxfleet("undrain", owner)
 
