@@ -137,6 +137,22 @@ impl Unit {
         self.len + self.packets.len() * PACKET_OVERHEAD
     }
 
+    /// Keeps only the packets after the one at position `at`, which must not be the last.
+    pub(crate) fn keep_after(&mut self, at: usize) {
+        let end = extend_seq(self.first_seq, self.packets[at].sequence);
+        self.packets.drain(..=at);
+        self.first_seq = extend_seq(end, self.packets[0].sequence);
+        self.gap = match u64::try_from(self.first_seq - end - 1) {
+            Ok(0) => Gap::None,
+            Ok(lost) => Gap::Lost(lost),
+            Err(_) => Gap::Restart,
+        };
+        let numbers = u64::try_from(self.last_seq - self.first_seq + 1).unwrap_or(0);
+        self.missing = numbers.saturating_sub(self.packets.len() as u64);
+        self.len = self.packets.iter().map(|packet| packet.payload.len()).sum();
+        self.hash = None;
+    }
+
     pub(crate) fn hash(&mut self, codec: Codec) -> u64 {
         *self
             .hash

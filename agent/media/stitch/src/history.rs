@@ -60,6 +60,10 @@ impl History {
         self.entries.back()
     }
 
+    pub(crate) fn last_packet(&self) -> Option<&RtpPacket> {
+        self.packets.back()?.last()
+    }
+
     pub(crate) fn get(&self, index: u64) -> Option<&UnitSummary> {
         self.entries
             .get(usize::try_from(index.checked_sub(self.first_index)?).ok()?)

@@ -379,6 +379,39 @@ impl LegTrack {
             && front.time + offsets.time <= last.time
     }
 
+    /// Drops the packets at the start of the first queued access unit that were already emitted.
+    /// Returns whether there were any.
+    ///
+    /// A timeout can end an access unit, so two legs can group the same packets differently.
+    pub(crate) fn drop_emitted_packets(&mut self, history: &History) -> bool {
+        let (Some((front, offsets)), Some(last), Some(emitted)) =
+            (self.front(), history.last(), history.last_packet())
+        else {
+            return false;
+        };
+        let end = last.last_seq - offsets.seq;
+        if front.gap == Gap::Restart
+            || front.time + offsets.time != last.time
+            || !(front.first_seq..front.last_seq).contains(&end)
+        {
+            return false;
+        }
+        let Some(at) = front
+            .packets
+            .windows(2)
+            .position(|pair| pair[0].sequence == end as u16 && pair[0].payload == emitted.payload)
+        else {
+            return false;
+        };
+
+        let front = &mut self.queue[0];
+        self.queue_cost -= front.cost();
+        front.keep_after(at);
+        self.queue_cost += front.cost();
+        self.last_matched = history.next_index().checked_sub(1);
+        true
+    }
+
     /// Returns whether the first access unit in this leg's queue may be one that the output has
     /// skipped and reported as lost.
     pub(crate) fn front_may_be_skipped(&self, history: &History) -> bool {

@@ -198,6 +198,9 @@ impl Track {
                 leg.pop();
                 return true;
             }
+            if leg.drop_emitted_packets(&self.history) {
+                return true;
+            }
         }
         self.adopt(now, sink) || self.declare_loss(now, sink)
     }

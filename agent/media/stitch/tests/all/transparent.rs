@@ -175,6 +175,53 @@ fn identical_metadata_documents_with_a_constant_timestamp_are_forwarded() {
     }
 }
 
+/// The second document lacks its last packet. One leg gives up waiting for that packet, while the
+/// other leg takes the third document for the rest of the second.
+#[test]
+fn packets_that_two_legs_group_differently_are_forwarded_once() {
+    for impatient in 0..2 {
+        let config = StitchConfig {
+            transparent: true,
+            ..StitchConfig::default()
+        };
+        let track = TrackConfig {
+            codec: Codec::Other,
+            clock_rate: 90_000,
+        };
+        let mut stitch = Stitch::new(vec![track], config);
+        let legs = [(); 2].map(|()| stitch.open_leg(Duration::ZERO));
+        let documents: [(&[u16], [u64; 2]); 4] = [
+            (&[0, 1], [2000, 2000]),
+            (&[2], [2480, 2520]),
+            (&[4, 5], [3000, 3000]),
+            (&[6, 7], [3500, 3500]),
+        ];
+
+        for ms in (0..8000).step_by(10) {
+            let now = Duration::from_millis(ms);
+            for (numbers, arrivals) in documents {
+                for at in (0..2).filter(|at| arrivals[at ^ impatient] == ms) {
+                    for number in numbers {
+                        let payload = format!("<part n='{number}'/>").into();
+                        let packet = RtpPacket::new(*number, 7, number % 2 == 1, payload);
+                        stitch.push(now, legs[at], TrackId(0), packet);
+                    }
+                }
+            }
+            stitch.tick(now);
+        }
+
+        let mut emitted = Vec::new();
+        while let Some(output) = stitch.poll() {
+            if let Output::Unit(unit) = output {
+                emitted.extend(unit.packets.iter().map(|packet| packet.sequence));
+            }
+        }
+        assert_eq!(emitted, [0, 1, 2, 4, 5, 6, 7]);
+        assert_eq!(stitch.counters().lost_packets, 1);
+    }
+}
+
 #[test]
 fn short_pause_of_the_camera_does_not_hand_over_to_a_leg_that_has_delivered_nothing() {
     let config = StitchConfig {
