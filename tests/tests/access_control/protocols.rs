@@ -186,6 +186,11 @@ impl Protocols {
 /// Reads one frame, or publishes half a second of silence in the given format. Returns whether
 /// ffmpeg succeeded, which shows whether it was admitted.
 async fn ffmpeg(publishes: Option<&str>, url: &str) -> Result<bool> {
+    // The table has 24 of these attempts. If they all start together, MediaMTX gets too little CPU
+    // time to answer its health checks.
+    static RUNNING: tokio::sync::Semaphore = tokio::sync::Semaphore::const_new(6);
+    let _permit = RUNNING.acquire().await?;
+
     let mut run = tokio::process::Command::new(programs::find("ffmpeg")?);
     run.args(["-nostdin", "-loglevel", "error"])
         .stdin(Stdio::null())

@@ -429,7 +429,9 @@ async fn opens(
         "Send a worker's status report" => agent(Method::POST, "/v1/worker-reports").await,
         "Download recordings" => agent(get, "/v1/recordings/cam1").await,
         "Run a load balancer's health check" => {
-            responds_with(ingestion.agent_check, "test\n", "up").await
+            // Either state shows that the check needs no credentials.
+            let state = ask(TcpStream::connect(ingestion.agent_check).await?, "test\n").await?;
+            Ok(state.contains("up") || state.contains("down"))
         }
         "Look up which node has a stream" => {
             // Made-up credentials get a redirect to the owner, and never the relayed stream.
