@@ -196,6 +196,9 @@ fn check_cameras(
         };
         detected.add(kind, stream, why);
     }
+    for stream in &cameras.old_logins.first {
+        detected.add(&kinds::CAMERA_PASSWORD_PENDING, stream, "");
+    }
 
     let mut refused = |names: &StreamList, why: &str| {
         names.first.iter().for_each(|stream| {

@@ -80,7 +80,7 @@ macro_rules! kinds {
 kinds! {
     /// Impact: The agent's information about the fleet is out of date. If this is a distribution
     /// node, it cannot find any streams.
-    /// Diagnosis: Check that the network is up, that UDP port 7946 is open, and that at least one
+    /// Diagnosis: Check that the network is up, that UDP ports 7946 and 8946 are open, and that at least one
     /// node in `gossip.seeds` is running. If other agents report [other_key](#other_key) or
     /// [other_cluster](#other_cluster), this node has the wrong `cluster.key` or `cluster.name`.
     /// $ mtxfleet check-config /etc/mtxfleet/agent.toml
@@ -126,7 +126,7 @@ kinds! {
     /// $ systemctl restart mtxfleet
     NODE_DEAD = "node_dead", Critical, 0,
         "A node is down.",
-        "on NAME: systemctl restart mtxfleet";
+        "on NAME: systemctl restart mtxfleet, if the machine is running; otherwise start it";
     /// Each machine takes the [floating address](floating-address.md) if it receives no VRRP packets
     /// from the others. The usual cause is a firewall, because ufw drops them by default.
     /// Impact: Clients reach the machines at random, and are disconnected every few seconds.
@@ -498,7 +498,7 @@ kinds! {
     /// commands on both machines and compare the output.
     /// $ mtxfleet status
     /// $ uptime
-    /// Fix: Restore UDP traffic on port 7946 between the machines, or reduce the load on the
+    /// Fix: Restore UDP traffic on ports 7946 and 8946 between the machines, or reduce the load on the
     /// overloaded machine.
     NODE_SILENT = "node_silent", Warning, 6,
         "A node is not responding to this agent.",
@@ -510,10 +510,11 @@ kinds! {
     /// [reason](../ref/cameras.md#camera-errors). This command shows which node has the video.
     /// $ mtxfleet streams
     /// Fix: Give every ingestion node a route to the camera, and allow it in the firewalls. If the
-    /// camera accepts only one connection, set `single_connection` for it.
+    /// camera accepts only one connection, set `single_connection` for it. If it rejects the
+    /// password, see [camera_password_pending](#camera_password_pending).
     CAMERA_CANNOT_MOVE = "camera_cannot_move", Warning, 5,
         "A node cannot pull a camera that works on another node.",
-        "mtxfleet streams, after correcting that node's route or firewall";
+        "mtxfleet streams, after correcting the camera's password or that node's route or firewall";
     /// The node is healthy, but the listed nodes cannot connect to its RTSP port.
     /// Impact: The listed nodes cannot read streams from this node.
     /// Diagnosis: Check the routes and firewall rules between the machines.
@@ -935,6 +936,17 @@ kinds! {
     CERTIFICATES_DIFFER = "certificates_differ", Note, 15,
         "The machines have different TLS certificates.",
         "on each machine: grep OPTIONS /etc/mtxfleet-lb/balancer.conf, to find its certificate";
+    /// The camera's user or password has changed in the inventory, but its current connection still
+    /// uses the previous one.
+    /// Impact: Nodes keep the previous password only in memory. If the camera does not accept the
+    /// new one, its video can stop after a restart or a drain.
+    /// Diagnosis: Compare the credentials in the inventory with those on the camera.
+    /// $ mtxfleet camera list --csv --secrets
+    /// Fix: Set the new password on the camera, or correct it in the inventory. This note ends when
+    /// a node next connects with it.
+    CAMERA_PASSWORD_PENDING = "camera_password_pending", Note, 5,
+        "A camera is still connected with its previous password.",
+        "mtxfleet camera list --csv --secrets, to check the new password before a restart or a drain";
     /// Impact: The RTSP viewers of a balancer had a gap in the last ten minutes.
     /// Diagnosis: Either a node has failed, or the packets never arrived from the camera.
     /// $ mtxfleet availability

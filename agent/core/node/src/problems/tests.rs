@@ -439,6 +439,22 @@ fn pulled_camera_is_reported_when_unreachable_but_not_when_removed() {
 }
 
 #[test]
+fn camera_that_depends_on_its_previous_password_is_reported() {
+    let mut at = fleet();
+    let name = StreamName::new("cam7").expect("valid");
+    at[0].cameras = Some(CamerasReport {
+        old_logins: [&name].into_iter().collect(),
+        ..CamerasReport::default()
+    });
+    let mut world = world();
+    advance(&mut world, 40, &at);
+    assert_eq!(
+        reported(&health(&world)),
+        [("camera_password_pending", vec!["cam7"])]
+    );
+}
+
+#[test]
 fn inventories_differ_if_hashes_outnumber_cluster_keys() {
     let differ = |two_keys: bool, hashes: [&str; 3]| {
         let mut settings = settings(Role::Distribution);
