@@ -203,6 +203,13 @@ pub fn apply_cameras(
             errors,
         );
 
+        for change in &mut changes[known..] {
+            if (kind, change.verb) == ("camera", "add") && has_other_source(document, &change.name)
+            {
+                change.details += ", replaces the source of the existing path";
+            }
+        }
+
         // The `[[camera]]` now has these keys, and must be able to unset them.
         for change in changes[known..]
             .iter()
@@ -216,6 +223,13 @@ pub fn apply_cameras(
     }
 
     Ok(())
+}
+
+/// Whether the path `name` has a source of its own, such as an on-demand one.
+pub fn has_other_source(document: &DocumentMut, name: &str) -> bool {
+    let path = document.get("paths").and_then(|paths| paths.get(name));
+    path.and_then(|it| it.get("source")?.as_str())
+        .is_some_and(|source| source != "publisher")
 }
 
 /// A camera records by default, although the path defaults of a migrated server usually do not.

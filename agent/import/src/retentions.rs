@@ -90,10 +90,10 @@ impl Retentions {
                 .zip(new.get(*camera))
                 .is_some_and(|(old, new)| new < old)
         };
-        let shorter: BTreeSet<_> = self
+        // If an override is removed, the nodes still apply it to the existing recordings.
+        let shorter: BTreeSet<_> = new
             .0
             .keys()
-            .chain(new.0.keys())
             .map(Option::as_deref)
             .filter(is_shorter)
             .collect();
@@ -123,9 +123,12 @@ mod tests {
             "[recording]\nretention = '7d'\n[[recording.camera]]\nname = 'vault'\n\
              retention = 'forever'\n",
         );
+        assert_eq!(old.warning(&of("recording.retention = '30d'")), None);
         assert!(
-            old.warning(&of("recording.retention = '30d'"))
-                .is_some_and(|warning| warning.ends_with("of vault."))
+            old.warning(&of(
+                "[[recording.camera]]\nname = 'vault'\nretention = '30d'"
+            ))
+            .is_some_and(|warning| warning.ends_with("of vault."))
         );
         assert!(
             old.warning(&of("recording.retention = '1d'"))

@@ -65,6 +65,15 @@ fn table(text: &str) -> toml::Table {
 }
 
 #[test]
+fn preview_says_that_a_camera_replaces_an_on_demand_source() {
+    let settings = "[paths.gate]\nsource = 'rtsp://10.0.0.9/1'\nsourceOnDemand = true\n";
+    let file = "name,url\ngate,rtsp://10.0.0.9/2\nyard,rtsp://10.0.0.9/3\n";
+    let (_, changes) = import(settings, file).expect("valid");
+    let replaces = Vec::from_iter(changes.iter().map(|it| it.contains("replaces the source")));
+    assert_eq!(replaces, [true, false], "{changes:?}");
+}
+
+#[test]
 fn server_configuration_becomes_valid_fleet_settings() {
     let (text, _) = import("[access]\nbalancers = []\n", SERVER).expect("valid");
     let mut settings = table(&text);

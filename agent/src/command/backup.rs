@@ -5,13 +5,13 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail, ensure};
-use mtxfleet_config::edit::tables;
+use mtxfleet_config::edit::{cameras, tables};
 use mtxfleet_config::{Config, Inventory, InventorySource};
 use mtxfleet_daemon::account::as_owner_of;
 use mtxfleet_import::backup::{Backup, Node};
 use mtxfleet_sys::clock::Clock;
 use mtxfleet_wire::{FleetView, SettingsView, counted, decode_text};
-use toml_edit::{DocumentMut, Item, Table, value};
+use toml_edit::{DocumentMut, Table, value};
 
 use super::api::{AgentAccess, Api};
 use super::init::{local, portable_config};
@@ -88,16 +88,15 @@ impl BackupArgs {
 
         write_private(&self.file, &backup.to_json()?)
             .with_context(|| format!("cannot write {}", self.file.display()))?;
-        let count = |item: Option<&Item>| {
-            item.and_then(Item::as_array_of_tables)
-                .map_or(0, |all| all.len())
-        };
-        let users = count(settings.get("access").and_then(|access| access.get("user")));
+        let users = settings
+            .get("access")
+            .and_then(|access| access.get("user")?.as_array_of_tables())
+            .map_or(0, |all| all.len());
         print_text(format!(
             "Wrote {file} with {cameras} and {users}. The backup contains passwords and keys, but no recordings. \
              Keep a copy on another machine.\n{notes}",
             file = self.file.display(),
-            cameras = counted(count(settings.get("camera")), "camera"),
+            cameras = counted(cameras(&mut settings)?.len(), "camera"),
             users = counted(users, "user"),
         ))
     }

@@ -106,7 +106,7 @@ impl Add {
                 "camera {name} already exists; run `mtxfleet camera remove {name}` first"
             );
             ensure!(
-                !has_other_source(document, name),
+                !plan::has_other_source(document, name),
                 "path {name} already has a source; remove it with `mtxfleet settings edit` first"
             );
             let note = earlier_retention(document, name).filter(|_| self.retention.is_none());
@@ -193,13 +193,6 @@ async fn warn_of_publisher(api: &Api, name: &str) -> anyhow::Result<()> {
         input::confirm("Replace the publisher?", !std::io::stdin().is_terminal())?;
     }
     Ok(())
-}
-
-/// Whether `[paths]` gives the name a source, such as an on-demand one.
-fn has_other_source(document: &DocumentMut, name: &str) -> bool {
-    let path = document.get("paths").and_then(|paths| paths.get(name));
-    path.and_then(|it| it.get("source")?.as_str())
-        .is_some_and(|source| source != "publisher")
 }
 
 /// Describes a retention that the name already has, such as that of a removed camera.
@@ -360,6 +353,8 @@ mod tests {
     fn name_of_an_on_demand_path_is_taken() {
         let text = "paths.yard = { source = 'rtsp://h/a', sourceOnDemand = true }\npaths.gate.record = true";
         let settings = text.parse().expect("TOML");
-        assert!(has_other_source(&settings, "yard") && !has_other_source(&settings, "gate"));
+        assert!(
+            plan::has_other_source(&settings, "yard") && !plan::has_other_source(&settings, "gate")
+        );
     }
 }
