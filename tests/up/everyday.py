@@ -90,6 +90,7 @@ class Events(Both):
         self.check_that_a_replaced_publisher_cannot_return_during_other_writes()
         self.check_that_no_node_lets_a_publisher_pose_as_a_camera()
         self.check_that_a_new_camera_starts_with_its_segment_length()
+        self.check_that_a_draining_node_does_not_expect_a_deleted_camera()
         self.check_that_a_rejected_path_blocks_no_other()
         self.machines[0].mtxfleet("require-auth", "--yes")
         wait_for("401 instead of 404", lambda: request(f"http://{self.host}:8888/typo/index.m3u8")[0] == 401)
@@ -240,6 +241,27 @@ class Events(Both):
         logs = [machine.log("mediamtx-ingestion") for machine in self.machines]
         starts = [max(log.count(f"[path {name}] [recorder] recording 1") for log in logs) for name in names]
         self.assertEqual(starts, [1, 1, 1])
+        self.assertIn("with 3 cameras", self.machines[0].mtxfleet("backup", self.directory / "backup.json"))
+
+    def check_that_a_draining_node_does_not_expect_a_deleted_camera(self):
+        first, names = self.machines[0], [f"leaving{number}" for number in range(6)]
+        for name in names:
+            api(self.host, f"config/paths/add/{name}", "POST", {"source": self.source, "rtspTransport": "tcp"})
+        owners = [wait_for("an owner", lambda name=name: first.owner(name)) for name in names]
+        owner = max(owners, key=owners.count)
+
+        def seconds_until_refusal(name):
+            time.sleep(0.5 + 0.4 * names.index(name))
+            api(self.host, f"config/paths/delete/{name}", "DELETE")
+            started = time.monotonic()
+            self.assertFalse(plays(f"rtsp://{self.host}:8554/{name}"))
+            return time.monotonic() - started
+
+        with ThreadPoolExecutor(len(names)) as pool:
+            waits = pool.map(seconds_until_refusal, names)
+            first.mtxfleet("drain", owner, "--wait")
+        self.assertLess(max(waits), MAX_REFUSAL_SECONDS)
+        first.mtxfleet("undrain", owner)
 
     def check_that_a_rejected_path_blocks_no_other(self):
         first = self.machines[0]
