@@ -1,5 +1,6 @@
 """Rules 4 and 5: compares the health check with the model's faults, and finds the advice that can be followed."""
 
+import os
 import re
 import time
 
@@ -15,6 +16,10 @@ def is_harmless(model, problem):
         case "login_refused":
             # The probes of rule 2 cause this.
             return True
+        case "node_overloaded":
+            # All machines share the host's cores with whatever else runs there.
+            is_about_cpu = all(each["why"].startswith("CPU usage") for each in problem["concerns"])
+            return is_about_cpu and os.getloadavg()[0] > os.cpu_count()
         case "retention_shortened":
             return not all(model.keeps(time.time() + DAY - recording.start) for recording in model.recordings)
     return False
