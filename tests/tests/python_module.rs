@@ -1,6 +1,6 @@
 //! Runs a module of the Python package `tests` on the real MediaMTX.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use mtxfleet_tests::cluster::process::ProcessSpec;
@@ -22,6 +22,7 @@ pub async fn run(module: &str, arguments: &[&str], timeout: Duration) -> Result<
     let mtxfleet = programs::of_workspace("mtxfleet")?;
     let logs = tempfile::tempdir()?;
     let directory = mtxfleet.parent().context("the binary is in a directory")?;
+    let started = Instant::now();
     let mut process = ProcessSpec::new(module, programs::find("python3")?)
         .args([
             "-Bm",
@@ -40,8 +41,9 @@ pub async fn run(module: &str, arguments: &[&str], timeout: Duration) -> Result<
 
     ensure!(status.is_ok_and(|status| status.success()), "{output}");
     notes::ran(&format!(
-        "tests.{module} on {}: {}",
+        "tests.{module} on {} in {} s: {}",
         server.kind,
+        started.elapsed().as_secs(),
         output.lines().last().unwrap_or_default()
     ));
     Ok(())

@@ -7,8 +7,12 @@ use mtxfleet_tests::cluster;
 use crate::fleet::shared::python_module::{self, run_in_network};
 
 pub async fn run(script: &str) -> anyhow::Result<()> {
+    run_classes(script, &[]).await
+}
+
+async fn run_classes(script: &str, classes: &[&str]) -> anyhow::Result<()> {
     let _turn = cluster::turn().await;
-    python_module::run(&format!("up.{script}"), &[], Duration::from_secs(600)).await
+    python_module::run(&format!("up.{script}"), classes, Duration::from_secs(600)).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -28,7 +32,7 @@ async fn pages_show_the_permitted_cameras_and_play_the_visible_ones() -> anyhow:
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn applications_see_one_mediamtx() -> anyhow::Result<()> {
-    run("applications").await
+    run_classes("applications", &["Applications"]).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -57,11 +61,6 @@ async fn shorter_retention_waits_and_lost_recordings_are_reported() -> anyhow::R
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn joining_machine_relieves_an_overloaded_one() -> anyhow::Result<()> {
-    run("rebalancing").await
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn address_and_settings_survive_outages() -> anyhow::Result<()> {
     run_with_subnets("real_networks", &["Outages"]).await
 }
@@ -81,4 +80,18 @@ pub async fn run_with_subnets(script: &str, arguments: &[&str]) -> anyhow::Resul
 pub async fn relocate(class: &str) -> anyhow::Result<()> {
     let _turn = cluster::turn_alone().await;
     run_in_network("up.relocation", &[class], Duration::from_secs(1200)).await
+}
+
+mod soak {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn joining_machine_relieves_an_overloaded_one() -> anyhow::Result<()> {
+        run("rebalancing").await
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn other_sources_and_protocols_work_as_in_mediamtx() -> anyhow::Result<()> {
+        run_classes("applications", &["OtherSources"]).await
+    }
 }

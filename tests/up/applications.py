@@ -136,6 +136,41 @@ class Applications(Fleet):
         hosts = self.fleet(**settings(logs[1]))
         self.assertEqual(observe(hosts[1], logs[1], lambda: self.move("show")), observe(single, logs[0], lambda: None))
 
+    def test_an_rtmp_publisher_is_authenticated_once(self):
+        asked = []
+
+        class Provider(http.server.BaseHTTPRequestHandler):
+            def do_POST(self):
+                client = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+                if client["action"] == "publish":
+                    asked.append((client["protocol"], client["query"], client["token"]))
+                self.send_response_only(401 if client["action"] == "publish" and len(asked) > 1 else 200)
+                self.end_headers()
+
+        rtmp = {"rtmp": True, "rtmpAddress": f"{self.network}.1:1935"}
+        (host, _) = self.fleet(authMethod="http", authHTTPAddress=self.serve(Provider), **rtmp)
+        self.publish(f"rtmp://{host}/live/cam?token=once")
+        viewer = self.watch(f"rtsp://{host}:8554/live/cam")
+        self.move("live/cam")
+
+        self.assertNotEqual(self.publish(f"rtmp://{host}/live/cam?token=once").wait(30), 0)
+        self.assert_every_frame(viewer)
+        self.assertEqual(asked, [("rtmp", "token=once", "once")] * 2)
+        self.assertEqual([item["query"] for item in api(host, "rtmpconns/list")[1]["items"]], ["token=once"])
+
+    def test_the_import_knows_every_key_of_mediamtx(self):
+        self.server(single := f"{self.network}.100")
+        lines = [f"{key}:" for key in [*api(single, "config/global/get")[1], "colour"]]
+        command = self.program, "import", "-", "--dry-run", "--agent", f"http://{single}:1"
+        report = subprocess.check_output(command, input="\n".join(lines), text=True, timeout=60)
+        self.assertEqual(re.findall(r"- (.*): MediaMTX 1.20 has no such setting", report), ["colour"])
+
+        defaults = api(single, "config/pathdefaults/get")[1]
+        self.fleet(1, pathDefaults=defaults)
+        self.assertNotIn("Not imported", self.machines[0].process.output())
+
+
+class OtherSources(Fleet):
     def test_a_crash_starts_an_on_demand_stream_elsewhere_without_ending_it(self):
         source, log = self.camera(), self.directory / "hooks"
         (script := self.directory / "hook.sh").write_text(f"echo $1 $PPID >>{log}")
@@ -232,39 +267,6 @@ class Applications(Fleet):
         self.assert_every_frame(viewers[0])
         first.mtxfleet("undrain", "m1")
         wait_for("the pinned source", lambda: first.owner("local"))
-
-    def test_an_rtmp_publisher_is_authenticated_once(self):
-        asked = []
-
-        class Provider(http.server.BaseHTTPRequestHandler):
-            def do_POST(self):
-                client = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-                if client["action"] == "publish":
-                    asked.append((client["protocol"], client["query"], client["token"]))
-                self.send_response_only(401 if client["action"] == "publish" and len(asked) > 1 else 200)
-                self.end_headers()
-
-        rtmp = {"rtmp": True, "rtmpAddress": f"{self.network}.1:1935"}
-        (host, _) = self.fleet(authMethod="http", authHTTPAddress=self.serve(Provider), **rtmp)
-        self.publish(f"rtmp://{host}/live/cam?token=once")
-        viewer = self.watch(f"rtsp://{host}:8554/live/cam")
-        self.move("live/cam")
-
-        self.assertNotEqual(self.publish(f"rtmp://{host}/live/cam?token=once").wait(30), 0)
-        self.assert_every_frame(viewer)
-        self.assertEqual(asked, [("rtmp", "token=once", "once")] * 2)
-        self.assertEqual([item["query"] for item in api(host, "rtmpconns/list")[1]["items"]], ["token=once"])
-
-    def test_the_import_knows_every_key_of_mediamtx(self):
-        self.server(single := f"{self.network}.100")
-        lines = [f"{key}:" for key in [*api(single, "config/global/get")[1], "colour"]]
-        command = self.program, "import", "-", "--dry-run", "--agent", f"http://{single}:1"
-        report = subprocess.check_output(command, input="\n".join(lines), text=True, timeout=60)
-        self.assertEqual(re.findall(r"- (.*): MediaMTX 1.20 has no such setting", report), ["colour"])
-
-        defaults = api(single, "config/pathdefaults/get")[1]
-        self.fleet(1, pathDefaults=defaults)
-        self.assertNotIn("Not imported", self.machines[0].process.output())
 
 
 if __name__ == "__main__":
