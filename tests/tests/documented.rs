@@ -67,7 +67,6 @@ const TESTED_ELSEWHERE: &[(&str, &str, &str)] = &[
         "tests/packaging/compose_test.py",
         "cd recordings/.*",
     ),
-    ("make k8s-test", "Makefile", "tests.kubernetes.run"),
     ("make deb", "Makefile", "image-test: deb"),
     ("make wheel", "Makefile", "release-test: setup deb wheel"),
     (
