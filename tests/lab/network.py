@@ -92,6 +92,8 @@ class Link:
         found = []
         for pid in run("ip", "netns", "pids", self.namespace).split():
             with contextlib.suppress(OSError):
-                if set(words) <= set(Path(f"/proc/{pid}/cmdline").read_text().split("\0")):
+                # The units of the first node have an empty instance name in their paths.
+                arguments = Path(f"/proc/{pid}/cmdline").read_text().replace("//", "/")
+                if set(words) <= set(arguments.split("\0")):
                     found.append(int(pid))
         return found
