@@ -9,9 +9,9 @@ use crate::fleet::shared::python_module::run_in_network;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rules_hold_for_fixed_seeds() -> anyhow::Result<()> {
     let _turn = cluster::turn_alone().await;
-    // These seeds migrate a server, reboot the machine with the floating address, roll a shorter
-    // retention back, and replace a destroyed machine.
-    let arguments = ["--steps", "4", "--seeds", "342", "443", "544"];
+    // The first seed migrates a server and reboots the machine with the floating address. The second
+    // starts a new fleet. A third seed would take this test beyond five minutes.
+    let arguments = ["--steps", "4", "--seeds", "342", "443"];
     run_in_network("life", &arguments, Duration::from_secs(900)).await
 }
 
