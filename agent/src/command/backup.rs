@@ -88,6 +88,9 @@ impl BackupArgs {
 
         write_private(&self.file, &backup.to_json()?)
             .with_context(|| format!("cannot write {}", self.file.display()))?;
+        // The backup is complete even if the cameras are in a form that commands cannot edit.
+        let cameras = cameras(&mut settings)
+            .map_or("the cameras".to_owned(), |all| counted(all.len(), "camera"));
         let users = settings
             .get("access")
             .and_then(|access| access.get("user")?.as_array_of_tables())
@@ -96,7 +99,6 @@ impl BackupArgs {
             "Wrote {file} with {cameras} and {users}. The backup contains passwords and keys, but no recordings. \
              Keep a copy on another machine.\n{notes}",
             file = self.file.display(),
-            cameras = counted(cameras(&mut settings)?.len(), "camera"),
             users = counted(users, "user"),
         ))
     }
