@@ -38,10 +38,11 @@ class Run:
             self.report(client_rule, stuck)
             site.connect_clients()
         self.check_state(words)
-        self.follow_advice(words)
+        harm_before_advice = site.harm()
+        was_forced = self.follow_advice(words)
 
         if not is_hit:
-            harm = site.harm() - harm_before
+            harm = (harm_before_advice if was_forced else site.harm()) - harm_before
             if kind.impact == PLANNED:
                 self.report(6, clients.describe(harm))
             if harm["disconnections"] and not is_about_holder:
@@ -60,10 +61,11 @@ class Run:
         return lambda site: access.check(site, random.Random(str(words)))
 
     def follow_advice(self, words):
+        """Returns whether the advice needed --force, for which it announces disconnections."""
         site, checks = self.site, (clients.check_address, settings.check, self.access_check(words), recordings.check)
         # An operator would not act on a warning that clears within seconds.
         if 5 in self.ignored or not (found := self.poll(health.advice, 15)):
-            return
+            return False
 
         def complaints():
             return {complaint for check in checks for complaint in check(site)}
@@ -77,8 +79,11 @@ class Run:
             raise Violation(5, str(refusal)) from refusal
         if arguments[0] == "forget":
             self.model.forget(arguments[1])
+        if was_forced := "--force" in arguments:
+            site.connect_clients()
         self.require(5, lambda _: health.check_cleared(site, problem))
         self.require(5, lambda _: sorted(complaints() - known))
+        return was_forced
 
     def note_version(self):
         model = self.model

@@ -56,7 +56,8 @@ def advice(site):
     """Yields the ID and the command of each problem that is left after all faults have ended."""
     for problem in [] if site.model.faults() else problems(site, site.model.serving()[0]):
         if is_justified_advice(site.model, problem):
-            yield problem["problem"], ADVICE.match(problem["helps"])[1].split()
+            needs_force = len(site.model.serving()) == 1 and "a single machine needs --force" in problem["helps"]
+            yield problem["problem"], ADVICE.match(problem["helps"])[1].split() + ["--force"] * needs_force
 
 
 def check_cleared(site, identifier):

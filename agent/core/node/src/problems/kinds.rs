@@ -892,7 +892,8 @@ kinds! {
     /// $ mtxfleet apply
     MEDIAMTX_SETTINGS = "mediamtx_settings", Warning, 0,
         "MediaMTX's configuration needs attention.",
-        "mtxfleet apply, if NAME has pending settings";
+        "mtxfleet apply, if NAME has pending settings; a single machine needs --force, which \
+         disconnects its clients";
     /// A node has had more clients or traffic than its [capacity](autoscaling.md#rebalancing) for a
     /// minute, or its CPU usage has exceeded `cpu_limit` for ten minutes.
     /// Impact: Its clients may lose frames.
