@@ -61,7 +61,7 @@ class Run:
         return lambda site: access.check(site, random.Random(str(words)))
 
     def follow_advice(self, words):
-        """Returns whether the advice needed --force, for which it announces disconnections."""
+        """Returns whether the advised command needed --force, which may disconnect clients."""
         site, checks = self.site, (clients.check_address, settings.check, self.access_check(words), recordings.check)
         # An operator would not act on a warning that clears within seconds.
         if 5 in self.ignored or not (found := self.poll(health.advice, 15)):
