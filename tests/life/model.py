@@ -32,8 +32,8 @@ class Recording:
     is_live: bool = False
     lost_with: str = ""
     """The machine that took the last copy with it."""
-    planted_at: float = 0
-    """When the test wrote this backdated file. It becomes 0 once the agent has had time to find it."""
+    new_since: float = 0
+    """When this backdated file, or this live stream, appeared on the disk. It is 0 once the agent must know of it."""
 
 
 @dataclass
@@ -111,6 +111,7 @@ class Model:
         alike = [
             old for old in self.recordings if (old.stream, old.disks, old.is_live) == (new.stream, new.disks, True)
         ]
+        new.new_since = alike[0].new_since if alike else new.start
         self.recordings = [old for old in self.recordings if old not in alike[1:]] + [new]
 
     def destroy(self, machine):

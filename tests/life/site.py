@@ -106,7 +106,7 @@ class Site(Case):
                 video = self.segment.replace(b"x264 - core ", content)
                 (file,) = segments.write(machine.outside(directory) / stream, video, start, range(1))
                 os.utime(file, (start + segments.SECONDS,) * 2)
-                self.model.recordings.append(Recording(stream, start, content, {name}, planted_at=time.time()))
+                self.model.recordings.append(Recording(stream, start, content, {name}, new_since=time.time()))
         machine.run(f"mkdir -p {directory} && chown -R --from=root --reference={machine.disk} {directory}")
 
     def write(self, name, file, text):

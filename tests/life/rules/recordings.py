@@ -38,9 +38,9 @@ def check(site):
         if not model.keeps(time.time() - recording.start):
             continue
         is_available = recording.disks & set(reachable)
-        if is_available and time.time() > recording.planted_at + SURVEY_SECONDS:
-            recording.planted_at = 0
-        if recording.planted_at and not is_available:
+        if is_available and time.time() > recording.new_since + SURVEY_SECONDS:
+            recording.new_since = 0
+        if recording.new_since and not recording.is_live and not is_available:
             continue
         done, video = export(site, name, recording)
         what = f"{recording.stream} at {stamp(recording.start)}"
@@ -49,8 +49,7 @@ def check(site):
         if is_available or done.returncode != INCOMPLETE:
             home = ", ".join(sorted(recording.disks)) or recording.lost_with
             yield f"{name} cannot export {what}, which {home} recorded: {' '.join((done.stdout + done.stderr).split())}"
-        # While the archive is down, it is unknown whether it has a copy.
-        elif recording.lost_with and "archive" not in model.outages and not is_reported(site, name, recording):
+        elif is_known_loss(model, recording) and not is_reported(site, name, recording):
             yield f"status on {name} does not say that {what} was lost with {recording.lost_with}"
 
 
@@ -64,6 +63,11 @@ def export(site, name, recording):
         video += file.read_bytes()
         file.unlink()
     return done, video
+
+
+def is_known_loss(model, recording):
+    # While the archive is down, it is unknown whether it has a copy.
+    return recording.lost_with and not recording.new_since and "archive" not in model.outages
 
 
 def is_reported(site, name, recording):
