@@ -1,8 +1,10 @@
-//! Fetches camera availability history from the longest-running agents, once, at startup.
+//! Fetches camera availability history from the longest-running agents, at startup and after a
+//! partition.
 //!
 //! Without this history, an agent started in the afternoon would report every camera that is
 //! routinely switched off in the evening as failed.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,32 +28,43 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// history of 4,000 streams.
 const MAX_RESPONSE_BYTES: usize = 32 << 20;
 
-/// Waits, without a timeout, until other agents are known, then sends their availability records to
-/// `learned`.
+/// Sends the availability record of each of the longest-running agents to `learned`, until that is
+/// closed. An agent is asked until it answers, and again after contact with it was lost, because a
+/// camera may have stopped in the meantime.
 pub async fn from_others(
     client: reqwest::Client,
     snapshots: watch::Receiver<Arc<Snapshot>>,
     learned: mpsc::Sender<Record>,
 ) {
-    let mut answers = 0;
-    for agent in others(snapshots).await {
-        let record = read(&client, &agent, ADDRESS)
-            .await
-            .map_err(anyhow::Error::new);
-        match record.and_then(|record| Ok(state_dir::state(&record)?)) {
-            Ok(record) => {
-                answers += 1;
-                if learned.send(record).await.is_err() || answers == MAX_SOURCES {
-                    return;
-                }
+    let mut answered = BTreeSet::new();
+    while !learned.is_closed() {
+        tokio::time::sleep(DISCOVERY_DELAY).await;
+        let alive = oldest_first(&snapshots.borrow());
+        answered.retain(|agent| alive.contains(agent));
+
+        for agent in alive.into_iter().take(MAX_SOURCES) {
+            if answered.contains(&agent) {
+                continue;
             }
-            Err(why) => tracing::debug!(
-                agent,
-                %why,
-                "cannot fetch availability history from this agent"
-            ),
+            match read_record(&client, &agent).await {
+                Ok(record) => {
+                    if learned.send(record).await.is_err() {
+                        return;
+                    }
+                    answered.insert(agent);
+                }
+                Err(why) => tracing::debug!(
+                    agent,
+                    %why,
+                    "cannot fetch availability history from this agent"
+                ),
+            }
         }
     }
+}
+
+async fn read_record(client: &reqwest::Client, agent: &str) -> anyhow::Result<Record> {
+    Ok(state_dir::state(&read(client, agent, ADDRESS).await?)?)
 }
 
 /// Fetches the status page's 24-hour history from the longest-running agent that responds.

@@ -406,6 +406,14 @@ impl History {
                     ..other
                 }
             }
+            // The other agent saw more of the stream, because this one is new or was isolated.
+            Ordering::Equal if other.total().0 > self.total().0 => {
+                *self = Self {
+                    up_since: self.up_since,
+                    forgotten: self.forgotten || other.forgotten,
+                    ..other
+                }
+            }
             Ordering::Equal => self.forgotten |= other.forgotten,
             Ordering::Less => {}
         }

@@ -223,6 +223,20 @@ fn new_node_learns_schedules_and_earlier_outages() {
 }
 
 #[test]
+fn history_is_learned_after_the_first_samples_of_a_camera() {
+    let mut old = World::new();
+    old.run(HOUR, &[(stream("gate"), true)]);
+    old.publishes();
+    let mut young = old.another_agent(None);
+    young.run(30, &[(stream("gate"), true)]);
+    young.publishes();
+
+    young.kept.learn(old.kept.record());
+    young.run(HOUR / 2, &[]);
+    assert_eq!(young.kept.missing_streams().collect::<Vec<_>>(), [gate()]);
+}
+
+#[test]
 fn peer_history_is_merged_for_known_cameras() {
     let mut old = World::new();
     old.run_by_day(DAY);

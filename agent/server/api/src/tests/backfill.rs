@@ -1,4 +1,4 @@
-//! Tests that a newly started agent fetches availability history from other agents.
+//! Tests that an agent fetches availability history from other agents.
 
 use mtxfleet_node::health::availability::Record;
 use mtxfleet_state_dir::availability_file::AvailabilityFile;
@@ -8,11 +8,12 @@ use super::*;
 use crate::backfill::from_others;
 
 #[tokio::test]
-async fn history_is_fetched_from_the_three_oldest_agents_that_have_it() {
+async fn history_is_fetched_from_the_three_oldest_agents_and_again_after_a_partition() {
     let temp_dir = tempfile::tempdir().expect("create a temporary directory");
     let mut snapshot = full_snapshot();
     let mut agents = Vec::new();
-    for started in 1..=6 {
+    let mut unsaved = None;
+    for started in 1..=5 {
         let dir = temp_dir.path().join(started.to_string());
         let writer = Writer {
             node: node(),
@@ -20,19 +21,21 @@ async fn history_is_fetched_from_the_three_oldest_agents_that_have_it() {
         };
         let mut file = AvailabilityFile::new(&StateDir::open(&dir, writer).expect("created"));
 
-        // The second agent has not saved its history yet.
-        if started != 2 {
-            let record = Record {
-                version: 1,
-                at: UnixMillis(started),
-                kept: Vec::new(),
-            };
+        let path = file.path.clone();
+        let record = Record {
+            version: 1,
+            at: UnixMillis(started),
+            kept: Vec::new(),
+        };
+        if started == 2 {
+            unsaved = Some((file, record));
+        } else {
             file.flush(record, LIMIT).await;
         }
 
         let agent = api_with(
             HttpSettings {
-                record: file.path,
+                record: path,
                 ..tokens()
             },
             Limits::default(),
@@ -44,14 +47,8 @@ async fn history_is_fetched_from_the_three_oldest_agents_that_have_it() {
         member.node = NodeId::new(format!("n{}", started * 5 % 7)).expect("valid");
         let facts = member.facts.as_mut().expect("the fixture has facts");
 
-        // The third agent simulates an older release without this endpoint.
-        let address = if started == 3 {
-            agent.url("/before")
-        } else {
-            agent.url("")
-        };
         facts.started = UnixMillis(started);
-        facts.http = address;
+        facts.http = agent.url("");
         snapshot.fleet.members.push(member);
         agents.push(agent);
     }
@@ -61,16 +58,29 @@ async fn history_is_fetched_from_the_three_oldest_agents_that_have_it() {
         .members
         .sort_by(|one, other| one.node.cmp(&other.node));
 
-    let (_shown, snapshots) = watch::channel(Arc::new(snapshot));
+    let snapshot = Arc::new(snapshot);
+    let (shown, snapshots) = watch::channel(snapshot.clone());
     let (learned, mut records) = mpsc::channel(8);
-    let asked = from_others(reqwest::Client::new(), snapshots, learned);
-    tokio::time::timeout(3 * LIMIT, asked)
-        .await
-        .expect("test timed out");
+    tokio::spawn(from_others(reqwest::Client::new(), snapshots, learned));
+    assert_eq!(next_source(&mut records).await, 1);
+    assert_eq!(next_source(&mut records).await, 3);
 
-    let mut came = Vec::new();
-    while let Some(record) = records.recv().await {
-        came.push(record.at.0);
-    }
-    assert_eq!(came, [1, 4, 5]);
+    let (mut file, record) = unsaved.expect("the second agent");
+    file.flush(record, LIMIT).await;
+    assert_eq!(next_source(&mut records).await, 2);
+
+    let mut partitioned = Snapshot::clone(&snapshot);
+    partitioned
+        .fleet
+        .members
+        .retain(|member| member.node.as_str() != "n5");
+    shown.send_replace(Arc::new(partitioned));
+    assert_eq!(next_source(&mut records).await, 4);
+    shown.send_replace(snapshot);
+    assert_eq!(next_source(&mut records).await, 1);
+}
+
+async fn next_source(records: &mut mpsc::Receiver<Record>) -> u64 {
+    let record = tokio::time::timeout(LIMIT, records.recv()).await;
+    record.expect("test timed out").expect("still asking").at.0
 }
