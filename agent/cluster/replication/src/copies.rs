@@ -2,8 +2,8 @@
 //! bucket, so that the settings survive the loss of every machine.
 //!
 //! A store behaves like one more peer. Each node reads the copy, passes versions that it lacks to
-//! the replicator, and writes the copy only if it has a newer version. A node with old settings
-//! therefore never overwrites newer ones.
+//! the replicator, and writes the copy only once it has them all. A node therefore never overwrites
+//! changes that it does not know.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -77,8 +77,8 @@ impl Store {
     }
 }
 
-/// The name of an external store (Redis or the archive) that has newer fleet settings than this
-/// node, and the settings versions that it holds.
+/// The name of an external store (Redis or the archive) that has settings versions which this node
+/// lacks, and the versions that it holds.
 pub type Found = (&'static str, Vec<Arc<Version>>);
 
 /// The task that keeps the backup copy of the fleet settings in one external store (Redis or the
@@ -157,7 +157,9 @@ impl Copier {
         let Some(newest) = merged.newest() else {
             return Ok(());
         };
-        if !history.has(&newest.id) {
+        // A stored version may have a lower number and still hold changes that must be merged, for
+        // example after a restore from an older backup.
+        if merged.digest() != history.digest() {
             _ = self
                 .found
                 .send((self.store.name(), merged.versions().cloned().collect()))

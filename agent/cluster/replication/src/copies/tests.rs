@@ -45,6 +45,11 @@ fn history(texts: &[&str]) -> History {
 /// Synchronizes `store` with a node whose settings history is `texts`. Returns the newest settings
 /// text that the node receives from the store.
 async fn sync(store: Store, keys: &[ClusterKey], texts: &[&str]) -> Option<String> {
+    let found = sync_history(store, keys, &history(texts)).await;
+    found.first().map(|newest| newest.text.clone())
+}
+
+async fn sync_history(store: Store, keys: &[ClusterKey], history: &History) -> Vec<Arc<Version>> {
     let (found, mut received) = mpsc::channel(1);
     let node = NodeId::new("i1").expect("valid");
     let copier = Copier {
@@ -55,13 +60,13 @@ async fn sync(store: Store, keys: &[ClusterKey], texts: &[&str]) -> Option<Strin
         found,
     };
     copier
-        .sync(&history(texts), &mut None)
+        .sync(history, &mut None)
         .await
         .expect("the store is reachable");
     received
         .try_recv()
-        .ok()
-        .map(|(_, versions)| versions[0].text.clone())
+        .map(|(_, versions)| versions)
+        .unwrap_or_default()
 }
 
 async fn newest_settings_survive(store: impl Fn() -> Store) {
@@ -77,6 +82,14 @@ async fn newest_settings_survive(store: impl Fn() -> Store) {
         sync(store(), &[KEY], &["# old"]).await.as_deref(),
         Some("# s3cret"),
         "a stale node catches up"
+    );
+
+    let backup = mtxfleet_fleet_settings::continuing("1-00000001", "# old");
+    let restored = History::starting_with(&backup, 2, UnixMillis(2));
+    let found = sync_history(store(), &[KEY], &restored).await;
+    assert!(
+        found.iter().any(|version| version.text == "# s3cret"),
+        "a restored node receives the changes since its backup"
     );
     assert_eq!(
         sync(store(), &[OTHER_KEY], &["# a", "# b", "# c"]).await,
