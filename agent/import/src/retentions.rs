@@ -82,6 +82,25 @@ impl Retentions {
             .copied()
     }
 
+    /// Returns a warning if `new` lacks a retention, and has none in its place that is as long.
+    pub fn removal_warning(&self, new: &Self) -> Option<String> {
+        let mut names = Vec::new();
+        for (camera, old) in &self.0 {
+            if !new.0.contains_key(camera) && new.get(None) < Some(*old) {
+                names.push(camera.as_deref().unwrap_or("the fleet"));
+            }
+        }
+        names.sort_unstable();
+        (!names.is_empty()).then(|| {
+            format!(
+                "this change removes the retention of {names}. Existing recordings keep it, but new \
+                 ones may be deleted sooner, without a grace period. To set it again, run `mtxfleet \
+                 settings edit`.",
+                names = abbreviate(&names)
+            )
+        })
+    }
+
     /// Returns a warning if a change from `self` to `new` deletes recordings that would have
     /// been kept.
     pub fn warning(&self, new: &Self) -> Option<String> {
@@ -115,6 +134,26 @@ impl Retentions {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn removed_retention_is_named_unless_one_as_long_remains() {
+        let parse = |text: &str| Retentions::from_settings(&text.parse().expect("TOML"));
+        let old = parse(
+            "recording = { retention = '1d', camera = [{ name = 'gate', retention = '7d' }] }",
+        );
+        for (new, names) in [
+            ("recording.retention = '1d'", "of gate."),
+            ("", "the fleet"),
+        ] {
+            let warning = old.removal_warning(&parse(new)).expect("a warning");
+            assert!(warning.contains(names), "{warning}");
+        }
+        assert_eq!(
+            old.removal_warning(&parse("recording.retention = '7d'")),
+            None
+        );
+        assert_eq!(old.removal_warning(&old), None);
+    }
 
     #[test]
     fn only_a_shorter_retention_is_a_reason_to_warn() {

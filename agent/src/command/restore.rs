@@ -69,9 +69,7 @@ impl Restore {
             changes_table(&changes, self.dry_run),
             notes(&backup, &current)
         ))?;
-        if let Some(warning) = Retentions::from_settings(&current.text.parse()?)
-            .warning(&Retentions::from_settings(&restored))
-        {
+        for warning in deletion_warnings(&current.text.parse()?, &restored) {
             print_text(format!("{warning}\n"))?;
         }
 
@@ -135,6 +133,43 @@ pub(super) fn keep_tokens(restored: &mut DocumentMut, current: &DocumentMut) -> 
         }
     }
     Ok(())
+}
+
+/// Keeps the current `[storage]` section in a rollback that could otherwise delete recordings at once.
+pub(super) fn keep_storage(restored: &mut DocumentMut, current: &DocumentMut) {
+    if changes_early_deletion(current, restored) {
+        restored["storage"] = current.get("storage").cloned().unwrap_or_default();
+        eprintln!(
+            "note: [storage] is not rolled back, because delete_oldest has no grace period. To change \
+             it, run `mtxfleet settings edit`."
+        );
+    }
+}
+
+/// Whether `new` turns `storage.delete_oldest` on, or has it on with another `min_age`.
+fn changes_early_deletion(old: &DocumentMut, new: &DocumentMut) -> bool {
+    let [old, new] = [old, new].map(|settings| {
+        let storage = settings.get("storage")?;
+        let min_age = storage.get("min_age").and_then(|age| age.as_str());
+        storage.get("delete_oldest")?.as_bool()?.then_some(min_age)
+    });
+    new.is_some() && new != old
+}
+
+fn deletion_warnings(current: &DocumentMut, restored: &DocumentMut) -> Vec<String> {
+    let [old, new] = [current, restored].map(Retentions::from_settings);
+    let mut warnings = Vec::from_iter(old.warning(&new));
+    warnings.extend(
+        old.removal_warning(&new)
+            .map(|text| format!("WARNING: {text}")),
+    );
+    if changes_early_deletion(current, restored) {
+        warnings.push(
+            "WARNING: the backup sets storage.delete_oldest. A node whose disk is nearly full deletes \
+             its oldest recordings at once.".to_owned(),
+        );
+    }
+    warnings
 }
 
 /// Lists the cameras, users and other keys that differ. Values are left out, because many are
@@ -266,6 +301,31 @@ mod tests {
             changes("", "[[applications.api_user]]\nname = 'app'"),
             ["add app"]
         );
+    }
+
+    #[test]
+    fn early_deletion_is_not_rolled_back_and_a_restore_warns_of_it() {
+        let on = "[storage]\ndelete_oldest = true\n[[camera]]\nname = 'gate'";
+        let off = "storage.delete_oldest = false";
+        let limited = "[storage]\ndelete_oldest = true\nmin_age = '7d'";
+        for (current, earlier, expected) in [
+            ("", on, ""),
+            (off, on, off),
+            (limited, on, limited),
+            (on, off, off),
+            (on, on, on),
+        ] {
+            let [current, mut restored] = [current, earlier].map(|text| text.parse().unwrap());
+            assert_eq!(
+                deletion_warnings(&current, &restored).is_empty(),
+                expected == earlier
+            );
+
+            keep_storage(&mut restored, &current);
+            let [restored, expected] = [restored.to_string().as_str(), expected]
+                .map(|text| text.parse::<toml::Table>().unwrap());
+            assert_eq!(restored.get("storage"), expected.get("storage"));
+        }
     }
 
     #[test]
