@@ -1,5 +1,6 @@
 """The part of S3 that the archive uses, with a switch for outages."""
 
+import contextlib
 import http.server
 import re
 from urllib.parse import parse_qsl, unquote, urlsplit
@@ -18,8 +19,10 @@ def handler(is_down):
             status, body = (503, b"<Error><Code>SlowDown</Code></Error>") if is_down() else self.perform(content)
             self.send_response(status)
             self.send_header("Content-Length", str(len(body)))
-            self.end_headers()
-            self.wfile.write(body)
+            # A step may have killed the agent.
+            with contextlib.suppress(ConnectionError):
+                self.end_headers()
+                self.wfile.write(body)
 
         def perform(self, content):
             url = urlsplit(self.path)
