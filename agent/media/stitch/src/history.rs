@@ -130,6 +130,14 @@ impl History {
         self.entries.iter()
     }
 
+    /// Returns the timestamp differences between access units that have no gap between them.
+    pub(crate) fn steps(&self) -> impl Iterator<Item = i64> {
+        self.iter()
+            .zip(self.iter().skip(1))
+            .filter(|(_, next)| next.contiguous)
+            .map(|(unit, next)| next.time - unit.time)
+    }
+
     /// Clears the history without resetting its index counter. Call this when the next access units
     /// have no known position relative to the earlier ones.
     pub(crate) fn forget(&mut self) {

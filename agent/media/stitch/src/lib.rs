@@ -85,6 +85,7 @@ mod history;
 mod jitter;
 
 mod assembler;
+mod backlog;
 
 mod hash;
 

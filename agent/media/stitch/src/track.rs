@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use crate::alignment::{self, Offsets, Search, UnitSummary};
 use crate::assembler::{JoinContext, PacketizationHints, Unit};
+use crate::backlog;
 use crate::history::History;
 use crate::jitter::arrival_jitter;
 use crate::leg::{LegState, LegTrack};
@@ -438,6 +439,16 @@ impl Track {
             return true;
         }
 
+        if others_ended
+            && let Some(unit) = self.legs[at].queue.front()
+            && let Some(offsets) = backlog::offsets(&self.history, unit, self.config.clock_rate)
+        {
+            self.legs[at].place = LegState::Aligned(offsets);
+            self.legs[at].searching_since = None;
+            self.emit(at, None, sink);
+            return true;
+        }
+
         match self.search(at, sink) {
             Search::Proven(_) => return true,
             Search::Likely(offsets) if others_ended => {
@@ -502,14 +513,7 @@ impl Track {
     /// missing. A camera that publishes through the balancer has the same timestamps on every node,
     /// but its sequence numbers differ slightly if nodes split its packets.
     fn is_one_step(&self, ticks: i64) -> bool {
-        let pairs = self
-            .history
-            .iter()
-            .zip(self.history.iter().skip(1))
-            .filter(|(_, next)| next.contiguous);
-        let longest = pairs
-            .map(|(unit, next)| (next.time - unit.time).abs())
-            .max();
+        let longest = self.history.steps().map(i64::abs).max();
         self.config.codec == Codec::Other || longest.is_none_or(|longest| 2 * ticks <= 3 * longest)
     }
 

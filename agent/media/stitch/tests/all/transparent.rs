@@ -251,6 +251,53 @@ fn short_pause_of_the_camera_does_not_hand_over_to_a_leg_that_has_delivered_noth
     );
 }
 
+/// The camera stalls before frame 50, and a second leg opens meanwhile. That leg is the first to get
+/// the backlog, from frame `resumes_at` on. Returns the emitted frames, with `None` for a gap.
+fn frames_across_stall(seconds: u64, renumbered_by: u16, resumes_at: u32) -> Vec<Option<i64>> {
+    let config = StitchConfig {
+        transparent: true,
+        ..StitchConfig::default()
+    };
+    let track = TrackConfig {
+        codec: Codec::H264,
+        clock_rate: 90_000,
+    };
+    let mut stitch = Stitch::new(vec![track], config);
+    let old = stitch.open_leg(Duration::ZERO);
+    for frame in 0..50 {
+        for packet in fragments(frame) {
+            stitch.push(FRAME_INTERVAL * frame, old, TrackId(0), packet);
+        }
+    }
+
+    let new = stitch.open_leg(Duration::from_secs(3));
+    let now = Duration::from_secs(2 + seconds);
+    for mut packet in (resumes_at..100).flat_map(fragments) {
+        packet.sequence += renumbered_by;
+        stitch.push(now, new, TrackId(0), packet);
+    }
+    stitch.tick(now + Duration::from_secs(5));
+    std::iter::from_fn(|| stitch.poll())
+        .filter_map(|output| match output {
+            Output::Unit(unit) => Some(Some(unit.rtp_time / 3_600)),
+            Output::Discontinuity(_) => Some(None),
+            Output::Covered { .. } => None,
+        })
+        .collect()
+}
+
+#[test]
+fn leg_that_opens_while_the_camera_stalls_continues_with_the_backlog() {
+    for (seconds, renumbered_by) in [(8, 0), (3, 9_000), (20, 9_000)] {
+        let all = Vec::from_iter((0..100).map(Some));
+        assert_eq!(frames_across_stall(seconds, renumbered_by, 50), all);
+        assert!(
+            frames_across_stall(seconds, renumbered_by, 51).contains(&None),
+            "a missing frame is reported"
+        );
+    }
+}
+
 #[test]
 fn complete_frame_from_another_leg_replaces_an_incomplete_one() {
     let config = StitchConfig {
