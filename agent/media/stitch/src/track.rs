@@ -585,6 +585,9 @@ impl Track {
             .fold(end_time, i64::max);
         let time = if self.continues_timestamps(front) {
             0
+        } else if let Some(step) = backlog::step_to(&self.history, front, self.config.clock_rate) {
+            // Other tracks may continue without a gap, and this one must stay in time with them.
+            (end_time + step).max(newest + 1) - front.time
         } else {
             newest + ((elapsed * clock) as i64).max(1) - front.time
         };

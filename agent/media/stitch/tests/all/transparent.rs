@@ -291,10 +291,10 @@ fn leg_that_opens_while_the_camera_stalls_continues_with_the_backlog() {
     for (seconds, renumbered_by) in [(8, 0), (3, 9_000), (20, 9_000)] {
         let all = Vec::from_iter((0..100).map(Some));
         assert_eq!(frames_across_stall(seconds, renumbered_by, 50), all);
-        assert!(
-            frames_across_stall(seconds, renumbered_by, 51).contains(&None),
-            "a missing frame is reported"
-        );
+
+        let mut with_gap = all;
+        with_gap[50] = None;
+        assert_eq!(frames_across_stall(seconds, renumbered_by, 51), with_gap);
     }
 }
 
