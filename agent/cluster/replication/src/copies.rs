@@ -158,8 +158,12 @@ impl Copier {
             return Ok(());
         };
         // A stored version may have a lower number and still hold changes that must be merged, for
-        // example after a restore from an older backup.
-        if merged.digest() != history.digest() {
+        // example after a restore from an older backup. The versions before that backup add nothing.
+        let oldest = history.versions().last().map_or(0, |it| it.number);
+        if merged
+            .versions()
+            .any(|it| it.number >= oldest && !history.has(&it.id))
+        {
             _ = self
                 .found
                 .send((self.store.name(), merged.versions().cloned().collect()))

@@ -116,6 +116,13 @@ async fn newest_settings_survive(store: impl Fn() -> Store) {
         sync(store(), &[KEY], &[]).await.as_deref(),
         Some("# repaired")
     );
+
+    let backup = mtxfleet_fleet_settings::continuing("5-00000001", "# later");
+    let restored = History::starting_with(&backup, 2, UnixMillis(2));
+    assert!(
+        sync_history(store(), &[KEY], &restored).await.is_empty(),
+        "a copy that is older than the backup is not imported"
+    );
 }
 
 #[tokio::test]
