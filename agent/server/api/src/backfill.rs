@@ -23,6 +23,8 @@ const DISCOVERY_DELAY: Duration = Duration::from_secs(3);
 /// The number of agents from which to fetch camera availability history. One is not enough, because
 /// it may have been partitioned when it started.
 const MAX_SOURCES: usize = 3;
+/// Limits the requests in a new fleet, where no agent has saved a history yet.
+const MAX_CANDIDATES: usize = 8;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The size limit for another agent's response. It is several times the size of the availability
 /// history of 4,000 streams.
@@ -42,8 +44,13 @@ pub async fn from_others(
         let alive = oldest_first(&snapshots.borrow());
         answered.retain(|agent| alive.contains(agent));
 
-        for agent in alive.into_iter().take(MAX_SOURCES) {
+        let mut sources = 0;
+        for agent in alive.into_iter().take(MAX_CANDIDATES) {
+            if sources == MAX_SOURCES {
+                break;
+            }
             if answered.contains(&agent) {
+                sources += 1;
                 continue;
             }
             match read_record(&client, &agent).await {
@@ -52,6 +59,7 @@ pub async fn from_others(
                         return;
                     }
                     answered.insert(agent);
+                    sources += 1;
                 }
                 Err(why) => tracing::debug!(
                     agent,

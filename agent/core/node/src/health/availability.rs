@@ -406,15 +406,17 @@ impl History {
                     ..other
                 }
             }
-            // The other agent saw more of the stream, because this one is new or was isolated.
-            Ordering::Equal if other.total().0 > self.total().0 => {
-                *self = Self {
-                    up_since: self.up_since,
-                    forgotten: self.forgotten || other.forgotten,
-                    ..other
+            Ordering::Equal => {
+                self.forgotten |= other.forgotten;
+                // Either agent may be new or have been isolated, so keep the greater uptime.
+                for (own, theirs) in [(&mut self.hours, other.hours), (&mut self.days, other.days)]
+                {
+                    for (number, bucket) in theirs {
+                        let kept = own.entry(number).or_insert(bucket);
+                        *kept = bucket.max(*kept);
+                    }
                 }
             }
-            Ordering::Equal => self.forgotten |= other.forgotten,
             Ordering::Less => {}
         }
 

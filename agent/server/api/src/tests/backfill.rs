@@ -64,18 +64,20 @@ async fn history_is_fetched_from_the_three_oldest_agents_and_again_after_a_parti
     tokio::spawn(from_others(reqwest::Client::new(), snapshots, learned));
     assert_eq!(next_source(&mut records).await, 1);
     assert_eq!(next_source(&mut records).await, 3);
+    assert_eq!(next_source(&mut records).await, 4);
 
     let (mut file, record) = unsaved.expect("the second agent");
     file.flush(record, LIMIT).await;
     assert_eq!(next_source(&mut records).await, 2);
 
+    // Lose contact with the first and the third agent.
     let mut partitioned = Snapshot::clone(&snapshot);
     partitioned
         .fleet
         .members
-        .retain(|member| member.node.as_str() != "n5");
+        .retain(|member| !["n5", "n1"].contains(&member.node.as_str()));
     shown.send_replace(Arc::new(partitioned));
-    assert_eq!(next_source(&mut records).await, 4);
+    assert_eq!(next_source(&mut records).await, 5);
     shown.send_replace(snapshot);
     assert_eq!(next_source(&mut records).await, 1);
 }
