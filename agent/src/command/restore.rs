@@ -135,7 +135,7 @@ pub(super) fn keep_tokens(restored: &mut DocumentMut, current: &DocumentMut) -> 
     Ok(())
 }
 
-/// Keeps the current `[storage]` section in a rollback that could otherwise delete recordings at once.
+/// Keeps the current `[storage]` section if a rollback could delete recordings immediately.
 pub(super) fn keep_storage(restored: &mut DocumentMut, current: &DocumentMut) {
     if changes_early_deletion(current, restored) {
         restored["storage"] = current.get("storage").cloned().unwrap_or_default();
@@ -166,7 +166,7 @@ fn deletion_warnings(current: &DocumentMut, restored: &DocumentMut) -> Vec<Strin
     if changes_early_deletion(current, restored) {
         warnings.push(
             "WARNING: the backup sets storage.delete_oldest. A node whose disk is nearly full deletes \
-             its oldest recordings at once.".to_owned(),
+             its oldest recordings immediately.".to_owned(),
         );
     }
     warnings
