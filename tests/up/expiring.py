@@ -72,6 +72,28 @@ class Expiring(Case):
         second.mtxfleet("forget", "m2")
         wait_for("the acknowledgement", lambda: "Healthy" in health(first))
 
+    def test_rollback_keeps_the_retention_and_a_new_machine_inherits_its_grace_period(self):
+        first, second = Foreground(self, 1).up(), Foreground(self, 2)
+        first.mtxfleet("backup", backup := self.directory / "backup.json")
+        self.set_retention(first, "30d", VAULT)
+        for rollback in (("settings", "restore", "1"), ("restore", backup, "--yes")):
+            first.mtxfleet(*rollback)
+            self.assertEqual(re.findall(r'retention = "(.*)"', first.mtxfleet("settings", "show")), ["30d", "forever"])
+
+        self.set_retention(first, "1m")
+        second.join(first)
+        # This makes the node start its ledger. Files that it finds before that all get a grace period.
+        first.mtxfleet("expire", "--dry-run")
+        model, now = segments.encode(), int(time.time())
+        old, recent = (
+            segments.write(second.files / "recordings/gate", model, now - age, range(1))[0] for age in (31 * DAY, 600)
+        )
+        wait_for("the expiry by the earlier retention", lambda: not old.exists())
+        self.assertIn("On m2, about", first.mtxfleet("expire", "--dry-run"))
+        self.assertTrue(recent.exists())
+        first.mtxfleet("expire", "--yes")
+        wait_for("the deletion", lambda: not recent.exists())
+
     def test_reload_announces_a_retention_from_the_overrides(self):
         machine = Foreground(self, 1)
         old = self.mediamtx(

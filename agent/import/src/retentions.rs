@@ -82,6 +82,13 @@ impl Retentions {
             .copied()
     }
 
+    /// Whether any retention is longer than the default.
+    pub fn has_long_term(&self) -> bool {
+        self.0
+            .values()
+            .any(|retention| *retention > mediamtx_config::DEFAULT_RETENTION)
+    }
+
     /// Returns a warning if `new` lacks a retention, and has none in its place that is as long.
     pub fn removal_warning(&self, new: &Self) -> Option<String> {
         let mut names = Vec::new();
@@ -94,8 +101,7 @@ impl Retentions {
         (!names.is_empty()).then(|| {
             format!(
                 "this change removes the retention of {names}. Existing recordings keep it, but new \
-                 ones may be deleted sooner, without a grace period. To set it again, run `mtxfleet \
-                 settings edit`.",
+                 ones may be deleted sooner. To set it again, run `mtxfleet settings edit`.",
                 names = abbreviate(&names)
             )
         })

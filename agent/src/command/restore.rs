@@ -54,6 +54,7 @@ impl Restore {
             &keep_closed(&current.text, backup.settings.clone()),
             &current.text,
         )?;
+        keep_retention(&mut restored, &current.text.parse()?)?;
         client_addresses::update_restored(&api, &mut restored, &current.text.parse()?).await?;
         let changes = differences(&current.text.parse()?, &restored.to_string().parse()?);
         print_text(format!(
@@ -131,6 +132,27 @@ pub(super) fn keep_tokens(restored: &mut DocumentMut, current: &DocumentMut) -> 
                 "note: http.{key} is not rolled back. To change it, run `mtxfleet settings edit`."
             );
         }
+    }
+    Ok(())
+}
+
+/// Keeps the retentions if the restored settings have none. The running nodes would keep them
+/// anyway, but a machine that joins later would use the default.
+pub(super) fn keep_retention(
+    restored: &mut DocumentMut,
+    current: &DocumentMut,
+) -> anyhow::Result<()> {
+    let [old, new] = [current, &*restored].map(|it| Retentions::from_settings(it).get(None));
+    let restores_section = restored
+        .get("recording")
+        .and_then(|section| section.as_table_like())
+        .is_some_and(|section| !section.is_empty());
+    if !restores_section && Retentions::from_settings(current).has_long_term() {
+        restored["recording"] = current["recording"].clone();
+        eprintln!("note: [recording] stays, because the restored settings lack that section.");
+    } else if new.is_none() && old > Some(mediamtx_config::DEFAULT_RETENTION) {
+        item_at(restored, "recording.retention")?.clone_from(&current["recording"]["retention"]);
+        eprintln!("note: recording.retention stays, because the restored settings have none.");
     }
     Ok(())
 }

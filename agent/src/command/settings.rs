@@ -267,6 +267,7 @@ async fn restore(api: &Api, name: &str) -> anyhow::Result<()> {
 
     let mut restored = old.text.parse()?;
     super::restore::keep_tokens(&mut restored, &current.text.parse()?)?;
+    super::restore::keep_retention(&mut restored, &current.text.parse()?)?;
     super::restore::keep_storage(&mut restored, &current.text.parse()?);
     super::client_addresses::update_restored(api, &mut restored, &current.text.parse()?).await?;
     let changes =

@@ -40,6 +40,24 @@ pub struct RecordingReport {
     /// The recordings that exist only on this node, because they are waiting for their upload.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unarchived: Option<KeptRecordings>,
+    /// Up to ten grace periods that a starting node adopts.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub grace_periods: Vec<GracePeriod>,
+}
+
+/// An earlier retention that still applies, because it was shortened recently.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct GracePeriod {
+    /// Absent if it applies to all streams that have no retention of their own.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stream: Option<StreamName>,
+    /// The earlier retention. 0 means forever.
+    pub retention_seconds: u64,
+    /// The retention that replaces it.
+    pub current_seconds: u64,
+    /// When the period ends.
+    pub until: UnixMillis,
 }
 
 /// A summary of recordings, such as those that would be lost with a node.

@@ -11,7 +11,7 @@ use mtxfleet_mediamtx::MediaMtx;
 use mtxfleet_node::event::Event;
 use mtxfleet_recordings::{Confirmation, Disk, Holders, Keeper, KeeperHandle, PlaybackSettings};
 use mtxfleet_sys::clock::Clock;
-use mtxfleet_wire::{NodeId, Role};
+use mtxfleet_wire::{FleetView, GracePeriod, Liveness, NodeId, Role};
 use tokio::sync::watch;
 
 use super::wiring::Wiring;
@@ -95,6 +95,7 @@ fn keep(
             .map(|stream| stream.name.clone())
             .collect()
     });
+    let snapshots = wiring.snapshot.subscribe();
     let problems = watch::Sender::default();
     wiring.add_problem_source(problems.subscribe());
 
@@ -110,11 +111,22 @@ fn keep(
         state_dir: wiring.config.node.state_dir.clone(),
         holders: holders.clone(),
         live_streams,
+        grace_periods: Box::new(move || grace_periods_of_others(&snapshots.borrow().fleet)),
         state: wiring.disk_state.clone(),
         stored: wiring.event_sender(1, Event::Stored),
         problems,
     };
     Ok(keeper.start()?)
+}
+
+fn grace_periods_of_others(fleet: &FleetView) -> Vec<GracePeriod> {
+    fleet
+        .members
+        .iter()
+        .filter(|member| member.liveness == Liveness::Alive && member.node != fleet.seen_by)
+        .filter_map(|member| member.load.as_ref()?.recording.as_ref())
+        .flat_map(|report| report.grace_periods.clone())
+        .collect()
 }
 
 fn confirm_retention(wiring: &Wiring, holders: &Holders) -> anyhow::Result<watch::Receiver<bool>> {

@@ -23,7 +23,8 @@ use mtxfleet_node::server::sample::{Stored, StoredStream};
 use mtxfleet_sys::clock::Clock;
 use mtxfleet_sys::disk::free_space;
 use mtxfleet_wire::{
-    ExpireCommand, KeptRecordings, NodeId, PendingDeletion, ProblemReport, StreamName, counted,
+    ExpireCommand, GracePeriod, KeptRecordings, NodeId, PendingDeletion, ProblemReport, StreamName,
+    counted,
 };
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -44,6 +45,9 @@ const SUMMARY_ROUNDS: u64 = 5;
 const EXPIRY_ROUNDS: u64 = 15;
 const DELETION_REPORTED_FOR: Duration = Duration::from_secs(86_400);
 const MAX_WAITING_REQUESTS: usize = 8;
+/// For how long a starting node adopts grace periods. If nodes always did, they would pass one back
+/// to a node on which an operator has ended it.
+const INHERITS_FOR: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct DiskState {
@@ -52,7 +56,7 @@ pub struct DiskState {
     pub is_full: bool,
 }
 
-#[expect(missing_debug_implementations, reason = "it holds a callback")]
+#[expect(missing_debug_implementations, reason = "it holds callbacks")]
 pub struct Keeper {
     pub node: NodeId,
     pub disk: Arc<Disk>,
@@ -69,6 +73,8 @@ pub struct Keeper {
     pub holders: Holders,
     /// Returns the streams that this node receives from their cameras.
     pub live_streams: Box<dyn Fn() -> Vec<StreamName> + Send>,
+    /// Returns the grace periods that the other nodes report.
+    pub grace_periods: Box<dyn Fn() -> Vec<GracePeriod> + Send>,
     pub state: watch::Sender<DiskState>,
     /// Receives `None` if the directory cannot be read.
     pub stored: mpsc::Sender<Option<Stored>>,
@@ -112,6 +118,8 @@ struct Running {
     is_confirmed: bool,
     /// Whether an operator has asked for the deletion, which ends the wait for other nodes.
     is_confirmed_by_operator: bool,
+    /// `None` until the node knows its retention.
+    inherits_until: Option<Instant>,
     /// What decides on each stream's files.
     entries: Vec<(StreamName, mtxfleet_wire::UnixMillis, Entry)>,
     pending: Option<PendingDeletion>,
@@ -139,6 +147,7 @@ impl Keeper {
             rules: None,
             is_confirmed: false,
             is_confirmed_by_operator: false,
+            inherits_until: None,
             entries: Vec::new(),
             pending: None,
             keeper: self,

@@ -4,9 +4,11 @@
 //! | Input | Module |
 //! |---|---|
 //! | The current and the earlier retentions of each stream | `ledger`, which `store` keeps next to the recordings |
+//! | The grace periods that began before this node joined | `inheritance` |
 //! | Whether the other nodes know of no newer retention | `confirmation` |
 
 pub(crate) mod confirmation;
+mod inheritance;
 pub(crate) mod ledger;
 pub(crate) mod store;
 #[cfg(test)]

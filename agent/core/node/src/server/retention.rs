@@ -30,6 +30,9 @@ impl Server {
             unarchived: stored
                 .filter(|_| settings.recording_volume.is_none())
                 .and_then(|it| it.unarchived.clone()),
+            grace_periods: stored
+                .map(|it| it.grace_periods.clone())
+                .unwrap_or_default(),
             retention_seconds: self
                 .own_file
                 .retentions

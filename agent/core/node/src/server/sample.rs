@@ -219,6 +219,7 @@ pub struct Stored {
     pub disk: Option<String>,
     /// The recordings that are waiting for their upload.
     pub unarchived: Option<mtxfleet_wire::KeptRecordings>,
+    pub grace_periods: Vec<mtxfleet_wire::GracePeriod>,
 }
 
 /// The recordings of one stream on this node's disk.

@@ -8,9 +8,10 @@ use mtxfleet_mediamtx::recording_rules::Rules;
 use mtxfleet_node::server::sample::{Stored, StoredStream};
 use mtxfleet_sys::clock::Clock;
 use mtxfleet_wire::{ExpireCommand, KeptRecordings, PendingDeletion, StreamName};
+use tokio::time::Instant;
 
-use super::Running;
 use super::expiry::{Expiry, pending};
+use super::{INHERITS_FOR, Running};
 use crate::retention::ledger::Entry;
 
 impl Running {
@@ -60,6 +61,7 @@ impl Running {
                 .for_each(Entry::end_grace_periods)
         })?;
         self.is_confirmed_by_operator = true;
+        self.inherits_until = Some(Instant::now());
         tracing::warn!("an operator has ended the grace period of the shortened retentions");
         Ok(overdue)
     }
@@ -88,7 +90,14 @@ impl Running {
         self.ledger = self.store.update(|ledger| {
             if let Some(expiry) = &expiry {
                 expiry.update(ledger, Clock::wall());
+                if self.inherits_until.is_none_or(|end| Instant::now() < end) {
+                    for period in (self.keeper.grace_periods)() {
+                        ledger.inherit(&period, Clock::wall());
+                    }
+                }
                 if self.is_confirmed {
+                    self.inherits_until
+                        .get_or_insert(Instant::now() + INHERITS_FOR);
                     ledger.release(Clock::wall());
                 }
             }
@@ -97,10 +106,12 @@ impl Running {
         let mut stored = Stored {
             streams: streams.clone(),
             disk: None,
+            grace_periods: Vec::new(),
             unarchived: self.unarchived(streams),
         };
         if let Ok(ledger) = &self.ledger {
             stored.disk = Some(ledger.disk.clone());
+            stored.grace_periods = ledger.shared_grace_periods();
             for (stream, summary) in &mut stored.streams {
                 summary.held_for = ledger
                     .streams

@@ -9,7 +9,7 @@ use mtxfleet_wire::UnixMillis;
 use serde::{Deserialize, Serialize};
 
 /// How long the earlier retention still applies after a shorter one was set.
-const GRACE_PERIOD: Duration = Duration::from_secs(86_400);
+pub(super) const GRACE_PERIOD: Duration = Duration::from_secs(86_400);
 
 /// The name of the entry from which a new stream inherits its history.
 pub(crate) const OTHER_STREAMS: &str = "";
@@ -79,6 +79,14 @@ impl Hold {
         }
     }
 
+    /// Returns a grace period. It has the least specific origin, so no later change lifts its deadline.
+    pub(super) const fn until(deadline: UnixMillis, retention: Retention, now: UnixMillis) -> Self {
+        Self {
+            deadline: Some(deadline),
+            ..Self::new(retention, Origin::Unset, now)
+        }
+    }
+
     /// A grace period also covers new recordings, so that undoing a mistake loses nothing.
     pub(crate) fn covers(&self, start: UnixMillis) -> bool {
         self.deadline.is_some() || start <= self.ended
@@ -102,33 +110,42 @@ impl Entry {
     }
 
     fn change_to(&mut self, new: Setting, now: UnixMillis) {
+        let deadline = UnixMillis(now.0.saturating_add(GRACE_PERIOD.as_millis() as u64));
         let old = std::mem::replace(&mut self.current, new);
         if old.origin != Origin::Unset
             && (new.retention < old.retention || new.origin != old.origin)
         {
-            self.holds.retain(|hold| hold.setting != old);
-            self.holds.push(Hold::new(old.retention, old.origin, now));
+            self.hold(Hold::new(old.retention, old.origin, now));
+            // A removed setting protects only the earlier recordings. New ones need a grace period too.
+            self.hold(Hold::until(deadline, old.retention, now));
         }
 
-        let deadline = UnixMillis(now.0.saturating_add(GRACE_PERIOD.as_millis() as u64));
         for hold in &mut self.holds {
             hold.deadline =
                 (new.origin >= hold.setting.origin).then(|| hold.deadline.unwrap_or(deadline));
         }
     }
 
+    pub(super) fn hold(&mut self, new: Hold) {
+        self.holds.retain(|hold| hold.setting != new.setting);
+        self.holds.push(new);
+    }
+
     pub(crate) fn longest_hold(&self) -> Option<Retention> {
         self.holds.iter().map(|hold| hold.setting.retention).max()
     }
 
+    /// Returns the longer retentions that are in their grace period, each with its deadline.
+    pub(super) fn grace_periods(&self) -> impl Iterator<Item = (Retention, UnixMillis)> {
+        self.holds
+            .iter()
+            .filter(|hold| hold.setting.retention > self.current.retention)
+            .filter_map(|hold| Some((hold.setting.retention, hold.deadline?)))
+    }
+
     /// Returns when deletion begins, which is when the longest retention loses its grace period.
     pub(crate) fn next_deadline(&self) -> Option<UnixMillis> {
-        let longer = self
-            .holds
-            .iter()
-            .filter(|hold| hold.setting.retention > self.current.retention);
-        let ending = longer.filter_map(|hold| Some((hold.setting.retention, hold.deadline?)));
-        ending.max().map(|(_, deadline)| deadline)
+        self.grace_periods().max().map(|(_, deadline)| deadline)
     }
 
     pub(crate) fn end_grace_periods(&mut self) {

@@ -260,7 +260,7 @@ impl Site {
                 let was_never_removed = later.iter().all(|(_, (later, _))| later >= level);
                 !is_released
                     && self.now - recorded < *retention
-                    && (was_never_removed || recorded < later[0].0)
+                    && (was_never_removed || recorded < later[0].0 || self.now - later[0].0 < DAY)
             })
     }
 
@@ -296,6 +296,25 @@ fn grace_period_covers_a_camera_that_briefly_had_its_own_retention() {
     }
     site.apply(Event::Wait(6 * HOUR));
     assert_eq!(site.files.len(), 3);
+}
+
+#[test]
+fn new_node_inherits_a_grace_period_and_its_end() {
+    for (level, shorter) in [(0, Some(30)), (1, Some(30)), (1, None)] {
+        let [mut old, mut new] = [Site::new(), Site::new()];
+        old.apply(Event::Set(level, Some(3 * DAY)));
+        old.apply(Event::Set(level, shorter));
+        new.apply(Event::Set(level, shorter));
+        let [period] = old.ledger.shared_grace_periods().try_into().unwrap();
+        new.ledger.inherit(&period, wall(old.now + HOUR));
+
+        let file = recorded_at(old.now + 2 * HOUR, false);
+        let decisions = [old.now + DAY - 1, old.now + DAY].map(|now| {
+            new.ledger.release(wall(now));
+            decide(&file, &new.ledger.streams["gate"], conditions(now, true))
+        });
+        assert_eq!(decisions, [Decision::Keep, Decision::Expired]);
+    }
 }
 
 #[test]
