@@ -76,6 +76,27 @@ class Outages(NetworkCase):
         wait_for("the address to leave", lambda: holder.link.has(self.address) and not standby.link.has(self.address))
         shell("nft delete table bridge one_way")
 
+    def test_two_holders_meet_and_one_cannot_send(self):
+        self.start_fleet(2)
+        first, second = self.fleet
+        second.link.unplug()
+        wait_for("a second holder", lambda: second.link.has(self.address))
+        Camera(self, self.url("camera", "lobby"))
+        wait_for_frames([viewer := Viewer(self, self.url("viewer", "lobby"))])
+
+        # With clients on both sides, the higher address wins. That machine has never heard of the viewer.
+        (second.files / "balancer/preferred").write_text("1\n")
+        second.link.plug()
+        self.assertIs(self.holder(), second)
+        with self.subTest("the viewer is told"):
+            wait_for("the reset", lambda: viewer.disconnections, 30)
+
+        wait_for_frames([Viewer(self, self.url("viewer", "lobby")) for _ in range(2)])
+        rule = f"type filter hook prerouting priority 0; iifname {second.link.port} drop;"
+        shell(f"nft 'table bridge one_way {{ chain in {{ {rule} }}; }}'")
+        self.addCleanup(shell, "nft delete table bridge one_way")
+        wait_for("the address to leave", lambda: first.link.has(self.address) and not second.link.has(self.address), 30)
+
 
 class Firewalls(NetworkCase):
     def test_lost_connection_is_reset_by_a_machine_that_had_it_before(self):

@@ -250,7 +250,8 @@ impl Held {
                     }
                 },
                 Event::Tick if registration.revoked.is_cancelled() => {
-                    break "its access was revoked, or the balancer is draining".to_owned();
+                    break "it was disconnected by a revocation, a drain or an address move"
+                        .to_owned();
                 }
                 Event::Tick => self.send(),
             }

@@ -33,23 +33,35 @@ pub fn received_packets(interface: &str) -> Option<u64> {
     counters.split_whitespace().nth(1)?.parse().ok()
 }
 
-/// Returns the local and the remote address of every established TCP connection.
-pub fn connections() -> Vec<(SocketAddr, SocketAddr)> {
+#[derive(Debug)]
+pub struct Connection {
+    pub local: SocketAddr,
+    pub peer: SocketAddr,
+    /// How often the kernel has repeated the data that the peer has yet to acknowledge.
+    pub retransmissions: u32,
+}
+
+/// Returns every established TCP connection.
+pub fn connections() -> Vec<Connection> {
     let tables = ["/proc/net/tcp", "/proc/net/tcp6"]
         .map(|file| std::fs::read_to_string(file).unwrap_or_default());
-    let parse = |line: &str| {
-        let mut columns = line.split_whitespace().skip(1);
-        let ends = (
-            parse_address(columns.next()?)?,
-            parse_address(columns.next()?)?,
-        );
-        (columns.next()? == ESTABLISHED).then_some(ends)
-    };
     tables
         .iter()
         .flat_map(|table| table.lines())
-        .filter_map(parse)
+        .filter_map(parse_connection)
         .collect()
+}
+
+fn parse_connection(line: &str) -> Option<Connection> {
+    let columns: Vec<&str> = line.split_whitespace().collect();
+    let [_, local, peer, ESTABLISHED, _, _, retransmissions, ..] = columns[..] else {
+        return None;
+    };
+    Some(Connection {
+        local: parse_address(local)?,
+        peer: parse_address(peer)?,
+        retransmissions: u32::from_str_radix(retransmissions, 16).ok()?,
+    })
 }
 
 /// The kernel prints an address as 32-bit words in the machine's byte order.

@@ -1,9 +1,10 @@
 //! Keeps the floating address on the machine that has its clients.
 //!
 //! A standby that loses the network takes the address too. When the two machines meet again, VRRP
-//! chooses the higher priority, so a holder raises its priority while its clients can reach it.
+//! chooses the higher priority, so a holder raises its priority while it and its clients can reach
+//! each other.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::Path;
 use std::sync::atomic::Ordering::Relaxed;
@@ -25,6 +26,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// This many polls after traffic has begun, VRRP has resolved any conflict with another holder.
 const POLLS_UNTIL_CONFIRMED: u32 = 3;
 const MAX_PINGED_PEERS: usize = 8;
+/// On a local network, a connection reaches this count after about three seconds without an answer.
+const STALLED_RETRANSMISSIONS: u32 = 4;
 
 #[derive(Debug, Default)]
 pub(crate) struct Holder {
@@ -36,9 +39,12 @@ pub(crate) struct Holder {
     polls_since_traffic: u32,
     /// The connections that this machine had when it last held the address.
     clients: BTreeSet<Ends>,
+    /// Whether most clients have stopped acknowledging data. A machine that cannot send still
+    /// receives broadcasts, so the packet counter does not show that fault.
+    is_stalled: bool,
     pub(super) is_receiving: bool,
-    /// The connections that the previous holder has last reported.
-    inherited: BTreeSet<Ends>,
+    /// The connections that previous holders have reported.
+    pub(super) inherited: BTreeSet<Ends>,
 }
 
 impl Holder {
@@ -82,7 +88,9 @@ impl Holder {
 
     fn is_preferred(&self) -> bool {
         self.is_receiving
-            || self.polls_with_traffic >= POLLS_UNTIL_CONFIRMED && !self.clients.is_empty()
+            || self.polls_with_traffic >= POLLS_UNTIL_CONFIRMED
+                && !self.clients.is_empty()
+                && !self.is_stalled
     }
 }
 
@@ -111,11 +119,19 @@ impl Relocation {
                 interface = held_at.or(interface);
                 let counter = interface.as_deref().and_then(network::received_packets);
                 let received = counter.filter(|_| is_holder);
-                let mut clients = match received {
+                let connections = match received {
                     Some(_) => self.connections().await,
-                    None => BTreeSet::new(),
+                    None => BTreeMap::new(),
                 };
-                let lost = self.update_holder(&drain.dir, |holder| holder.poll(received, &clients));
+                let stalled = connections
+                    .values()
+                    .filter(|count| **count >= STALLED_RETRANSMISSIONS)
+                    .count();
+                let mut clients: BTreeSet<Ends> = connections.into_keys().collect();
+                let lost = self.update_holder(&drain.dir, |holder| {
+                    holder.is_stalled = 2 * stalled > clients.len();
+                    holder.poll(received, &clients)
+                });
                 if !lost.is_empty() {
                     tokio::spawn(Arc::clone(&self).reset_all(Vec::from_iter(lost)));
                 }
@@ -134,13 +150,24 @@ impl Relocation {
         tokio::join!(polling, self.share_connections(to_share));
     }
 
-    async fn connections(&self) -> BTreeSet<Ends> {
+    /// Returns the connections of the clients, each with its unanswered retransmissions.
+    async fn connections(&self) -> BTreeMap<Ends, u32> {
         let all = spawn_blocking(network::connections)
             .await
             .unwrap_or_default();
-        let all = all.into_iter().map(|(local, peer)| Ends { local, peer });
-        all.filter(|ends| ends.can_follow(self.address) && self.ports.contains(&ends.local.port()))
-            .collect()
+        let all = all.into_iter().map(|it| {
+            (
+                Ends {
+                    local: it.local,
+                    peer: it.peer,
+                },
+                it.retransmissions,
+            )
+        });
+        all.filter(|(ends, _)| {
+            ends.can_follow(self.address) && self.ports.contains(&ends.local.port())
+        })
+        .collect()
     }
 }
 

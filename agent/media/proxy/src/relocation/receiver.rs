@@ -118,7 +118,9 @@ impl Receiver {
         } = match link.receive_json().await?.0 {
             FirstMessage::Hello(hello) => hello,
             FirstMessage::List(list) => {
-                self.inherit(list);
+                let connections = self.inherit(list);
+                // A balancer of an earlier release does not read the response.
+                _ = link.send_json(&ConnectionList { connections }, &[]).await;
                 return Ok(());
             }
         };
@@ -150,22 +152,28 @@ impl Receiver {
         Ok(())
     }
 
-    /// Two holders must not reset each other's clients.
-    fn inherit(&self, ConnectionList { mut connections }: ConnectionList) {
+    /// Ends the sessions that this machine was left with, and returns their connections. Only the
+    /// holder can tell those clients.
+    fn inherit(&self, ConnectionList { mut connections }: ConnectionList) -> BTreeSet<Ends> {
         let shared = &self.shared;
-        if !has_address(shared.address) {
-            connections.retain(|ends| ends.can_follow(shared.address));
-            let stale =
-                shared.update_holder(&self.health.drain.dir, |holder| holder.inherit(connections));
-            for (session, disconnect) in shared.sessions.details() {
-                if stale
-                    .iter()
-                    .any(|ends| ends.peer == super::canonical(session.client))
-                {
-                    disconnect.cancel();
-                }
+        // Two holders must not reset each other's clients.
+        if has_address(shared.address) {
+            return BTreeSet::new();
+        }
+
+        connections.retain(|ends| ends.can_follow(shared.address));
+        let mut stale =
+            shared.update_holder(&self.health.drain.dir, |holder| holder.inherit(connections));
+        for (session, disconnect) in shared.sessions.details() {
+            if stale
+                .iter()
+                .any(|ends| ends.peer == super::canonical(session.client))
+            {
+                disconnect.cancel();
             }
         }
+        stale.retain(|ends| shared.media_ports.contains(&ends.local.port()));
+        stale
     }
 
     async fn receive(&self, link: &mut HandoverConnection, relocation: u64) -> io::Result<()> {

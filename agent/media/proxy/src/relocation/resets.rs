@@ -1,12 +1,13 @@
 //! Resets the connections that were lost with the previous holder of the floating address.
 //!
 //! A viewer may send nothing for a minute, and would wait that long without an error. The holder
-//! therefore sends the addresses of its connections to the other machines.
+//! therefore sends the addresses of its connections to the other machines. They respond with those
+//! that they were left with, which the holder does not know if both had the address in a partition.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -111,8 +112,12 @@ impl Relocation {
                 relocation: 0,
             };
             if let Ok(mut link) = destination.send(list).await {
-                // Closing first could discard the message.
-                _ = link.wait().await;
+                // A balancer of an earlier release closes the connection instead.
+                if let Ok((ConnectionList { mut connections }, _)) = link.receive_json().await {
+                    connections.retain(|ends| ends.can_follow(self.address));
+                    let mut holder = self.holder.lock().unwrap_or_else(PoisonError::into_inner);
+                    holder.inherited.extend(connections);
+                }
                 return true;
             }
         }
