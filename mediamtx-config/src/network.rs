@@ -31,6 +31,12 @@ impl Network {
         self.0.prefix_len() == self.0.max_prefix_len()
     }
 
+    /// Whether a rule with these networks admits practically any client. That includes the global
+    /// IPv6 addresses, and the large parts that remain of `0.0.0.0/0` without a few addresses.
+    pub fn admit_anyone(networks: &[Self]) -> bool {
+        networks.is_empty() || networks.iter().any(|network| network.0.prefix_len() <= 3)
+    }
+
     /// Returns the addresses that are in both lists.
     pub fn intersect(first: &[Self], second: &[Self]) -> Vec<Self> {
         let is_within =

@@ -145,7 +145,7 @@ impl Config {
             Some(access) if access.allows_anonymous(Action::Publish) => Some(
                 "anyone who can reach MediaMTX's ports can publish or impersonate a camera, \
                  because an [[access.user]] with publish permission has neither a name nor \
-                 networks. Give that user a name and password, or restrict its networks.",
+                 limited networks. Give that user a name and password, or restrict its networks.",
             ),
             Some(_) => None,
         }

@@ -5,7 +5,7 @@
 use std::collections::{HashMap, HashSet};
 
 use anyhow::bail;
-use mtxfleet_config::edit::{API_USERS, cameras, set_api_password, set_path};
+use mtxfleet_config::edit::{API_USERS, cameras, has, is_named, set_path};
 use mtxfleet_config::edit::{PERMISSIONS, describe_permissions, item_at, same, tables, text};
 use mtxfleet_config::url_secrets::HIDDEN;
 use mtxfleet_config::{password, units, url_secrets};
@@ -455,7 +455,9 @@ fn apply_users(
                 .zip(&new)
                 .find(|(earlier, _)| earlier.credentials == entry.credentials);
             let known = same.map_or(&old[..], |(_, table)| std::slice::from_ref(table));
-            new.push(user_table(entry, known)?);
+            let mut table = user_table(entry, known)?;
+            keep_expiry(&mut table, &old);
+            new.push(table);
         }
         let exists = |new: &Table| old.iter().any(|old| differences(old, new).is_empty());
 
@@ -471,14 +473,21 @@ fn apply_users(
         details.extend(
             (is_replaced && !keeps_password).then(|| "replaces the current password".to_owned()),
         );
+        details
+            .extend(text(&new[0], "until").map(|time| format!("keeps its time limit of {time}")));
+        let [was_limited, is_limited] =
+            [&old, &new].map(|all| all.iter().all(|it| it.contains_key("networks")));
+        if is_replaced && was_limited && !is_limited {
+            details.push("is no longer limited to networks".to_owned());
+        }
         all.retain(|table| !is_replaced || text(table, "name") != name.as_deref());
-        all.extend(new.clone());
-        if let Some((name, hash)) = name
-            .as_deref()
-            .zip(text(&new[0], "password"))
-            .filter(|_| is_replaced && !keeps_password)
-        {
-            set_api_password(document, name, hash)?;
+        all.extend(new);
+
+        // The new password may be that of another server's user with the same name.
+        if let Some(name) = name.as_deref().filter(|_| is_replaced && !keeps_password) {
+            let api_users = tables(document, API_USERS)?;
+            details.extend(has(api_users, name).then(|| "loses the control API".to_owned()));
+            api_users.retain(|table| !is_named(table, name));
         }
 
         let verb = if is_replaced { "change" } else { "add" };
@@ -492,6 +501,23 @@ fn apply_users(
     }
 
     Ok(())
+}
+
+/// Keeps the time limit of a password, or else of the whole user. MediaMTX's file cannot express one.
+fn keep_expiry(new: &mut Table, old: &[Table]) {
+    let mut previous = Vec::from_iter(
+        old.iter()
+            .filter(|it| text(it, "password") == text(new, "password")),
+    );
+    if previous.is_empty() {
+        previous.extend(old);
+    }
+    let limits: Option<Vec<&Item>> = previous.iter().map(|it| it.get("until")).collect();
+    if new.contains_key("name")
+        && let Some(until) = limits.and_then(|mut all| all.pop())
+    {
+        new["until"] = until.clone();
+    }
 }
 
 fn describe_user(user: &UserEntry) -> String {

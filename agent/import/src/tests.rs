@@ -531,3 +531,22 @@ fn migrated_paths_inherit_only_what_they_inherited_before() {
         );
     }
 }
+
+#[test]
+fn imported_user_keeps_its_time_limit_and_does_not_inherit_the_api() {
+    let hash = password::hash("old").expect("a hash");
+    let login = format!("name = 'admin'\npassword = '{hash}'\n");
+    let limits = "until = '2026-01-01T00:00:00Z'\nnetworks = ['::1']\n";
+    let settings = format!("[[applications.api_user]]\n{login}[[access.user]]\n{login}{limits}");
+    for (secret, has_api) in [("old", true), ("new", false)] {
+        let file = format!(
+            "authInternalUsers: [{{user: admin, pass: {secret}, permissions: [{{action: read}}]}}]"
+        );
+        let (imported, changes) = import(&settings, &file).expect("valid");
+        assert!(imported.contains("2026-01-01"), "{imported}");
+        assert_eq!(imported.contains("api_user"), has_api);
+        assert_eq!(changes.concat().contains("loses the control API"), !has_api);
+        assert!(changes.concat().contains("no longer limited"));
+        assert!(import(&imported, &file).expect("valid").1.is_empty());
+    }
+}

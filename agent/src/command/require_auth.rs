@@ -3,6 +3,7 @@
 
 use std::io::IsTerminal as _;
 
+use mediamtx_config::Network;
 use mtxfleet_wire::{SettingsView, UnauthenticatedClientView};
 use reqwest::Method;
 use toml_edit::{DocumentMut, value};
@@ -34,7 +35,7 @@ impl RequireAuth {
         let was_open = is_open(&current, &settings)? || remove_open_entries(&mut settings);
         let report = unauthenticated_clients(&api).await?;
         let shown = if report.is_empty() {
-            "All connected clients are authenticated.\n"
+            "All connected clients are authenticated, or in a network that needs no credentials.\n"
         } else {
             &report
         };
@@ -102,7 +103,11 @@ fn remove_open_entries(settings: &mut DocumentMut) -> bool {
         let before = users.len();
         users.retain(|user| {
             let networks = user.get("networks").and_then(|list| list.as_array());
-            user.contains_key("name") || networks.is_some_and(|list| !list.is_empty())
+            let networks = networks
+                .into_iter()
+                .flatten()
+                .filter_map(|it| it.as_str()?.parse().ok());
+            user.contains_key("name") || !Network::admit_anyone(&Vec::from_iter(networks))
         });
         users.len() < before
     })
@@ -188,11 +193,16 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn anonymous_entry_is_kept_only_if_it_has_networks() {
+    async fn anonymous_entry_is_kept_only_if_its_networks_limit_it() {
         let kept = "[access]\nopen = false\n[[access.user]]\nnetworks = ['::1']\nwatch = ['*']\n";
-        let (access, text) = agent(&format!("{kept}[[access.user]]\npublish = ['*']\n")).await;
-        RequireAuth { yes: true, access }.run().await.unwrap();
-        assert_eq!(*text.lock().unwrap(), kept);
+        for networks in ["", "networks = ['0.0.0.0/0']\n", "networks = ['::/0']\n"] {
+            let (access, text) = agent(&format!(
+                "{kept}[[access.user]]\n{networks}publish = ['*']\n"
+            ))
+            .await;
+            RequireAuth { yes: true, access }.run().await.unwrap();
+            assert_eq!(*text.lock().unwrap(), kept);
+        }
     }
 
     #[tokio::test]

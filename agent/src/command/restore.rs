@@ -101,8 +101,19 @@ impl Restore {
             )
         });
 
+        let tokens = match changes
+            .iter()
+            .any(|it| ["http.token", "http.worker_token"].contains(&it.name.as_str()))
+        {
+            true => {
+                "The backup's tokens are valid now, and a rollback keeps them. Remove them from [http] with \
+                 `mtxfleet settings edit` unless you need them.\n"
+            }
+            false => "",
+        };
+
         print_text(format!(
-            "Restored the backup. {rollout}\n{}",
+            "Restored the backup. {rollout}\n{}{tokens}",
             undo.unwrap_or_default()
         ))
     }

@@ -1,6 +1,7 @@
 //! `mtxfleet settings` shows, edits and rolls back the fleet settings. Any agent accepts a change
 //! and replicates it to the others.
 
+mod anonymous;
 mod api_users;
 mod file;
 mod secrets;
@@ -43,8 +44,8 @@ pub enum Settings {
         /// input.
         #[arg(long, value_name = "FILE")]
         from: Option<PathBuf>,
-        /// Apply the file even if it looks incomplete, or if the settings have changed since
-        /// `settings show` printed it.
+        /// Apply the file even if it looks incomplete or makes a user anonymous, or if the settings
+        /// have changed since `settings show` printed it.
         #[arg(long, requires = "from")]
         force: bool,
         /// Reason to record in the history.
@@ -140,7 +141,11 @@ async fn edit(api: &Api, file: Option<PathBuf>, force: bool, why: String) -> any
         note_kept_access(&text, &new);
         let began = Instant::now();
         let request = new_request(from.clone(), new, why.clone(), Vec::new());
-        let error = match settings_change::submit(api, &text, &request).await {
+        let saving = async {
+            anonymous::check_edit(&text, &request.text)?;
+            settings_change::submit(api, &text, &request).await
+        };
+        let error = match saving.await {
             Ok(Some(made)) => {
                 return report_rollout(api, &made.version, began, [&text, &request.text]).await;
             }

@@ -401,7 +401,7 @@ fn convert(account: &Account<'_>, skipped: &mut Vec<String>) -> Result<Option<Us
     };
 
     Ok(Some(UserEntry {
-        is_for_everyone: credentials.is_none() && (networks.is_empty() || covers.contains(&true)),
+        is_for_everyone: credentials.is_none() && Network::admit_anyone(&networks),
         credentials,
         networks,
         permissions,

@@ -65,8 +65,8 @@ impl From<&mediamtx_config::User> for User {
 
 impl User {
     /// Returns true if this entry requires neither a password nor a source network.
-    pub(super) const fn is_anonymous(&self) -> bool {
-        self.password.is_none() && self.networks.is_empty()
+    pub(super) fn is_anonymous(&self) -> bool {
+        self.password.is_none() && Network::admit_anyone(&self.networks)
     }
 
     /// Returns true if the request's user name, address and action match. The password is not

@@ -88,16 +88,10 @@ impl Access {
         self.http.is_some() || self.tokens.is_some()
     }
 
-    /// Returns true if a user without a name and without networks may perform the action.
+    /// Returns true if practically any client may perform the action without credentials.
     pub fn allows_anonymous(&self, action: Action) -> bool {
-        let may = |user: &User| {
-            user.permissions
-                .iter()
-                .any(|permission| permission.action == action)
-        };
-        self.users
-            .iter()
-            .any(|user| user.user == "any" && user.ips.is_empty() && may(user))
+        let networks = self.anonymous_networks(action);
+        !networks.is_empty() && Network::admit_anyone(&networks)
     }
 
     /// Returns the networks from which a client without credentials may perform the action on at

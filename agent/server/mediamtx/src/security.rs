@@ -3,6 +3,7 @@
 
 use std::collections::HashSet;
 
+use mediamtx_config::Network;
 use mtxfleet_config_reader::FLEET_USER;
 use mtxfleet_node::server::sample::{AnonymousAccess, OwnFile};
 use mtxfleet_wire::{Rtsps, decode_pem};
@@ -159,8 +160,9 @@ impl Global {
         };
         match self.auth_method.as_str() {
             "internal" => self.auth_internal_users.iter().flatten().any(|user| {
+                let networks = user.ips.iter().flatten().filter_map(|it| it.parse().ok());
                 user.user == "any"
-                    && user.ips.as_ref().is_none_or(Vec::is_empty)
+                    && Network::admit_anyone(&Vec::from_iter(networks))
                     && may(&user.permissions)
             }),
             "http" => may(&self.auth_http_exclude),
@@ -204,6 +206,9 @@ mod tests {
             r#"{"authMethod":"http","authHTTPExclude":[{"action":"publish"}]}"#
         ));
         assert!(!is_open(r#"{"authMethod":"jwt"}"#));
+        assert!(users(&format!(
+            r#"{{"user":"any","ips":["0.0.0.0/0"],{publish}}}"#
+        )));
     }
 
     #[test]

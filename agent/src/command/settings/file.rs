@@ -69,7 +69,8 @@ impl SettingsFile {
     /// # Errors
     ///
     /// Fails if no value is found for a hidden secret. Also fails if the file is based on an older
-    /// version and would change the settings, or if it looks incomplete, unless `force` is set.
+    /// version and would change the settings, if it looks incomplete, or if it makes a user
+    /// anonymous, unless `force` is set.
     pub(super) fn resolve(
         &self,
         current: &SettingsView,
@@ -99,7 +100,13 @@ impl SettingsFile {
             {
                 Err(Exit::Refused.with(self.stale_message(base, current)))
             }
-            _ => Ok(super::api_users::follow_edit(&current.text, text?)),
+            _ => {
+                let text = text?;
+                if !force {
+                    super::anonymous::check_edit(&current.text, &text)?;
+                }
+                Ok(super::api_users::follow_edit(&current.text, text))
+            }
         }
     }
 
@@ -180,6 +187,17 @@ mod tests {
             assert!(resolve(false).is_err(), "{input}");
             assert_eq!(resolve(true).unwrap(), input);
         }
+    }
+
+    #[test]
+    fn user_does_not_become_anonymous_unless_forced() {
+        let nameless = "[[access.user]]\n# name = 'anna'\nwatch = ['*']\n";
+        let resolve = |text: &str, force| {
+            SettingsFile::parse(text).resolve(&settings("1-a", ANNA), None, force)
+        };
+        assert!(resolve(nameless, false).is_err());
+        assert!(resolve(nameless, true).is_ok());
+        assert!(resolve(&[ANNA, nameless].concat(), false).is_ok());
     }
 
     #[test]

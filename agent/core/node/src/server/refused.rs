@@ -89,8 +89,14 @@ impl Refused {
                 .map(|stream| stream.as_str())
                 .filter(|stream| !is_there(stream));
 
-            gone.chain(had.is_empty().then_some(from))
-                .map(|name| kinds::LOGIN_REFUSED.found(name, &why))
+            // MediaMTX does not say which stream the client wants, and clients can share an address.
+            let guess =
+                format!("{why}; this stream came from that address, but it may be another client");
+            gone.map(|name| kinds::LOGIN_REFUSED.found(name, &guess))
+                .chain(
+                    had.is_empty()
+                        .then(|| kinds::LOGIN_REFUSED.found(from, &why)),
+                )
                 .collect()
         };
 
