@@ -606,7 +606,8 @@ fn others(now: &Snapshot) -> impl Iterator<Item = &MemberView> {
     of_others.filter(|member| member.liveness == Liveness::Alive && member.facts.is_some())
 }
 
-/// Whether the other ingestion nodes that know their settings all refuse anonymous publishers.
+/// Whether the other ingestion nodes that know their settings all refuse anonymous publishers or
+/// viewers.
 fn others_are_closed(now: &Snapshot) -> bool {
     let ingestion = others(now).filter(|member| {
         member
@@ -617,7 +618,8 @@ fn others_are_closed(now: &Snapshot) -> bool {
     let settled =
         ingestion.filter(|member| !member.settings.as_ref().is_some_and(|report| report.waits));
     let open: Vec<bool> = settled
-        .filter_map(|member| member.load.as_ref()?.anybody_publishes)
+        .filter_map(|member| member.load.as_ref())
+        .filter_map(|load| Some(load.anybody_publishes? && !load.restricts_viewers))
         .collect();
     !open.is_empty() && !open.contains(&true)
 }

@@ -201,7 +201,11 @@ async fn falling_back_to_older_settings_does_not_open_the_node() {
 
 #[tokio::test]
 async fn new_node_does_not_open_among_nodes_that_are_closed_by_their_own_configuration() {
-    for others_are_open in [false, true] {
+    for (publishes, restricts_viewers, opens) in [
+        (false, false, false),
+        (true, true, false),
+        (true, false, true),
+    ] {
         let mut node = TestNode::new(true);
         let mut now = mtxfleet_api::example::full_snapshot();
         now.fleet.seen_by = NodeId::new("new").expect("valid");
@@ -209,16 +213,14 @@ async fn new_node_does_not_open_among_nodes_that_are_closed_by_their_own_configu
         other.liveness = Liveness::Alive;
         other.settings = Some(SettingsReport::default());
         other.facts.as_mut().expect("facts").role = Role::Ingestion;
-        other
-            .load
-            .as_mut()
-            .expect("a load report")
-            .anybody_publishes = Some(others_are_open);
+        let load = other.load.as_mut().expect("a load report");
+        load.anybody_publishes = Some(publishes);
+        load.restricts_viewers = restricts_viewers;
         node.keeper
             .detect_fleet_without_settings(&now, &mut Some(Instant::now() - GOSSIP_SETTLE_TIME))
             .await;
 
-        assert_eq!(node.is_open(), others_are_open);
+        assert_eq!(node.is_open(), opens);
     }
 }
 

@@ -260,6 +260,9 @@ pub struct LoadReport {
     /// Whether MediaMTX lets any client publish without credentials. Absent if unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub anybody_publishes: Option<bool>,
+    /// Whether viewers need credentials, although any client may publish.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub restricts_viewers: bool,
     /// Whether MediaMTX serves RTSP only over TLS.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub rtsp_tls: bool,

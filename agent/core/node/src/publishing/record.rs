@@ -77,6 +77,7 @@ impl Node {
         // If MediaMTX delegates authentication to the agent, only the `[access]` settings show
         // whether anonymous publishing is allowed.
         let by_access = settings.expected.open.filter(|open| open.publish);
+        let open = by_access.or(server.own_file.open);
         LoadReport {
             state,
             server: server.health.clone(),
@@ -87,7 +88,8 @@ impl Node {
             inbound: server.load.inbound,
             outbound: server.traffic.outbound(),
             discarded_packets: server.traffic.discarded_packets(),
-            anybody_publishes: by_access.or(server.own_file.open).map(|open| open.publish),
+            anybody_publishes: open.map(|open| open.publish),
+            restricts_viewers: open.is_some_and(|open| open.publish && !open.watch),
             rtsp_tls: server.own_file.tls_only_at.is_some(),
             suspects: self.fleet.suspects().cloned().collect(),
             forgotten: self.roster.forgotten(),
