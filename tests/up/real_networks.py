@@ -236,6 +236,21 @@ class Leaving(NetworkCase):
         settings = restored.up("--restore", backup).mtxfleet("settings", "show")
         self.assertEqual([it.address in settings for it in (first, second, restored)], [False, False, True])
 
+    def test_machines_whose_addresses_have_all_changed_can_join_again(self):
+        self.enterContext(switch())
+        first, second = self.fleet = [Namespaced(self, number) for number in (1, 2)]
+        second.join(first.up())
+        for host in self.fleet:
+            host.process.kill()
+        wait_for("the processes to exit", lambda: not any(host.has_processes() for host in self.fleet))
+        for host in self.fleet:
+            host.address += "0"
+            host.run(f"ip address flush dev eth0 && ip address add {host.address}{self.mask} dev eth0")
+
+        first.up().mtxfleet("user", "add", "anna", "--watch", "*")
+        second.join(first)
+        wait_for("the new user", lambda: "anna" in second.mtxfleet("user", "list"), 30, 1)
+
 
 class OneWay(NetworkCase):
     def test_machine_that_receives_nothing_is_dead_and_refuses_writes(self):

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use mtxfleet_fleet_settings::ignored_by_older_agents;
+use mtxfleet_node::problems::kinds::MACHINE_MISSING;
 use mtxfleet_wire::{
     FleetView, Liveness, MemberView, SettingsCommand, SettingsId, SettingsVersion, SettingsView,
 };
@@ -134,15 +135,35 @@ pub async fn wait_for_rollout(api: &Api, version: &SettingsId) -> anyhow::Result
             .filter_map(|member| pending_reason(member, &descendants))
             .collect();
         if pending.is_empty() || Instant::now() >= until {
-            return Ok(Some(describe_rollout(&fleet, pending)));
+            return Ok(Some(describe_rollout(
+                &fleet,
+                pending,
+                missing_machines(api, &fleet).await,
+            )));
         }
 
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
+/// Returns the machines that gossip no longer lists. They may still serve clients by the old settings.
+async fn missing_machines(api: &Api, fleet: &FleetView) -> Vec<String> {
+    let problems = api
+        .health()
+        .await
+        .map(|health| health.problems)
+        .unwrap_or_default();
+    problems
+        .into_iter()
+        .filter(|it| it.problem == MACHINE_MISSING.id)
+        .flat_map(|it| it.concerns)
+        .map(|subject| subject.name)
+        .filter(|name| fleet.members.iter().all(|it| it.node.as_str() != name))
+        .collect()
+}
+
 /// `pending` lists the responding nodes that have not applied the change.
-fn describe_rollout(fleet: &FleetView, mut pending: Vec<String>) -> String {
+fn describe_rollout(fleet: &FleetView, mut pending: Vec<String>, missing: Vec<String>) -> String {
     let mut sentences = Vec::new();
     if pending.is_empty() {
         sentences.push(format!(
@@ -156,6 +177,11 @@ fn describe_rollout(fleet: &FleetView, mut pending: Vec<String>) -> String {
         .iter()
         .filter(|member| member.liveness != Liveness::Alive);
     pending.extend(silent.map(|member| format!("{} (its agent is not responding)", member.node)));
+    pending.extend(
+        missing
+            .iter()
+            .map(|name| format!("{name} (the machine is missing)")),
+    );
     if !pending.is_empty() {
         sentences.push(format!("Not yet in effect on {}.", pending.join(", ")));
     }
@@ -318,6 +344,22 @@ pub(super) mod tests {
         wait_for_rollout(&Api::new(&serve(routes).await).expect("made"), &id("2-a"))
             .await
             .expect("the agent responds")
+    }
+
+    #[tokio::test]
+    async fn machine_that_gossip_has_dropped_is_named() {
+        let health = serde_json::json!({
+            "schema": 1, "cluster": "c", "seen_by": "i1", "at": 1, "well": false, "summary": "",
+            "problems": [{
+                "problem": "machine_missing", "severity": "warning", "means": "", "helps": "",
+                "concerns": [MACHINE_MISSING.found("m3", "").subject], "since": 1,
+            }],
+        });
+        let routes = Router::new().route("/v1/health", get(async move || Json(health)));
+        let api = Api::new(&serve(routes).await).expect("made");
+        let fleet = example::full_snapshot().fleet;
+        let text = describe_rollout(&fleet, Vec::new(), missing_machines(&api, &fleet).await);
+        assert!(text.contains("m3 (the machine is missing)"), "{text}");
     }
 
     #[tokio::test]

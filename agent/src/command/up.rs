@@ -24,6 +24,7 @@ mod open_ports;
 mod plan;
 mod previous;
 pub(super) mod profile;
+mod rejoining;
 mod services;
 mod summary;
 pub(super) mod surroundings;
@@ -269,11 +270,16 @@ async fn bring_up(plan: &mut Plan, supervisor: &mut impl Supervisor) -> anyhow::
 async fn start(plan: &mut Plan, supervisor: &mut impl Supervisor) -> anyhow::Result<()> {
     nodes::write(plan)?;
     container::update_files(plan)?;
+    rejoining::write_seeds(plan)?;
     supervisor.start(Part::Agents, plan).await?;
     let started = Instant::now();
     wait_until(supervisor, async || have_joined(&plan.layout).await).await?;
 
     let api = Api::of_config(&plan.layout.agent_toml(Role::Ingestion))?;
+    wait_until(supervisor, async || {
+        rejoining::has_rejoined(plan, &api).await
+    })
+    .await?;
     container::update_settings(plan, &api).await?;
     let needs_apply = joining::trust_balancer(plan, &api).await?;
     wait_until(supervisor, async || are_configured(plan)).await?;

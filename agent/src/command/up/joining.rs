@@ -104,7 +104,7 @@ impl Contacts {
     }
 
     /// Returns the first agent that responds.
-    async fn reach(&self) -> Option<(Api, FleetView)> {
+    pub(super) async fn reach(&self) -> Option<(Api, FleetView)> {
         for agent in self.agents.iter().filter(|_| !self.keys.is_empty()) {
             if let Ok(api) = Api::new(&AgentAccess {
                 agent: Some(agent.clone()),

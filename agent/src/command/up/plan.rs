@@ -17,7 +17,7 @@ use super::machine::{HEALTH_PORT, Machine, NODE_HLS_PORT, NODE_WEBRTC_PORT, Node
 use super::machine::{NODE_WHIP_PORT, for_publishers};
 use super::migration::{self, Migration};
 use super::previous::Previous;
-use super::{ROLES, Up, download, floating, services};
+use super::{ROLES, Up, download, floating, rejoining, services};
 use crate::command::init::host;
 use crate::command::init::initial_settings::InitialSettings;
 use crate::command::input;
@@ -33,6 +33,8 @@ pub(super) struct Plan {
     /// The floating address and port at which the status page does not answer yet.
     pub new_page: Option<SocketAddr>,
     pub invitation: Option<Invitation>,
+    /// The seeds through which a machine that has lost contact joins again.
+    pub new_seeds: Vec<String>,
     /// The settings of a new fleet.
     pub initial: Option<InitialSettings>,
     pub migration: Option<Migration>,
@@ -101,6 +103,12 @@ impl Plan {
             }
         }
 
+        let new_seeds = match &invitation {
+            Some(invitation) if !is_new => {
+                rejoining::new_seeds(invitation, &machine, &layout).await?
+            }
+            _ => Vec::new(),
+        };
         let contacts = match &invitation {
             Some(invitation) => invitation.contacts(),
             None => Contacts::of_machine(&layout),
@@ -154,6 +162,7 @@ impl Plan {
             is_new,
             former_address,
             new_page,
+            new_seeds,
             invitation,
             initial,
             migration,

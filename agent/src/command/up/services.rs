@@ -124,7 +124,7 @@ impl Supervisor for Services {
                 if plan.former_address.is_some() {
                     systemctl(&["stop", "mediamtx", "mediamtx@distribution"]).await?;
                 }
-                if plan.new_page.is_some() {
+                if plan.new_page.is_some() || !plan.new_seeds.is_empty() {
                     systemctl(&["try-restart", "mtxfleet"]).await?;
                 }
                 &["mtxfleet", "mtxfleet@distribution"]
