@@ -5,29 +5,24 @@ use crate::command::exit::Exit;
 
 /// The agent reports any syntax error.
 pub(super) fn check_edit(old: &str, new: &str) -> anyhow::Result<()> {
-    match (count_entries(old), count_entries(new)) {
-        (Some(old), Some(new)) if new.named < old.named && new.anonymous > old.anonymous => {
-            Err(Exit::Refused.with(
-                "an entry of [[access.user]] has lost its name and password, so it would admit \
-                 anonymous clients; remove the whole entry. If you want an anonymous entry, add it \
-                 in a separate edit",
-            ))
+    let [old, new] = [old, new].map(|text| entries(text).unwrap_or_default());
+    for mut removed in old.iter().filter(|it| !new.contains(it)).cloned() {
+        removed.remove("password");
+        if let Some(name) = removed.remove("name")
+            && new.contains(&removed)
+            && !old.contains(&removed)
+        {
+            return Err(Exit::Refused.with(format!(
+                "the entry of user {name} has lost its name and password, so it would admit \
+                 anonymous clients; remove the whole entry, or apply a file with --force"
+            )));
         }
-        _ => Ok(()),
     }
+    Ok(())
 }
 
-struct Entries {
-    named: usize,
-    anonymous: usize,
-}
-
-fn count_entries(settings: &str) -> Option<Entries> {
+fn entries(settings: &str) -> Option<Vec<toml::Table>> {
     let settings: toml::Table = settings.parse().ok()?;
     let users = settings.get("access")?.get("user")?.as_array()?;
-    let named = users.iter().filter(|it| it.get("name").is_some()).count();
-    Some(Entries {
-        named,
-        anonymous: users.len() - named,
-    })
+    users.iter().map(|it| it.as_table().cloned()).collect()
 }

@@ -191,11 +191,11 @@ mod tests {
 
     #[test]
     fn user_does_not_become_anonymous_unless_forced() {
-        let nameless = "[[access.user]]\n# name = 'anna'\nwatch = ['*']\n";
+        let nameless = "[[access.user]]\n# name = 'anna'\n";
         let resolve = |text: &str, force| {
             SettingsFile::parse(text).resolve(&settings("1-a", ANNA), None, force)
         };
-        assert!(resolve(nameless, false).is_err());
+        assert!(resolve(&[nameless, BOB].concat(), false).is_err());
         assert!(resolve(nameless, true).is_ok());
         assert!(resolve(&[ANNA, nameless].concat(), false).is_ok());
     }

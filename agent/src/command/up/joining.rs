@@ -90,7 +90,7 @@ impl Contacts {
     }
 
     /// Whether the fleet's certificates derive from one of the keys. That is assumed without TLS.
-    fn has_key_of(&self, fleet: &FleetView) -> bool {
+    pub(super) fn has_key_of(&self, fleet: &FleetView) -> bool {
         let theirs = Vec::from_iter(
             fleet
                 .members

@@ -21,16 +21,24 @@ pub(super) async fn new_seeds(
     let known = nodes::load(layout)?.gossip.seeds;
     let offered = invitation.keys.seeds().into_iter().map(str::to_owned);
     let new = Vec::from_iter(offered.filter(|seed| !known.contains(seed)));
-    if !new.is_empty()
-        && let Some((_, fleet)) = invitation.contacts().reach().await
-        && !fleet
-            .members
-            .iter()
-            .any(|it| it.node == machine.name && it.liveness == Liveness::Alive)
-    {
+    if new.is_empty() {
         return Ok(new);
     }
-    Ok(Vec::new())
+
+    let contacts = invitation.contacts();
+    let Some((_, fleet)) = contacts
+        .reach()
+        .await
+        .filter(|(_, it)| contacts.has_key_of(it))
+    else {
+        eprintln!("warning: the invitation is ignored, because none of its machines responds.");
+        return Ok(Vec::new());
+    };
+    let is_member = fleet
+        .members
+        .iter()
+        .any(|it| it.node == machine.name && it.liveness == Liveness::Alive);
+    Ok(if is_member { Vec::new() } else { new })
 }
 
 /// The distribution node learns of the other machines from the ingestion node.

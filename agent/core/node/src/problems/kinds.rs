@@ -466,7 +466,7 @@ kinds! {
     /// A machine has not been seen for three minutes. It may have failed to boot.
     /// Impact: The fleet has less capacity, and may not survive another failure.
     /// Diagnosis: Check the machine's power and network. If it has moved to another subnet, run
-    /// `mtxfleet up` on it. If all machines have new addresses, join it again with a new invitation.
+    /// `mtxfleet up` on it. If all machines have new addresses, join them again with `mtxfleet up --join`.
     /// Fix: Start the machine. If you have removed it permanently, run `mtxfleet forget m3` with
     /// its name.
     MACHINE_MISSING = "machine_missing", Warning, 0,

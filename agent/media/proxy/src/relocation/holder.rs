@@ -39,7 +39,7 @@ pub(crate) struct Holder {
     polls_since_traffic: u32,
     /// The connections that this machine had when it last held the address.
     clients: BTreeSet<Ends>,
-    /// Whether most clients have stopped acknowledging data. A machine that cannot send still
+    /// Whether the clients have stopped acknowledging data. A machine that cannot send still
     /// receives broadcasts, so the packet counter does not show that fault.
     is_stalled: bool,
     pub(super) is_receiving: bool,
@@ -94,6 +94,19 @@ impl Holder {
     }
 }
 
+/// Whether most connections have stalled, including one to each host. If any host is unaffected,
+/// the fault is probably not this machine's.
+fn are_stalled(connections: &BTreeMap<Ends, u32>) -> bool {
+    let stalled = connections
+        .iter()
+        .filter(|(_, count)| **count >= STALLED_RETRANSMISSIONS);
+    let hosts = BTreeSet::from_iter(stalled.clone().map(|(ends, _)| ends.peer.ip()));
+    2 * stalled.count() > connections.len()
+        && connections
+            .keys()
+            .all(|ends| hosts.contains(&ends.peer.ip()))
+}
+
 impl Relocation {
     /// Changes the state, and passes a new priority to keepalived.
     pub(super) fn update_holder<T>(&self, dir: &Path, change: impl FnOnce(&mut Holder) -> T) -> T {
@@ -123,13 +136,10 @@ impl Relocation {
                     Some(_) => self.connections().await,
                     None => BTreeMap::new(),
                 };
-                let stalled = connections
-                    .values()
-                    .filter(|count| **count >= STALLED_RETRANSMISSIONS)
-                    .count();
+                let is_stalled = are_stalled(&connections);
                 let mut clients: BTreeSet<Ends> = connections.into_keys().collect();
                 let lost = self.update_holder(&drain.dir, |holder| {
-                    holder.is_stalled = 2 * stalled > clients.len();
+                    holder.is_stalled = is_stalled;
                     holder.poll(received, &clients)
                 });
                 if !lost.is_empty() {
@@ -194,6 +204,17 @@ mod tests {
         assert!(poll(5, &[1]));
         // Its connections are stale after an outage, because another machine has taken over.
         assert_eq!([5, 6, 7].map(|received| poll(received, &[1])), [false; 3]);
+    }
+
+    #[test]
+    fn holder_is_not_stalled_while_one_host_is_unaffected() {
+        let mut connections = BTreeMap::from_iter(clients(&[1, 2, 3]).into_iter().zip([0, 9, 9]));
+        assert!(are_stalled(&connections));
+
+        let (mut camera, count) = connections.pop_first().unwrap();
+        camera.peer.set_ip([10, 0, 0, 8].into());
+        connections.insert(camera, count);
+        assert!(!are_stalled(&connections));
     }
 
     #[test]
