@@ -84,11 +84,11 @@ class Outages(NetworkCase):
         Camera(self, self.url("camera", "lobby"))
         wait_for_frames([viewer := Viewer(self, self.url("viewer", "lobby"))])
 
-        # With clients on both sides, the higher address wins. That machine has never heard of the viewer.
+        # With equal priorities, the higher IP address wins. That machine has no record of the viewer's connection.
         (second.files / "balancer/preferred").write_text("1\n")
         second.link.plug()
         self.assertIs(self.holder(), second)
-        with self.subTest("the viewer is told"):
+        with self.subTest("the stale connection is reset"):
             wait_for("the reset", lambda: viewer.disconnections, 30)
 
         wait_for_frames([Viewer(self, self.url("viewer", "lobby")) for _ in range(2)])

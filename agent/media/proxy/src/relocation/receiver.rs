@@ -153,7 +153,7 @@ impl Receiver {
     }
 
     /// Ends the sessions that this machine was left with, and returns their connections. Only the
-    /// holder can tell those clients.
+    /// holder of the address can reset them.
     fn inherit(&self, ConnectionList { mut connections }: ConnectionList) -> BTreeSet<Ends> {
         let shared = &self.shared;
         // Two holders must not reset each other's clients.
