@@ -106,8 +106,8 @@ impl Restore {
             .any(|it| ["http.token", "http.worker_token"].contains(&it.name.as_str()))
         {
             true => {
-                "The backup's tokens are valid now, and a rollback keeps them. Remove them from [http] with \
-                 `mtxfleet settings edit` unless you need them.\n"
+                "The backup's tokens are valid now. Remove them from [http] with `mtxfleet settings edit` \
+                 unless you need them.\n"
             }
             false => "",
         };
@@ -137,7 +137,10 @@ pub(super) fn keep_tokens(restored: &mut DocumentMut, current: &DocumentMut) -> 
         let Some(tokens) = current.get("http").and_then(|http| http.get(key)) else {
             continue;
         };
-        if missing::tokens(restored, key) != missing::tokens(current, key) {
+        // A restore appends the backup's tokens, and undoing it must revoke them again. That keeps
+        // the first token, which is the one that the fleet's own programs use.
+        let earlier = missing::tokens(restored, key);
+        if earlier.is_empty() || !missing::tokens(current, key).starts_with(&earlier) {
             item_at(restored, &format!("http.{key}"))?.clone_from(tokens);
             eprintln!(
                 "note: http.{key} is not rolled back. To change it, run `mtxfleet settings edit`."
@@ -358,6 +361,28 @@ mod tests {
             let [restored, expected] = [restored.to_string().as_str(), expected]
                 .map(|text| text.parse::<toml::Table>().unwrap());
             assert_eq!(restored.get("storage"), expected.get("storage"));
+        }
+    }
+
+    #[test]
+    fn undoing_a_restore_revokes_the_tokens_of_the_backup() {
+        let before = "[http]\ntoken = 'new'\nworker_token = ['new', 'spare']";
+        let backup = "[http]\ntoken = 'retired'\nworker_token = 'retired'";
+        let current = with_current_tokens(backup, before).unwrap();
+
+        let mut undone = before.parse().unwrap();
+        keep_tokens(&mut undone, &current).unwrap();
+        assert_eq!(missing::tokens(&undone, "token"), ["new"]);
+        assert_eq!(missing::tokens(&undone, "worker_token"), ["new", "spare"]);
+    }
+
+    #[test]
+    fn rollback_keeps_the_first_token() {
+        let current = "http.token = ['new', 'old']".parse().unwrap();
+        for earlier in ["", "http.token = 'old'"] {
+            let mut restored = earlier.parse().unwrap();
+            keep_tokens(&mut restored, &current).unwrap();
+            assert_eq!(missing::tokens(&restored, "token"), ["new", "old"]);
         }
     }
 
