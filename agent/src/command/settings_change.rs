@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use mtxfleet_config::saved::missing::tokens;
 use mtxfleet_fleet_settings::ignored_by_older_agents;
 use mtxfleet_node::problems::kinds::MACHINE_MISSING;
 use mtxfleet_wire::{
@@ -75,7 +76,24 @@ pub async fn submit(
     if let Some(warning) = warning.filter(|_| made.is_some()) {
         eprintln!("warning: {warning}");
     }
+    if made.is_some() && revokes_worker_token(current, &request.text) {
+        eprintln!(
+            "warning: the previous worker token is no longer valid. Until the balancers and workers \
+             have the new one, a drain or a reboot can lose frames. Run `mtxfleet up` now on each \
+             machine that it has set up."
+        );
+    }
     Ok(made)
+}
+
+/// Whether a change revokes the first worker token, which is the one that programs send.
+fn revokes_worker_token(old: &str, new: &str) -> bool {
+    let (Ok(old), Ok(new)) = (old.parse(), new.parse()) else {
+        return false;
+    };
+    tokens(&old, "worker_token")
+        .first()
+        .is_some_and(|in_use| !tokens(&new, "worker_token").contains(in_use))
 }
 
 async fn older_nodes_warning(api: &Api, old: &str, new: &str) -> Option<String> {
@@ -381,6 +399,16 @@ pub(super) mod tests {
                 "{new}"
             );
         }
+    }
+
+    #[test]
+    fn only_a_rotation_in_one_step_revokes_the_worker_token_in_use() {
+        let [old, both, new] =
+            ["'old'", "['new', 'old']", "'new'"].map(|it| format!("http.worker_token = {it}"));
+        assert!(revokes_worker_token(&old, &new));
+        assert!(!revokes_worker_token(&old, &both));
+        assert!(!revokes_worker_token(&both, &new));
+        assert!(!revokes_worker_token("", &new));
     }
 
     #[tokio::test]
