@@ -14,6 +14,7 @@ use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, Error, RootCertStore};
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 const DAY: Duration = Duration::from_secs(86_400);
 /// How long before expiry to warn. Automatic renewal should have happened by then.
@@ -47,14 +48,21 @@ pub fn watch(node: NodeId, files: BTreeSet<PathBuf>) -> watch::Receiver<Vec<Prob
 /// Logs a daily warning while the certificate is close to expiry. Load balancers use this because
 /// they have no health summary. Never returns.
 pub async fn log_daily(file: PathBuf) {
+    let mut logged = String::new();
+    let mut repeat_at = Instant::now();
     loop {
-        if let Some(expiry_warning) = expiry_warning(&file).await {
+        // The file can be replaced at any time, so a different warning does not wait for a day.
+        if let Some(warning) = expiry_warning(&file).await
+            && (warning != logged || Instant::now() >= repeat_at)
+        {
             tracing::warn!(
                 "renew the TLS certificate, because clients reject an expired certificate: \
-                 {expiry_warning}"
+                 {warning}"
             );
+            logged = warning;
+            repeat_at = Instant::now() + DAY;
         }
-        tokio::time::sleep(DAY).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
 
@@ -184,7 +192,7 @@ Ud0i/LiNu5/GsvgRA1p4NQtL6cfzPjo5OXAuBQ==
     }
 
     #[tokio::test(start_paused = true)]
-    async fn balancer_logs_the_warning_once_a_day() {
+    async fn balancer_logs_the_warning_for_a_new_file_and_then_once_a_day() {
         let (_dir, file) = old();
         let log = tempfile::NamedTempFile::new().expect("a file");
         let subscriber = tracing_subscriber::fmt()
@@ -196,12 +204,12 @@ Ud0i/LiNu5/GsvgRA1p4NQtL6cfzPjo5OXAuBQ==
         // enabled on the first thread that reaches it, and applies that result to all threads.
         let _another = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::default());
         let _logging = tracing::subscriber::set_default(subscriber);
-        assert!(
-            tokio::time::timeout(DAY * 5 / 2, log_daily(file))
-                .await
-                .is_err(),
-            "the task never ends"
-        );
+        let staged = file.with_extension("new");
+        std::fs::rename(&file, &staged).expect("moved");
+        tokio::spawn(log_daily(file.clone()));
+        tokio::time::sleep(DAY / 4).await;
+        std::fs::rename(&staged, &file).expect("installed");
+        tokio::time::sleep(DAY * 5 / 2).await;
 
         let logged = std::fs::read_to_string(log.path()).expect("read");
         assert_eq!(
