@@ -143,7 +143,7 @@ kinds! {
     /// $ journalctl --unit mtxfleet-address --since -10min
     /// Fix: Return a drained machine to service, or start the missing services with `mtxfleet up`.
     ADDRESS_UNHELD = "address_unheld", Critical, 15,
-        "No machine has the floating address.",
+        "No responding machine has the floating address.",
         "mtxfleet up, to start this machine's services; undrain any machine that you have drained";
     /// The installed MediaMTX rejects some keys of the generated `mediamtx.yml`, so it exits
     /// immediately.
