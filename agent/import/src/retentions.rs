@@ -107,6 +107,26 @@ impl Retentions {
         })
     }
 
+    /// Returns a warning if `new` raises the default, and unchanged overrides stay below it. The
+    /// operator may not know them, because a migration or a removed camera can leave one.
+    pub fn override_warning(&self, new: &Self) -> Option<String> {
+        let raised = new.get(None).filter(|it| Some(*it) > self.get(None))?;
+        let mut names = Vec::new();
+        for (camera, own) in &new.0 {
+            if *own < raised && self.0.get(camera) == Some(own) {
+                names.extend(camera.as_deref());
+            }
+        }
+        names.sort_unstable();
+        (!names.is_empty()).then(|| {
+            format!(
+                "the longer retention does not apply to {names}. To change that, remove the shorter \
+                 retention from [[recording.camera]] with `mtxfleet settings edit`.",
+                names = abbreviate(&names)
+            )
+        })
+    }
+
     /// Returns a warning if a change from `self` to `new` deletes recordings that would have
     /// been kept.
     pub fn warning(&self, new: &Self) -> Option<String> {
@@ -159,6 +179,20 @@ mod tests {
             None
         );
         assert_eq!(old.removal_warning(&old), None);
+    }
+
+    #[test]
+    fn raised_default_names_the_overrides_that_stay_shorter() {
+        let [day, week, month] = ["1d", "7d", "30d"].map(|default| {
+            let text = format!(
+                "[recording]\nretention = '{default}'\ncamera = [{{ name = 'door', retention = '7d' }}]"
+            );
+            Retentions::from_settings(&text.parse().expect("TOML"))
+        });
+        let warning = day.override_warning(&month).expect("a warning");
+        assert!(warning.contains("to door."), "{warning}");
+        assert_eq!(day.override_warning(&week), None);
+        assert_eq!(month.override_warning(&month), None);
     }
 
     #[test]

@@ -63,10 +63,11 @@ pub(super) async fn warn_after_change(api: &Api, old: &str, new: &str) {
             .ok()
             .map(|it| mtxfleet_import::retentions::Retentions::from_settings(&it))
     });
-    if let (Some(old), Some(new)) = (&old, &new)
-        && let Some(warning) = old.removal_warning(new)
-    {
-        eprintln!("warning: {warning}");
+    if let (Some(old), Some(new)) = (&old, &new) {
+        let warnings = [old.removal_warning(new), old.override_warning(new)];
+        for warning in warnings.into_iter().flatten() {
+            eprintln!("warning: {warning}");
+        }
     }
     if old != new {
         warn(ask(api, true).await.unwrap_or_default());
