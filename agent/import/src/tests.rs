@@ -483,6 +483,19 @@ fn path_that_is_not_recording_keeps_its_own_retention() {
 }
 
 #[test]
+fn preview_names_the_paths_whose_retention_follows_another_default() {
+    let file =
+        "pathDefaults: {record: yes}\npaths: {door: {}, '~^vault/': {recordDeleteAfter: 30d}}";
+    let notes = take_over(file, &[]).notes.join("\n");
+    assert!(notes.contains("also applies to ~^vault/."), "{notes}");
+    assert!(notes.contains("of the default: door."), "{notes}");
+
+    let inherited = file.replace("recordDeleteAfter: 30d", "");
+    let notes = take_over(&inherited, &[]).notes.join("\n");
+    assert!(!notes.contains("retention"), "{notes}");
+}
+
+#[test]
 fn origin_that_a_wildcard_of_the_other_port_covers_is_kept() {
     let file = "api: yes\nplayback: yes\napiAllowOrigins: ['https://*.a.example']\n\
                 playbackAllowOrigins: ['https://www.a.example', 'https://b.example']\npaths:\n  all:\n";

@@ -137,6 +137,8 @@ pub(super) fn import_policies(root: &Map, paths: &[Path<'_>], source: &mut Sourc
         source.cameras.push(entry);
     }
 
+    note_replaced_default(&defaults, &recorded, fleet, source);
+
     let differs = |path: &&Path<'_>| match recorded
         .iter()
         .find(|(recorded, _)| recorded.name == path.name)
@@ -167,6 +169,42 @@ pub(super) fn import_policies(root: &Map, paths: &[Path<'_>], source: &mut Sourc
              recordings are fMP4."
                 .to_owned(),
         );
+    }
+}
+
+/// Names the paths on which a later change of the default has another effect than in MediaMTX.
+fn note_replaced_default(
+    defaults: &Path<'_>,
+    recorded: &[(&Path<'_>, Policy)],
+    fleet: Policy,
+    source: &mut Source,
+) {
+    let (mut following, mut fixed) = (Vec::new(), Vec::new());
+    for (path, policy) in recorded.iter().filter(|(it, _)| it.name != defaults.name) {
+        match (
+            path.is_pattern(),
+            path.own.get("recordDeleteAfter").is_some(),
+        ) {
+            (true, true) => following.push(path.name),
+            (false, false) if policy.retention != fleet.retention => fixed.push(path.name),
+            _ => {}
+        }
+    }
+
+    let [retention, _] = fleet.values();
+    if !following.is_empty() {
+        source.notes.push(format!(
+            "The default retention is now {retention}. A pattern cannot have its own, so a change \
+             of the default also applies to {names}.",
+            names = abbreviate(&following)
+        ));
+    }
+    if !fixed.is_empty() {
+        source.notes.push(format!(
+            "These paths keep their present retention, and no longer follow a change of the \
+             default: {names}.",
+            names = abbreviate(&fixed)
+        ));
     }
 }
 
