@@ -28,6 +28,9 @@ const POLLS_UNTIL_CONFIRMED: u32 = 3;
 const MAX_PINGED_PEERS: usize = 8;
 /// On a local network, a connection reaches this count after about three seconds without an answer.
 const STALLED_RETRANSMISSIONS: u32 = 4;
+/// How often a former holder reports the connections that it was left with. The report is not
+/// acknowledged, and the network has just failed. A second reset of a connection has no effect.
+const REPORTS_OF_LEFT_CLIENTS: u32 = 3;
 
 #[derive(Debug, Default)]
 pub(crate) struct Holder {
@@ -39,6 +42,8 @@ pub(crate) struct Holder {
     polls_since_traffic: u32,
     /// The connections that this machine had when it last held the address.
     clients: BTreeSet<Ends>,
+    /// How often those connections have been reported to another holder.
+    reports: u32,
     /// Whether the clients have stopped acknowledging data. A machine that cannot send still
     /// receives broadcasts, so the packet counter does not show that fault.
     is_stalled: bool,
@@ -57,6 +62,7 @@ impl Holder {
         };
         if received.is_some() {
             self.clients.clone_from(clients);
+            self.reports = 0;
         }
         self.polls_since_traffic =
             match received.is_some() && self.polls_with_traffic.max(self.polls_since_traffic) > 0 {
@@ -72,7 +78,12 @@ impl Holder {
     /// Stores another holder's connections, and returns those of this machine that were left behind.
     pub(super) fn inherit(&mut self, connections: BTreeSet<Ends>) -> BTreeSet<Ends> {
         self.inherited = connections;
-        &std::mem::take(&mut self.clients) - &self.inherited
+        self.clients = &self.clients - &self.inherited;
+        self.reports = self.reports.saturating_add(1);
+        match self.reports < REPORTS_OF_LEFT_CLIENTS {
+            true => self.clients.clone(),
+            false => std::mem::take(&mut self.clients),
+        }
     }
 
     /// Returns the hosts whose answer would show that a silent network works.
@@ -215,6 +226,19 @@ mod tests {
         camera.peer.set_ip([10, 0, 0, 8].into());
         connections.insert(camera, count);
         assert!(!are_stalled(&connections));
+    }
+
+    #[test]
+    fn former_holder_repeats_its_report_of_the_connections_that_did_not_follow() {
+        let mut holder = Holder::default();
+        for _ in 0..2 {
+            holder.poll(Some(1), &clients(&[1, 2]));
+            holder.poll(None, &clients(&[]));
+            assert_eq!(holder.inherit(clients(&[1])), clients(&[2]));
+            // The first connection has followed the address, and has ended there.
+            let later = [(); 3].map(|()| holder.inherit(clients(&[])));
+            assert_eq!(later, [clients(&[2]), clients(&[2]), clients(&[])]);
+        }
     }
 
     #[test]
