@@ -102,9 +102,13 @@ class Run:
     def poll(self, check, within=SETTLE_TIMEOUT):
         """Returns the complaints that remain after the fleet has had its time."""
         deadline = time.monotonic() + within
-        while (complaints := list(check(self.site))) and time.monotonic() < deadline:
+        while True:
+            # A check can outlast the deadline, and its complaints may then date from its first second.
+            is_final = time.monotonic() >= deadline
+            complaints = list(check(self.site))
+            if is_final or not complaints:
+                return complaints
             time.sleep(0.5)
-        return complaints
 
     def require(self, rule, check, within=SETTLE_TIMEOUT):
         if rule not in self.ignored:
