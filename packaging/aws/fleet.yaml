@@ -23,7 +23,7 @@ Parameters:
     AllowedPattern: ([0-9]{1,3}\.){3}[0-9]{1,3}/[0-9]{1,2}
   ViewerNetwork:
     Type: String
-    Description: CIDR from which streams may be read.
+    Description: CIDR from which streams may be read. Viewers in CameraNetwork can also read, at the port for cameras.
     AllowedPattern: ([0-9]{1,3}\.){3}[0-9]{1,3}/[0-9]{1,2}
 
   Vpc:
