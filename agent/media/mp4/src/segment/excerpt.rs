@@ -21,6 +21,9 @@ pub struct Excerpt {
     range: Range<i128>,
     /// The output's tracks, and the position of its time 0 on the run's timeline.
     output: Option<(Init, i128)>,
+    /// The end of the range on the run's timeline, once a frame has reached it. The next file's clock
+    /// can be earlier, and its frames must not follow those that were cut off.
+    end_in_run: Option<i128>,
     writer: FragmentWriter,
     /// The samples that are not written yet. Before the start, these are the frames since the last
     /// keyframe.
@@ -37,6 +40,7 @@ impl Excerpt {
         Self {
             range: nanos(range.start)..nanos(range.end),
             output: None,
+            end_in_run: None,
             writer: FragmentWriter::default(),
             pending: Vec::new(),
             decoded_until: None,
@@ -62,15 +66,21 @@ impl Excerpt {
             return Err(io::Error::other("the tracks change within one recording"));
         }
         let shift = file.in_run - *zero;
+        let clock_offset = file.wall - file.in_run;
+        let end = self
+            .end_in_run
+            .map_or(self.range.end, |end| end + clock_offset);
 
         while !self.is_over
             && let Some(samples) = file.next_fragment()?
         {
             for mut sample in samples {
                 let wall = file.wall_of(&sample);
-                self.is_over |=
-                    sample.track == file.init.main && wall >= self.range.end + TRACK_SKEW;
-                if wall >= self.range.end {
+                if wall >= end {
+                    if sample.track == file.init.main {
+                        self.end_in_run = Some(end - clock_offset);
+                        self.is_over |= wall >= end + TRACK_SKEW;
+                    }
                     continue;
                 }
 

@@ -261,7 +261,8 @@ fn merge(mut stretches: Vec<Stretch>) -> impl Iterator<Item = Range<UnixMillis>>
             && later.first == earlier.next
             && pause.is_none_or(|pause| pause <= MAX_PAUSE_MILLIS);
         if continues {
-            earlier.time.end = later.time.end;
+            // If the clock has stepped back, a short file can end before the previous one.
+            earlier.time.end = earlier.time.end.max(later.time.end);
             earlier.next = later.next;
             earlier.clock_offset = later.clock_offset;
         }

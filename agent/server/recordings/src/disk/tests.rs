@@ -357,6 +357,23 @@ fn clock_step_between_two_files_is_not_a_gap() {
     assert_eq!(fixture.clip(0..175), Vec::from_iter(0..100));
 }
 
+/// A node that takes over a camera dates its first file from the arrival of the resent frames. The
+/// next file has the true time, which is earlier.
+#[test]
+fn clock_that_steps_back_leaves_no_hole_in_a_clip() {
+    let nanos = |frame| time(frame).0 as i64 * 1_000_000;
+    for (step, last) in [(20, 105), (20, 150), (40, 105), (40, 200)] {
+        let fixture = Fixture::new();
+        fixture.write(&gate(), 1, 0, 0..100);
+        let frames = numbered_frames(&Vec::from_iter(100..last));
+        let second = as_segment(&frames, 1, 1, nanos(100), nanos(100 - step));
+        fixture.write_bytes(&gate(), time(100 - step), &second);
+
+        assert_eq!(fixture.clip(0..300), Vec::from_iter(0..last), "{step}");
+        assert_eq!(fixture.clip(0..90), Vec::from_iter(0..90), "{step}");
+    }
+}
+
 #[test]
 fn directory_that_cannot_be_read_is_an_error() {
     let fixture = Fixture::new();
