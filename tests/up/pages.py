@@ -52,7 +52,7 @@ class Browser:
     def wait_for(self, what, condition):
         try:
             wait_for(what, condition)
-        except AssertionError as error:
+        except TimeoutError as error:
             self.screenshot("failure")
             raise AssertionError((self.evaluate(PLAYING), self.evaluate("document.body.innerText"))) from error
 

@@ -27,6 +27,7 @@ mod disabled;
 pub mod file;
 #[doc(hidden)]
 pub mod fuzzing;
+mod hls_sessions;
 mod listing;
 mod paths_by_file;
 mod poller;
@@ -70,6 +71,7 @@ pub use removed_paths::{Configurations, RemovedPaths};
 pub use warmer::{Warmer, WarmerSettings};
 
 use self::client::Client;
+use self::hls_sessions::HlsSessions;
 use self::listing::PROTOCOLS;
 use self::paths_by_file::Marks;
 use mtxfleet_wire::Mono;
@@ -148,6 +150,7 @@ struct Poller {
     off_until: [Option<Mono>; PROTOCOLS.len()],
     /// The most recent session count for each protocol.
     counts: [usize; PROTOCOLS.len()],
+    hls: HlsSessions,
     /// The time until which the cached configuration is considered current.
     configured_until: Option<Mono>,
     own_file: Arc<OwnFile>,
@@ -174,6 +177,7 @@ impl MediaMtx {
                 connection: 0,
                 off_until: Default::default(),
                 counts: Default::default(),
+                hls: HlsSessions::default(),
                 configured_until: None,
                 own_file: Arc::default(),
                 certificate: certificate::CertificateProbe::default(),
@@ -281,8 +285,8 @@ impl MediaMtx {
         self.timeout + CONFIG_TIMEOUT_PER_PATH * self.path_count.load(Ordering::Relaxed)
     }
 
-    /// Returns whether any session count has changed since the last poll. This is much cheaper than
-    /// a full sample. Errors are ignored, because the next sample reports them.
+    /// Returns whether any session count other than that of HLS has changed since the last poll. This
+    /// is much cheaper than a full sample. Errors are ignored, because the next sample reports them.
     pub async fn session_count_changed(&self, clock: &Clock) -> bool {
         let at = clock.mono();
         let session_count_changed =
@@ -340,6 +344,7 @@ impl Poller {
         let connection = self.client.connections();
         if std::mem::replace(&mut self.connection, connection) != connection {
             self.off_until = Default::default();
+            self.hls = HlsSessions::default();
             self.configured_until = None;
             self.own_file = Arc::default();
         }
@@ -350,8 +355,17 @@ impl Poller {
             if self.off_until[protocol as usize].is_some_and(|until| at < until) {
                 continue;
             }
+            if protocol == Protocol::Hls
+                && let Some(mut known) = self.hls.reuse(&paths, at)
+            {
+                sessions.append(&mut known);
+                continue;
+            }
             match listing::sessions(&mut self.client, protocol).await? {
                 Some(mut of_kind) => {
+                    if protocol == Protocol::Hls {
+                        self.hls.last = Some((at, of_kind.clone()));
+                    }
                     self.counts[protocol as usize] = of_kind.len();
                     sessions.append(&mut of_kind);
                 }
@@ -407,7 +421,8 @@ impl Poller {
 
     async fn session_count_changed(&mut self, at: Mono) -> Result<bool, ServerProblem> {
         let mut changed = false;
-        for protocol in PROTOCOLS {
+        // Without the paths, it is unknown whether HLS sessions can be listed safely.
+        for protocol in PROTOCOLS.into_iter().filter(|it| *it != Protocol::Hls) {
             if self.off_until[protocol as usize].is_some_and(|until| at < until) {
                 continue;
             }

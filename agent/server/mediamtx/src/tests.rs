@@ -637,6 +637,51 @@ async fn count_check_does_not_hide_a_restart_from_the_next_sample() {
 }
 
 #[tokio::test]
+async fn hls_sessions_are_not_listed_while_a_stream_starts() {
+    let server = MockServer::start([]).await;
+    let mediamtx = MediaMtx::new(settings(server.address)).unwrap();
+    let list = |item: &str| {
+        json(&format!(
+            r#"{{"itemCount":1,"pageCount":1,"items":[{item}]}}"#
+        ))
+    };
+    let has_listed = || {
+        let asked = server.paths_asked();
+        asked.contains(&"/v3/hlssessions/list".to_owned())
+    };
+
+    // The path, its availability, the time of the poll, and whether the poll may list the sessions.
+    let start = Clock::start().mono();
+    for (name, available, seconds, is_listed) in [
+        ("gate", true, 0, true),
+        ("yard", false, 1, false),
+        ("yard", false, 2, true),
+        ("roof", false, 3, false),
+        ("door", false, 5, true),
+    ] {
+        server.next(list(&format!(
+            r#"{{"name":"{name}","available":{available},"inboundBytes":0,"outboundBytes":0}}"#
+        )));
+        for protocol in PROTOCOLS {
+            match protocol {
+                Protocol::Hls if is_listed => {
+                    server.next(list(r#"{"id":"a","path":"gate","outboundBytes":1}"#));
+                }
+                Protocol::Hls => {}
+                _ => server.next(json(EMPTY)),
+            }
+        }
+        let at = start + Duration::from_secs(seconds);
+        let sample = mediamtx.poller.lock().await.read_lists(at).await.unwrap();
+        assert_eq!(has_listed(), is_listed, "after {seconds} s");
+        assert_eq!(sample.sessions.len(), 1, "after {seconds} s");
+    }
+
+    mediamtx.session_count_changed(&Clock::start()).await;
+    assert!(!has_listed());
+}
+
+#[tokio::test]
 async fn credentials_are_sent_with_every_request_and_never_logged() {
     let server = MockServer::start([]).await;
     let settings = MediaMtxSettings {

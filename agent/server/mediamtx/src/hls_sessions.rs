@@ -1,0 +1,40 @@
+//! Keeps the poller from listing HLS sessions while a stream starts, because that can deadlock
+//! MediaMTX 1.20.1.
+//!
+//! Its HLS server lists a muxer's sessions under a lock, which a new muxer holds until the path
+//! manager has answered. If another path becomes available just then, the path manager waits for the
+//! HLS server (`internal/servers/hls/server.go`). A page with many cameras starts such streams
+//! together. A stream can still start between two requests, so the risk is only reduced.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use mtxfleet_node::server::sample::{PathSample, SessionSample};
+use mtxfleet_wire::Mono;
+
+/// An older list is not reused, so that viewers are counted even if streams keep starting.
+const MAX_AGE: Duration = Duration::from_secs(3);
+
+#[derive(Debug, Default)]
+pub(super) struct HlsSessions {
+    /// The last list, and when it was read.
+    pub last: Option<(Mono, Vec<SessionSample>)>,
+    /// The paths that had no stream in the last poll. One that stays so is offline, not starting.
+    unavailable: BTreeSet<String>,
+}
+
+impl HlsSessions {
+    /// Returns the last list if one of `paths` is starting, and `None` if a new list must be read.
+    pub(super) fn reuse(&mut self, paths: &[PathSample], now: Mono) -> Option<Vec<SessionSample>> {
+        let unavailable: BTreeSet<String> = paths
+            .iter()
+            .filter(|path| !path.available)
+            .map(|path| path.name.clone())
+            .collect();
+        let is_starting = !unavailable.is_subset(&self.unavailable);
+        self.unavailable = unavailable;
+
+        let (read_at, sessions) = self.last.as_ref()?;
+        (is_starting && now.since(*read_at) < MAX_AGE).then(|| sessions.clone())
+    }
+}
