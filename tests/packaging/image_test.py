@@ -582,8 +582,11 @@ class Package(OnMachines):
 
         machine.run("dpkg --remove mtxfleet")
         self.assertEqual(process(machine, "mtxfleet-logs"), "0")
+        machine.put("/var/lib/mtxfleet/settings.json", "{}")
+        machine.put(recording := "/var/lib/mtxfleet/recordings/cam1/2026-01-31_14-30-00-000000.mp4", "video")
         machine.run("dpkg --purge mtxfleet")
         self.assertEqual(machine.run("find /var/lib /etc/systemd -name 'mtxfleet-logs*'"), "")
+        self.assertEqual(machine.run("find /var/lib/mtxfleet -type f").split(), [recording])
 
     def test_node_drains_at_shutdown_and_returns_to_service_after_boot(self) -> None:
         machine = self.started()

@@ -185,7 +185,7 @@ pub fn mediamtx(section: &Section<'_>) -> MediaMtxSection {
             "The directory to which MediaMTX records. The agent monitors its free space, and \
              must be able to read the files to serve them to workers.",
         )
-        .optional("/var/lib/mtxfleet/recordings", path);
+        .optional("/var/lib/mediamtx/recordings", path);
     let min_disk_free = section
         .key(
             "min_disk_free",
