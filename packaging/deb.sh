@@ -43,9 +43,15 @@ for unit in mtxfleet mtxfleet-doorman mediamtx; do
     sed -E 's/(mtxfleet-doorman|mediamtx)\.service/\1@%i.service/g' "packaging/systemd/$unit.service" >"$units/$unit@.service"
     chmod 644 "$units/$unit@.service"
 done
-# This instance asks the balancer instead of an agent.
-sed -E 's/^(User|StateDirectory)=mtxfleet$/&-lb/' packaging/systemd/mtxfleet-drain-before@.service |
-    install -m 644 /dev/stdin "$units/mtxfleet-drain-before@mtxfleet-address.service"
+# This instance asks the balancer instead of an agent. It also stops and starts with systemd-networkd, which removes
+# the floating address whenever it starts.
+handover=mtxfleet-drain-before@mtxfleet-address.service
+sed -E -e 's/^(User|StateDirectory)=mtxfleet$/&-lb/' \
+    -e 's/^PartOf=.*/& systemd-networkd.service\nAfter=systemd-networkd.service/' \
+    -e 's|^ConditionPathExists=.*|&\nConditionPathExists=/etc/mtxfleet-lb/keepalived.conf|' \
+    packaging/systemd/mtxfleet-drain-before@.service | install -m 644 /dev/stdin "$units/$handover"
+install -d -m 755 "$units/systemd-networkd.service.wants"
+ln -s "../$handover" "$units/systemd-networkd.service.wants"
 # For balancers set up by older releases, which keep their files in /etc/mtxfleet and run as the agent's user.
 sed -e 's|/etc/mtxfleet-lb|/etc/mtxfleet|; s/^User=.*/User=mtxfleet/; /^# Exposed to the network/d; s/mtxfleet-lb/mtxfleet-balancer/' \
     packaging/systemd/mtxfleet-lb.service >"$units/mtxfleet-balancer.service"

@@ -185,6 +185,16 @@ class Up(unittest.TestCase):
             outdated = "for pid in $(pidof haproxy); do grep -l 'libssl.*deleted' /proc/$pid/maps; done; true"
             wait_for("HAProxy to load the new library", lambda command=outdated: not first.run(command))
 
+        # On a real machine, systemd-networkd removes the address when it starts. In a container it does not.
+        for verbs in ("restart", "stop start", "restart", "restart"):
+            self.wait_in_service(fleet)
+            holder = self.holder(fleet)
+            holder.run("systemctl start systemd-networkd")
+            for verb in verbs.split():
+                holder.run(f"systemctl {verb} systemd-networkd", within=120)
+            self.assertEqual(self.gaps(viewer), [], verbs)
+            self.assertIsNot(self.holder(fleet), holder, verbs)
+
         # The first machine has no seeds, and is the only seed of the second.
         first.turn_off()
         network.configure(first.link.namespace, "address flush dev eth0", "address add 10.77.0.51/24 dev eth0")
