@@ -48,10 +48,14 @@ class Operating(Case):
 
         self.upgrade_mediamtx(second)
         first.interrupt()
+        # On a slow machine, the agent asks for a restart before MediaMTX has started.
+        (first.files / "mediamtx.restart").touch()
+        starts = first.log("mediamtx-ingestion").count("MediaMTX v")
         first.up()
         wait_for("both machines", lambda: len(re.findall(r"m\d +all +active +v1\.", second.mtxfleet("status"))) == 2)
         for viewer in viewers:
             self.assert_every_frame(viewer)
+        self.assertEqual(first.log("mediamtx-ingestion").count("MediaMTX v"), starts + 1)
 
         first.process.kill()
         wait_for("the processes to end", lambda: not plays(first.url("viewer", "door")))

@@ -99,6 +99,12 @@ impl Foreground {
 
     /// Keeps the processes running. It returns only if a process cannot be controlled.
     pub(super) async fn supervise(&mut self) -> anyhow::Result<()> {
+        // The agents start first, and ask for a restart if their servers follow too slowly. Those
+        // servers are ready by now, and may have clients.
+        for role in ROLES {
+            _ = fs::remove_file(self.layout.restart_request(role));
+        }
+
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             self.layout.announce();
