@@ -22,7 +22,7 @@ pub struct Excerpt {
     /// The output's tracks, and the position of its time 0 on the run's timeline.
     output: Option<(Init, i128)>,
     /// The end of the range on the run's timeline, once a frame has reached it. The next file's clock
-    /// can be earlier, and its frames must not follow those that were cut off.
+    /// can be earlier, so its frames would seem to be in the range and would follow after a hole.
     end_in_run: Option<i128>,
     writer: FragmentWriter,
     /// The samples that are not written yet. Before the start, these are the frames since the last
