@@ -15,7 +15,7 @@ failed() {
 
 shellcheck packaging/debian/{postinst,prerm,postrm}
 
-for test in tests.packaging.{template,provision,logs_conf}_test; do
+for test in tests.packaging.{template,provision,logs_conf}_test tests.guides.scripts_test; do
     output=$(python3 -Bm "$test" 2>&1) || failed "$output"
 done
 command -v curl >/dev/null || tests/setup/notes.sh skipped "provisioning by URL" "no curl"
