@@ -109,7 +109,7 @@ fn floating_addresses(balancers: &[BalancerView]) -> String {
     let mut text = String::new();
     for (address, holders) in BalancerView::holders(balancers) {
         let holders = if holders.is_empty() {
-            "no machine".to_owned()
+            "no machine whose balancer reports".to_owned()
         } else {
             holders.join(" and ")
         };

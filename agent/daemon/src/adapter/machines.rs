@@ -90,10 +90,13 @@ fn shortcomings(own: &BalancerStatus, all: &[&BalancerStatus]) -> BTreeSet<Strin
     );
     let uses_tls = own.offers.iter().any(|it| it.starts_with("RTSPS"))
         || own.urls.browser.iter().any(|it| it.starts_with("https:"));
-    if own.certificate.is_none()
-        && (uses_tls || all.iter().any(|other| other.certificate.is_some()))
-    {
-        found.insert("no readable TLS certificate with a matching key".to_owned());
+    if own.certificate.is_none() {
+        let missing = "no readable TLS certificate with a matching key";
+        if uses_tls {
+            found.insert(format!("{missing}, so its balancer cannot restart"));
+        } else if all.iter().any(|other| other.certificate.is_some()) {
+            found.insert(missing.to_owned());
+        }
     }
     if let (None, Some(other)) = (own.floating, all.iter().find_map(|it| it.floating)) {
         found.insert(format!(
@@ -260,6 +263,7 @@ mod tests {
             }
         });
         assert_eq!(found.matches("no readable TLS certificate").count(), 2);
+        assert_eq!(found.matches("cannot restart").count(), 2);
     }
 
     #[test]

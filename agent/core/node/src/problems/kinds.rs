@@ -137,13 +137,14 @@ kinds! {
     ADDRESS_CONFLICT = "address_conflict", Critical, 8,
         "Several machines have the floating address, probably because a firewall drops VRRP.",
         "on each machine: ufw allow in to 224.0.0.18, for VRRP over IPv4 (ff02::12 over IPv6)";
-    /// Impact: The clients of the [floating address](floating-address.md) cannot connect.
+    /// Impact: The clients of the [floating address](floating-address.md) cannot connect, unless a
+    /// balancer that cannot report still has the address.
     /// Diagnosis: A machine takes the address only while its balancer is in service and keepalived
     /// runs. A router that uses the same VRRP router ID can also keep it from doing so.
     /// $ journalctl --unit mtxfleet-address --since -10min
     /// Fix: Return a drained machine to service, or start the missing services with `mtxfleet up`.
     ADDRESS_UNHELD = "address_unheld", Critical, 15,
-        "No responding machine has the floating address.",
+        "No balancer reports that it has the floating address.",
         "mtxfleet up, to start this machine's services; undrain any machine that you have drained";
     /// The installed MediaMTX rejects some keys of the generated `mediamtx.yml`, so it exits
     /// immediately.
@@ -632,14 +633,13 @@ kinds! {
     BALANCER_IMPAIRED = "balancer_impaired", Warning, 20,
         "A balancer does not work as its options say.",
         "on NAME: systemctl restart mtxfleet-lb, after correcting balancer.conf or the firewall";
-    /// The machine's balancer cannot start, or the agents refuse its worker token.
     /// Impact: The machine may serve no clients, and a reboot disconnects those that it has.
     /// Diagnosis: Look for an invalid option or certificate in the balancer's log.
     /// $ journalctl --unit mtxfleet-lb --since -10min
     /// Fix: Correct what the log names. Then refresh the token and start the balancer.
     /// $ mtxfleet up
     BALANCER_MISSING = "balancer_missing", Critical, 20,
-        "A machine's balancer does not report to the fleet.",
+        "A machine's balancer is not running, or cannot report with its worker token.",
         "on NAME: mtxfleet up";
     /// Impact: The load balancer will not notice when this node is drained, and it may send no
     /// clients to the node.
