@@ -108,12 +108,12 @@ async fn fetch_status(api: &Api, by_node: bool) -> anyhow::Result<String> {
 fn floating_addresses(balancers: &[BalancerView]) -> String {
     let mut text = String::new();
     for (address, holders) in BalancerView::holders(balancers) {
-        let holders = if holders.is_empty() {
-            "no machine whose balancer reports".to_owned()
+        text += &if holders.is_empty() {
+            format!("No balancer reports that it has the floating address {address}.")
         } else {
-            holders.join(" and ")
+            let holders = holders.join(" and ");
+            format!("The floating address {address} is on {holders}.")
         };
-        text += &format!("The floating address {address} is on {holders}.");
         let others = balancers
             .iter()
             .filter(|view| view.responding && !view.is_at(address));

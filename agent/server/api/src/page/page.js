@@ -525,7 +525,8 @@ function draw() {
   put(at("cluster"), cluster === "fleet" ? "" : cluster);
   const title = `${lines.get("health").well ? "" : "! "}${cluster}: ${serving} of ${several(total, "node")} in service`;
   if (document.title !== title) document.title = title;
-  const addresses = of("address").map(([address, holders]) => `${address} is on ${holders.join(" and ") || "no machine whose balancer reports"}. `);
+  const addresses = of("address").map(([address, holders]) => (
+    holders.length ? `${address} is on ${holders.join(" and ")}. ` : `No balancer reports that it has ${address}. `));
   put(at("source"), `${addresses.join("")}Reported by ${seenBy} at ${new Date(now).toLocaleTimeString([], { hour12: false })}`);
   const part = (id, title, figure, how, text) => make("li", { key: title }, make("a", { href: `#${at(id).hidden ? "distribution" : id}` },
     make("span", "faint", title), make("b", null, figure.toLocaleString("en")), make("span", how, text)));
