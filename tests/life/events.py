@@ -5,7 +5,8 @@ import time
 from itertools import product
 
 from tests.lab.programs import shell
-from tests.life.maintenance import dispensable, having, power_on
+from tests.life import changes
+from tests.life.maintenance import dispensable, free_name, having, power_on
 from tests.life.model import DISK_FULL, ISOLATED, OFF, SERVING
 from tests.life.site import PUBLISHED, PULLED
 from tests.life.steps import DISRUPTIVE, LOCAL, repair, step
@@ -50,6 +51,33 @@ def blackout(site):
     # The agents may not have saved the camera's history yet, so its two minutes begin again.
     if seconds_until_known(site):
         site.publishing_since = None
+
+
+@step(lambda model: product(() if model.outages else free_name(model)), DISRUPTIVE, weight=1)
+def restore_in_blackout(site, name):
+    """The operator takes the fleet for lost and restores it on a new machine. Then the old machines return."""
+    old = site.model.serving()
+    changes.back_up(site, old[0])
+    if ("user", "bert") in site.model.settings:
+        changes.remove_user(site, old[0], "bert")
+    else:
+        changes.add_user(site, old[0], "bert", "read")
+    for each in old:
+        cut_power(site, each)
+
+    machine = site.provide(name)
+    site.up(name, "--restore", site.write(name, "backup.json", (site.directory / "backup.json").read_text()))
+    site.model.machines[name] = SERVING
+    site.plant_recordings(name, machine.recordings)
+    for each in old:
+        power_on(site, each)
+    site.publishing_since = None
+
+    # The restore has removed the old machines from access.balancers.
+    for each in old if site.model.has_address_rules else ():
+        site.settle()
+        site.show(each, "mtxfleet", "up")
+        site.machines[each].repeat_up()
 
 
 @step(dispensable(), LOCAL, weight=1)

@@ -21,7 +21,14 @@ async fn hls_and_silent_tracks_continue_and_srt_clients_are_named() -> anyhow::R
 async fn setup_is_safe_and_firewalls_are_reported() -> anyhow::Result<()> {
     run_with_subnets(
         "real_networks",
-        &["Setup", "Leaving", "OneWay", "Firewalls", "OfflineCamera"],
+        &[
+            "Setup",
+            "Leaving",
+            "Restoring",
+            "OneWay",
+            "Firewalls",
+            "OfflineCamera",
+        ],
     )
     .await
 }

@@ -252,6 +252,25 @@ class Leaving(NetworkCase):
         wait_for("the new user", lambda: "anna" in second.mtxfleet("user", "list"), 30, 1)
 
 
+class Restoring(NetworkCase):
+    def test_old_machine_finds_the_restored_fleet_at_the_floating_address(self):
+        self.enterContext(switch())
+        users = [{"user": name, "pass": "secret", "permissions": [{"action": "read"}]} for name in ("anna", "nvr")]
+        users[1]["ips"] = [f"{self.subnet}200"]
+        (file := self.directory / "mediamtx.yml").write_text(json.dumps({"authInternalUsers": users}, indent=1))
+        old = Namespaced(self, 1).up(file, "--address", f"{self.subnet}100")
+        old.mtxfleet("backup", backup := self.directory / "backup.json")
+        old.mtxfleet("user", "remove", "anna")
+        old.interrupt()
+
+        restored = Namespaced(self, 2).up("--restore", backup)
+        self.assertIn("anna", restored.mtxfleet("user", "list"))
+        old.up()
+        wait_for("the merge", lambda: "anna" not in restored.mtxfleet("user", "list"), 60, 1)
+        wait_for("one fleet", lambda: count_active_machines(old) == count_active_machines(restored) == 2, 60, 1)
+        wait_for("the report", lambda: "m1 (not in access.balancers" in restored.mtxfleet("status"), 60, 1)
+
+
 class OneWay(NetworkCase):
     def test_machine_that_receives_nothing_is_dead_and_refuses_writes(self):
         self.start_fleet(3)

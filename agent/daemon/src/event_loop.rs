@@ -272,7 +272,8 @@ impl EventLoop {
                 .process(Ok(fields))
                 .map(Event::Inventory),
             RegistryEvent::Seeds(seeds) => {
-                self.adapters.fleet.gossip.add_seeds(
+                self.adapters.fleet.gossip.found_seeds().replace(
+                    mtxfleet_gossip::SeedSource::Registry,
                     seeds
                         .iter()
                         .filter_map(|seed| seed.gossip.parse().ok())

@@ -106,6 +106,12 @@ async fn edit(api: &Api, file: Option<PathBuf>, force: bool, why: String) -> any
     let given = file
         .map(|file| input::text(&file, MAX_TEXT_BYTES as u64))
         .transpose()?;
+    ensure!(
+        !given
+            .as_deref()
+            .is_some_and(mtxfleet_import::backup::is_backup),
+        "this is a backup; apply it with `mtxfleet restore`"
+    );
     let current = api.settings(None).await?;
     let SettingsView { version, text, own } = current.clone();
     let from = version.map(|version| version.version);

@@ -283,6 +283,26 @@ mod tests {
         .expect("made")
     }
 
+    #[test]
+    fn address_without_a_holder_is_named() {
+        let floating = mtxfleet_wire::FloatingReport {
+            address: [10, 0, 0, 3].into(),
+            is_held: false,
+            is_stopped: false,
+        };
+        let view = BalancerView {
+            status: mtxfleet_wire::BalancerStatus {
+                floating: Some(floating),
+                ..Default::default()
+            },
+            responding: true,
+        };
+        assert_eq!(
+            floating_addresses(&[view]),
+            "No balancer reports that it has the floating address 10.0.0.3.\n"
+        );
+    }
+
     #[tokio::test]
     async fn fleet_is_shown_when_the_health_summary_is_unavailable() {
         let fleet =

@@ -41,12 +41,12 @@ use mtxfleet_leader::random::Random;
 use mtxfleet_leader::{OwnReport, Peer};
 use mtxfleet_wire::{ClusterName, NodeId, StreamReport, UnixMillis};
 use tokio::net::UdpSocket;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 pub use counters::{GossipCounters, GossipMetrics, RejectReason};
-pub use seeds::{InvalidSeed, Seed};
+pub use seeds::{FoundSeeds, InvalidSeed, Seed, SeedSource};
 
 use codec::Codec;
 use peers::View;
@@ -137,7 +137,7 @@ pub enum GossipError {
 pub struct Gossip {
     handle: Arc<ChitchatHandle>,
     counters: Arc<GossipCounters>,
-    added_seeds: watch::Sender<Vec<SocketAddr>>,
+    found_seeds: FoundSeeds,
     round: Duration,
     listening: SocketAddr,
     advertised: SocketAddr,
@@ -211,10 +211,10 @@ impl Gossip {
                 .map_err(|error| GossipError::Start(format!("{error:#}")))?;
         let handle = Arc::new(handle);
 
-        let (added_seeds, added) = watch::channel(Vec::new());
+        let found_seeds = FoundSeeds::default();
         let seeder = Seeder {
             seeds,
-            added,
+            found: found_seeds.clone(),
             me: advertised,
             round: settings.interval,
             refresh: settings.seed_refresh,
@@ -244,7 +244,7 @@ impl Gossip {
             Self {
                 handle,
                 counters,
-                added_seeds,
+                found_seeds,
                 round,
                 listening,
                 advertised,
@@ -273,10 +273,9 @@ impl Gossip {
         Arc::clone(&self.counters)
     }
 
-    /// Sets additional seed addresses, such as the nodes in the registry. Each call replaces the
-    /// previous list.
-    pub fn add_seeds(&self, seeds: Vec<SocketAddr>) {
-        self.added_seeds.send_replace(seeds);
+    /// Returns the seeds that are contacted in addition to the configured ones.
+    pub const fn found_seeds(&self) -> &FoundSeeds {
+        &self.found_seeds
     }
 
     /// Publishes one part of this node's report.

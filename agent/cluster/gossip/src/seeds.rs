@@ -1,10 +1,10 @@
-//! Contacts seed nodes in order to join the fleet. Seed addresses come from the configuration, DNS
-//! and the registry.
+//! Contacts seed nodes in order to join the fleet. Seed addresses come from the configuration, DNS,
+//! the registry and the floating address.
 //!
 //! chitchat's built-in seeds are resolved before it starts. This module instead resolves names in
 //! the background and refreshes them periodically, so that startup never waits for DNS.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -83,11 +83,28 @@ impl std::str::FromStr for Seed {
 )]
 pub struct InvalidSeed(pub String);
 
+/// Where the agent finds seeds while it runs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum SeedSource {
+    Registry,
+    FloatingAddress,
+}
+
+/// The newest seeds from each source. Clones share them.
+#[derive(Debug, Clone, Default)]
+pub struct FoundSeeds(watch::Sender<BTreeMap<SeedSource, Vec<SocketAddr>>>);
+
+impl FoundSeeds {
+    pub fn replace(&self, source: SeedSource, mut seeds: Vec<SocketAddr>) {
+        seeds.truncate(MAX_ADDRESSES);
+        self.0.send_modify(|all| _ = all.insert(source, seeds));
+    }
+}
+
 /// The task that contacts seeds until gossip stops.
 pub struct Seeder {
     pub seeds: Vec<Seed>,
-    /// Additional addresses from [`crate::Gossip::add_seeds`]. Only the newest list is used.
-    pub added: watch::Receiver<Vec<SocketAddr>>,
+    pub found: FoundSeeds,
     /// This node's advertised address, which is never used as a seed.
     pub me: SocketAddr,
     pub round: Duration,
@@ -129,7 +146,7 @@ impl Seeder {
             let mut candidates = self.fixed();
 
             candidates.extend(names.borrow().iter());
-            candidates.extend(self.added.borrow().iter().take(MAX_ADDRESSES));
+            candidates.extend(self.found.0.borrow().values().flatten());
             candidates.retain(|seed| {
                 *seed != self.me
                     && seed.is_ipv4() == self.me.is_ipv4()
@@ -346,7 +363,7 @@ mod tests {
             seeds: ["127.0.0.1:7946", "nobody.fleet.test.:7946"]
                 .map(|seed| seed.parse().unwrap())
                 .into(),
-            added: watch::channel(Vec::new()).1,
+            found: FoundSeeds::default(),
             me: socket.local_addr().unwrap(),
             round: Duration::from_secs(1),
             refresh: Duration::from_secs(1),

@@ -72,13 +72,33 @@ pub fn problems(members: &[MemberView], balancers: &[BalancerView]) -> Vec<Probl
     found
 }
 
-/// Checks the ingestion node of a machine that `mtxfleet up` has set up, which must have a balancer.
-pub fn missing_balancer(own: &MemberView, balancers: &[BalancerView]) -> Option<ProblemReport> {
+/// Checks the ingestion node of a machine that `mtxfleet up` has set up, which must have a balancer
+/// that the nodes trust.
+pub fn own_balancer(
+    own: &MemberView,
+    balancers: &[BalancerView],
+    is_untrusted: bool,
+) -> Option<ProblemReport> {
     let reports = balancers
         .iter()
         .any(|it| it.responding && it.status.balancer == own.node.as_str());
-    (own.load.as_ref()?.state == NodeState::Active && !reports)
+    if reports {
+        let why = "not in access.balancers; add it with `mtxfleet up`";
+        return is_untrusted.then(|| kinds::MACHINES_DIFFER.found(&own.node, why));
+    }
+    (own.load.as_ref()?.state == NodeState::Active)
         .then(|| kinds::BALANCER_MISSING.found(&own.node, ""))
+}
+
+/// Whether `access.balancers` lists only other machines. A restore and `mtxfleet forget` remove a
+/// machine from that list, although it may still return.
+pub fn is_untrusted(config: &Config) -> bool {
+    let own = config.http.listen.ip();
+    let trusted = config.access.as_ref().map_or(&[][..], |it| &it.balancers);
+    !(own.is_unspecified()
+        || own.is_loopback()
+        || trusted.is_empty()
+        || trusted.iter().any(|network| network.contains(own)))
 }
 
 fn shortcomings(own: &BalancerStatus, all: &[&BalancerStatus]) -> BTreeSet<String> {
@@ -200,17 +220,41 @@ mod tests {
     }
 
     #[test]
-    fn machine_in_service_needs_a_balancer_that_reports() {
+    fn machine_in_service_needs_a_trusted_balancer_that_reports() {
         let own = Member::alive(peer("m1", Role::Ingestion), Mono::default()).view();
         for responding in [true, false] {
             let status = BalancerStatus {
                 balancer: "m1".to_owned(),
                 ..BalancerStatus::default()
             };
-            assert_eq!(
-                missing_balancer(&own, &[BalancerView { status, responding }]).is_none(),
-                responding
+            let balancers = [BalancerView { status, responding }];
+            let found = [false, true].map(|is_untrusted| {
+                own_balancer(&own, &balancers, is_untrusted).map(|it| it.problem)
+            });
+            let expected = match responding {
+                true => [None, Some("machines_differ")],
+                false => [Some("balancer_missing"); 2],
+            };
+            assert_eq!(found.each_ref().map(Option::as_deref), expected);
+        }
+    }
+
+    #[test]
+    fn machine_is_untrusted_only_if_the_list_has_other_machines() {
+        for (listen, balancers, expected) in [
+            ("10.0.0.7", "'10.0.0.8'", true),
+            ("10.0.0.7", "'10.0.0.8', '10.0.0.0/29'", false),
+            ("10.0.0.7", "", false),
+            ("127.0.0.1", "'10.0.0.8'", false),
+            ("0.0.0.0", "'10.0.0.8'", false),
+        ] {
+            let text = format!(
+                "http.listen = '{listen}:8780'\nhttp.token = '{}'\naccess.balancers = [{balancers}]\n{}",
+                "0123456789abcdef".repeat(2),
+                include_str!("../../../../docs/ref/agent.toml")
             );
+            let config = Config::parse(&text, "agent.toml").unwrap_or_else(|it| panic!("{it}"));
+            assert_eq!(is_untrusted(&config), expected, "{listen} {balancers}");
         }
     }
 

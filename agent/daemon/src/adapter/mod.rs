@@ -4,6 +4,7 @@
 //!
 //! Larger adapters are separate crates.
 
+pub mod address_holder;
 pub mod certificates;
 pub mod cgroup;
 pub mod collectors;

@@ -115,11 +115,12 @@ impl Api {
         }
         let host = server.host.clone();
         let has_balancer = wiring.path.with_file_name("machine.json").exists();
+        let is_untrusted = wiring.watch(machines::is_untrusted);
         wiring.finders.push(Box::new(move || {
             let (now, balancers) = (host.now(), host.balancers());
             let mut found = machines::problems(&now.fleet.members, &balancers);
-            found
-                .extend(machines::missing_balancer(&now.node, &balancers).filter(|_| has_balancer));
+            let own = machines::own_balancer(&now.node, &balancers, *is_untrusted.borrow());
+            found.extend(own.filter(|_| has_balancer));
             found
         }));
         wiring.on_reload(auth::reload_hook(&server, &agent_login));

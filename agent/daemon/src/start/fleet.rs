@@ -17,7 +17,7 @@ use super::settings::facts;
 use super::wiring::Wiring;
 use crate::adapter::diagnostics::{self, Diagnostics};
 use crate::adapter::stable_names::{self, NameMonitor};
-use crate::adapter::{collectors, relay_process};
+use crate::adapter::{address_holder, collectors, relay_process};
 use crate::event_loop::adapters::Fleet;
 
 impl Fleet {
@@ -40,6 +40,9 @@ impl Fleet {
                 generation,
             )
             .await?;
+        if let Some(floating) = config.http.floating_listen {
+            address_holder::follow(floating, gossip.found_seeds().clone())?;
+        }
 
         let facts = facts(&config, &wiring.path, gossip.advertised(), wiring.started);
         // Publish the settings report first, so that a peer that receives the node's facts already

@@ -35,7 +35,7 @@ pub fn http(section: &Section<'_>, node: Option<&str>) -> Option<HttpSection> {
         .key(
             "floating_listen",
             "An additional address for the API and the status page, which works while this \
-             machine has the floating address. `mtxfleet up` sets it.",
+             machine has the floating address. Nodes also find the fleet there. `mtxfleet up` sets it.",
         )
         .optional("10.0.0.3:8780", socket);
     let default = "`http://`, `node.advertise` and the port of `listen`";

@@ -150,6 +150,11 @@ impl Invitation {
             rustix::stdio::dup2_stdin(terminal)?;
         }
 
+        ensure!(
+            !backup::is_backup(&text),
+            "this is a backup, and --join needs the output of `mtxfleet invite`; if the whole \
+             fleet is lost, use --restore"
+        );
         let keys = parse_input(file, &text)?;
         ensure!(
             !keys.seeds().is_empty() && keys.text("cluster.key").is_some(),
@@ -411,9 +416,11 @@ mod tests {
     }
 
     #[test]
-    fn released_backup_starts_a_fleet() {
+    fn released_backup_starts_a_fleet_and_is_no_invitation() {
         let file =
             Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/data/released/up/backup.json");
+        let refusal = Invitation::read(&file).err().unwrap().to_string();
+        assert!(refusal.contains("use --restore"), "{refusal}");
         assert!(
             Invitation::from_backup(&file)
                 .unwrap()

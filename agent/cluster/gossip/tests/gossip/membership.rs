@@ -224,11 +224,15 @@ async fn seeds_added_later_merge_two_fleets() {
     let mut one = Node::start(settings("n1", &[])).await;
     let mut two = Node::start(settings("n2", &[])).await;
     // The node's own address and a dead address are harmless in the list.
-    two.gossip.add_seeds(vec![
+    let seeds = vec![
         two.gossip.advertised(),
         ([127, 0, 0, 1], 9).into(),
         one.gossip.advertised(),
-    ]);
+    ];
+    let found = two.gossip.found_seeds();
+    found.replace(mtxfleet_gossip::SeedSource::Registry, seeds);
+    // One source does not replace the seeds of another.
+    found.replace(mtxfleet_gossip::SeedSource::FloatingAddress, Vec::new());
 
     let bound = TIMEOUT;
     one.until("n2", bound, |peers| alive(peers) == 1).await;

@@ -90,19 +90,19 @@ kinds! {
     HEARS_NOBODY = "hears_nobody", Critical, 3,
         "This agent has no contact with any other node.",
         "mtxfleet check-config /etc/mtxfleet/agent.toml";
-    /// This usually happens after a machine is cloned or `agent.toml` is copied to another machine.
+    /// This happens after a machine is cloned, or if an old machine returns and its replacement has the same name.
     /// Impact: The fleet sees only the agent that started last. Commands for the other agent reach
     /// the wrong machine.
     /// Diagnosis: Compare the host name and `node.id` on the two machines.
     /// $ hostname
     /// $ grep '^id' /etc/mtxfleet/agent.toml
-    /// Fix: Set a different `node.id` in `agent.toml` on one of the machines, and restart its
-    /// agent.
-    /// $ systemctl restart mtxfleet
+    /// Fix: On a machine of `mtxfleet up`, purge the package, install it, and [join the
+    /// machine](backup.md#replace-one-failed-machine) with `--name` and a new name. It keeps its recordings. On any other
+    /// node, set a different `node.id` in `agent.toml`, and restart the agent.
     NODE_ID_TWICE = "node_id_twice", Critical, 0,
         "Two agents are using the same node ID.",
-        "on one of the two machines: sed -i 's/^id = .*/id = \"NAME-2\"/' \
-         /etc/mtxfleet/agent.toml && systemctl restart mtxfleet";
+        "on one of the two machines: mtxfleet up --join INVITATION --name ANOTHER, after purging and installing the \
+         package; on a node of mtxfleet init, change node.id in agent.toml and run systemctl restart mtxfleet";
     /// Every ingestion node, or every distribution node, is down, unhealthy or drained.
     /// Impact: Without an ingestion node, cameras cannot publish. Without a distribution node,
     /// browsers and workers cannot read, and a balancer may refuse new RTSP viewers.
@@ -467,7 +467,7 @@ kinds! {
     /// A machine has not been seen for three minutes. It may have failed to boot.
     /// Impact: The fleet has less capacity, and may not survive another failure.
     /// Diagnosis: Check the machine's power and network. If it has moved to another subnet, run
-    /// `mtxfleet up` on it. If all machines have new addresses, join them again with `mtxfleet up --join`.
+    /// `mtxfleet up` on it. If all machines have new addresses and no floating address, join them again with `mtxfleet up --join`.
     /// Fix: Start the machine. If you have removed it permanently, run `mtxfleet forget m3` with
     /// its name.
     MACHINE_MISSING = "machine_missing", Warning, 0,
