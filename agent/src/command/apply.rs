@@ -227,7 +227,10 @@ impl Apply {
                 )
             })?;
 
-        if let Err(refusal) = agent.request_undrain().await? {
+        // Machines that join together each run this command, and another may have ended the drain.
+        if let Err(refusal) = agent.request_undrain().await?
+            && !matches!(refusal, DrainRefusal::NotDraining)
+        {
             return refused(&format!("{node} remains drained"), &refusal, self.json)
                 .map(|()| false);
         }

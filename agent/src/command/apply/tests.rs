@@ -23,6 +23,8 @@ struct Fleet {
     refuses: bool,
     /// If true, the next drain request finds no other node in service.
     lags: bool,
+    /// If true, another command ends each drain just before this one does.
+    has_rival: bool,
     /// If true, the agents run an older release that neither accepts nor reports `ordered_by`.
     is_old: bool,
     /// If set, the mock agent simulates a restart after this many responses, none of which shows
@@ -159,6 +161,9 @@ async fn serve(fleet: Shared, number: usize) -> String {
         node.load.state = NodeState::Active;
         let message = format!("undrain {}", node.id);
         let view = node.drain();
+        if fleet.has_rival {
+            return (StatusCode::CONFLICT, Json(DrainRefusal::NotDraining)).into_response();
+        }
         fleet.requests.push(message);
         Json(view).into_response()
     });
@@ -272,6 +277,15 @@ async fn nodes_with_pending_settings_are_drained_one_at_a_time() {
     let (done, requests) = run(&fleet, &[]).await;
     done.expect("nothing is left");
     assert!(requests.is_empty(), "{requests:?}");
+}
+
+#[tokio::test]
+async fn drain_that_a_concurrent_run_has_ended_is_no_failure() {
+    let fleet = fleet(&[(1, None), (1, None)]).await;
+    fleet.lock().expect("not poisoned").has_rival = true;
+    let (done, requests) = run(&fleet, &[]).await;
+    done.expect("applied");
+    assert_eq!(requests, ["drain d0", "drain d1"]);
 }
 
 #[tokio::test]
