@@ -257,8 +257,10 @@ class Restoring(NetworkCase):
         self.enterContext(switch())
         users = [{"user": name, "pass": "secret", "permissions": [{"action": "read"}]} for name in ("anna", "nvr")]
         users[1]["ips"] = [f"{self.subnet}200"]
-        (file := self.directory / "mediamtx.yml").write_text(json.dumps({"authInternalUsers": users}, indent=1))
+        settings = {"authInternalUsers": users, "paths": {"door": {}}}
+        (file := self.directory / "mediamtx.yml").write_text(json.dumps(settings, indent=1))
         old = Namespaced(self, 1).up(file, "--address", f"{self.subnet}100")
+        self.assertIn("refuses stream names", old.mtxfleet("user", "add", "gate", "--publish", "gate"))
         old.mtxfleet("backup", backup := self.directory / "backup.json")
         old.mtxfleet("user", "remove", "anna")
         old.interrupt()

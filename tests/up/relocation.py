@@ -51,7 +51,7 @@ class Clients(NetworkCase):
         return move.result()
 
     def restart_balancer(self, host):
-        """A changed option makes a new proxy process take over, as in an upgrade."""
+        """A changed option makes a new proxy process take over, as in an upgrade. Returns the old one's ID."""
         (proxy,), (supervisor,) = host.link.pids("balancer-rtsp"), host.link.pids("balancer")
         command = Path(f"/proc/{supervisor}/cmdline").read_text().split("\0")[:-1]
         send([host.process.pid], signal.SIGSTOP)
@@ -60,7 +60,7 @@ class Clients(NetworkCase):
         process = self.spawn(*host.enter(), *WITHOUT_NET_ADMIN, *command, "--threads", "1", env=host.environment)
         self.addCleanup(process.wait, 30)
         self.addCleanup(process.terminate)
-        wait_for("the old proxy to exit", lambda: proxy not in host.link.pids("balancer-rtsp"))
+        return proxy
 
 
 class Moves(Clients):
@@ -89,7 +89,8 @@ class Moves(Clients):
         elsewhere.stop()
         self.assert_unharmed()
 
-        self.restart_balancer(self.holder())
+        proxy = self.restart_balancer(holder := self.holder())
+        wait_for("the old proxy to exit", lambda: proxy not in holder.link.pids("balancer-rtsp"))
         config = self.holder().files / "agent.toml"
         config.write_text((valid := config.read_text()) + "[log]\nlevel = typo\n")
         self.assertIn("8 clients followed", self.move_while_connecting())
@@ -114,6 +115,18 @@ class OtherClients(Clients):
         wait_for("the preview", lambda: preview in first.mtxfleet("drain", first.name, "--balancer", "--dry-run"))
         self.assertIn("viewer of door was disconnected", self.move())
         self.assert_every_frame(hls)
+
+    def test_client_that_stays_in_the_old_process_of_an_upgrade_is_counted(self):
+        self.start_fleet(2)
+        first, second = self.fleet
+        self.publish(self.url("camera", "door").replace(self.address, second.address))
+        tunnelled = self.watch(self.url("viewer", "door"), "http")
+        self.restart_balancer(first)
+        wait_for("the handover", lambda: "no longer accepting connections" in first.log())
+
+        output = self.move()
+        self.assertRegex(output, r"[12] clients? disconnected\n.*\n  viewer of door at .* was disconnected")
+        tunnelled.wait(10)
 
     def test_track_that_is_silent_during_the_move_keeps_its_numbering(self):
         self.start_fleet(2)

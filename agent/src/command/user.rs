@@ -150,10 +150,14 @@ async fn add(
             // credentials.
             document["access"]["open"] = value(true);
         }
-        Ok(was_open)
+        let unlisted_paths = document
+            .get("applications")
+            .and_then(|section| section.get("unlisted_paths")?.as_bool());
+        Ok((was_open, unlisted_paths == Some(false)))
     };
 
-    let (was_open, rollout) = change(&api, &format!("user {name} added"), add).await?;
+    let ((was_open, needs_path), rollout) =
+        change(&api, &format!("user {name} added"), add).await?;
     let mut rights = Vec::from_iter(has_streams.then(|| describe_permissions(&permissions)));
     rights.extend(has_api.then(|| "use the control API".to_owned()));
     let mut text = format!("{name} may {}.", rights.join(", and "));
@@ -167,6 +171,10 @@ async fn add(
     };
 
     text += &format!("{rollout}\n");
+    if needs_path && !permissions[0].is_empty() {
+        text += "This fleet refuses stream names that its [paths] do not list. If the camera's name is \
+             new, add a table such as [paths.\"site/cam1\"] with `mtxfleet settings edit`.\n";
+    }
     if was_open {
         text += "The fleet still accepts clients without credentials. Run `mtxfleet require-auth` \
              to require authentication.\n";

@@ -12,7 +12,9 @@ use mtxfleet_connections::node::Node;
 use mtxfleet_connections::{SessionInfo, Sessions};
 use mtxfleet_sys::clock::Clock;
 use mtxfleet_sys::network::has_address;
-use mtxfleet_wire::{BalancerReply, BalancerRequest, BalancerStatus, FloatingReport};
+use mtxfleet_wire::{
+    BalancerReply, BalancerRequest, BalancerStatus, FloatingReport, RelocationReport,
+};
 use mtxfleet_wire::{CLIENT_LIST_PATH, ClientList, ListedClient, UnixMillis, fnv1a};
 use tokio::time::timeout;
 
@@ -22,7 +24,8 @@ use crate::control_files::{self, DrainFile};
 use crate::drain::{Drain, Stage};
 use crate::nodes::Nodes;
 use crate::process::RtspSettings;
-use crate::relocation::Relocation;
+use crate::relocation::{MAX_NAMED_CLIENTS, Relocation};
+use crate::retired::RetiredClients;
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
@@ -36,6 +39,8 @@ pub(crate) struct Heartbeat<'a> {
     relocation: Option<&'a Relocation>,
     agents: AgentClient,
     last_request: Option<String>,
+    /// The clients that retired processes had when the drain began, or else have now.
+    retired_before_drain: RetiredClients,
 }
 
 impl<'a> Heartbeat<'a> {
@@ -56,6 +61,7 @@ impl<'a> Heartbeat<'a> {
             relocation,
             agents: AgentClient::new(settings.worker_token_file.clone()),
             last_request: None,
+            retired_before_drain: RetiredClients::default(),
         }
     }
 
@@ -85,10 +91,25 @@ impl<'a> Heartbeat<'a> {
         }
     }
 
+    /// The clients of retired processes cannot follow the floating address.
+    fn relocation_report(&self) -> Option<RelocationReport> {
+        let mut report = self.relocation?.report.borrow().clone()?;
+        let retired = &self.retired_before_drain.names;
+        report.reconnecting.extend_from_slice(retired);
+        report.reconnecting.truncate(MAX_NAMED_CLIENTS);
+        Some(report)
+    }
+
     /// Sends one report to every agent, and returns a new request if an agent has one.
-    pub(crate) async fn report(&self) -> Option<BalancerRequest> {
+    pub(crate) async fn report(&mut self) -> Option<BalancerRequest> {
         let state = self.drain.state();
         self.nodes.set_balancer_state(Some(state));
+        let retired = RetiredClients::read(&self.drain.dir);
+        if DrainFile::read(&self.drain.dir).is_none() {
+            self.retired_before_drain = retired.clone();
+        }
+        let before = self.retired_before_drain.connections;
+        let retired_disconnected = before.saturating_sub(retired.connections);
         let is_stopped = match self.relocation {
             Some(relocation) => relocation.is_stopped().await,
             None => false,
@@ -106,9 +127,10 @@ impl<'a> Heartbeat<'a> {
             serves_cameras: self.settings.ports.for_cameras,
             serves_viewers: self.settings.ports.for_viewers,
             accepts_connections: self.drain.stage.borrow().accepts_connections(),
-            connections: (self.connections.count() + self.drain.haproxy_sessions.load(Relaxed))
-                as u32,
-            disconnected: self.drain.disconnected.load(Relaxed) as u32,
+            connections: (self.connections.count()
+                + self.drain.haproxy_sessions.load(Relaxed)
+                + retired.connections) as u32,
+            disconnected: (self.drain.disconnected.load(Relaxed) + retired_disconnected) as u32,
             last_request: self.last_request.clone(),
             urls: self.settings.urls.clone(),
             offers: self.settings.offers.clone(),
@@ -131,9 +153,7 @@ impl<'a> Heartbeat<'a> {
                     is_held: has_address(address),
                     is_stopped,
                 }),
-            relocation: self
-                .relocation
-                .and_then(|relocation| relocation.report.borrow().clone()),
+            relocation: self.relocation_report(),
         };
 
         let send = async |node: &Node| {

@@ -9,7 +9,8 @@
 //! ```
 //!
 //! - `process` starts and controls the proxy process, `server` is its main loop, and `handover`
-//!   replaces it during an upgrade. `relocation` moves its clients to another machine.
+//!   replaces it during an upgrade. `retired` lists the clients that stay in the old process.
+//!   `relocation` moves its clients to another machine.
 //! - `gate` handles each viewer connection. Cameras are handled by `mtxfleet_ingest`. `shared_port`
 //!   tells them apart if they use the same port.
 //! - `agents`, `fleet` and `backend_state` track the nodes, and `nodes` chooses one for each
@@ -26,6 +27,7 @@ pub mod server;
 
 mod handover;
 pub mod relocation;
+mod retired;
 
 mod gate;
 

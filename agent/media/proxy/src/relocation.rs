@@ -50,7 +50,7 @@ use crate::nodes::Nodes;
 const ADDRESS_TIMEOUT: Duration = Duration::from_secs(5);
 
 const PREDICTION_INTERVAL: Duration = Duration::from_secs(1);
-const MAX_NAMED_CLIENTS: usize = 10;
+pub(crate) const MAX_NAMED_CLIENTS: usize = 10;
 const MAX_NAME_CHARS: usize = 60;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -145,6 +145,10 @@ impl Relocation {
 
     async fn mover(&self) -> io::Result<Mover> {
         Mover::connect(&self.settings.mover).await
+    }
+
+    pub(crate) fn client_names(&self) -> Vec<String> {
+        describe(&self.clients(), &BTreeSet::new()).reconnecting
     }
 
     /// Names the clients. Those that are forwarded straight to a node have no known address.

@@ -41,6 +41,7 @@ use crate::metrics::Metrics;
 use crate::nodes::Nodes;
 use crate::process::{Bind, ListenerKind, RtspSettings};
 use crate::relocation::{Receiver, Relocation};
+use crate::retired::RetiredClients;
 use crate::revocation::RevocationPoller;
 use crate::shared_port;
 use crate::srt::Srt;
@@ -212,7 +213,14 @@ pub async fn run(settings: RtspSettings, dir: &Path) -> io::Result<()> {
                 connections = connections.count(),
                 "no longer accepting connections"
             );
-            connections.wait_until_empty().await;
+            let remaining = || RetiredClients {
+                connections: connections.count(),
+                names: Vec::from_iter(relocation.iter().flat_map(|it| it.client_names())),
+            };
+            tokio::select! {
+                () = connections.wait_until_empty() => {}
+                () = RetiredClients::publish(dir, remaining) => {}
+            }
         } else {
             // Tell the agents that the balancer is drained, so that they do not report it as down.
             nodes.set_balancer_state(Some(drain.state()));
