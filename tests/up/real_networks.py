@@ -270,6 +270,11 @@ class Restoring(NetworkCase):
         old.up()
         wait_for("the merge", lambda: "anna" not in restored.mtxfleet("user", "list"), 60, 1)
         wait_for("one fleet", lambda: count_active_machines(old) == count_active_machines(restored) == 2, 60, 1)
+
+        # In the foreground, the old machine has added itself to the list if it found the fleet while it started.
+        only_new = f'balancers = ["{restored.address}"]'
+        file.write_text(re.sub(r"(?m)^balancers = .*", only_new, restored.mtxfleet("settings", "show")))
+        restored.mtxfleet("settings", "edit", "--from", file)
         wait_for("the report", lambda: "m1 (not in access.balancers" in restored.mtxfleet("status"), 60, 1)
 
 
