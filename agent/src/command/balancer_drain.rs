@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use mtxfleet_wire::{
     BalancerDrainCommand, BalancerState, BalancerStatus, BalancerUndrainCommand, BalancerView,
-    NodeId, counted,
+    NodeId, RelocationReport, counted,
 };
 use tokio::time::Instant;
 
@@ -106,7 +106,7 @@ impl Balancer {
             );
             let text = format!(
                 "balancer {name} can be drained now: {connections} would have to reconnect\n{}",
-                describe_relocation(&view.status)
+                describe_relocation(view.status.relocation.as_ref())
             );
             return print_result(json, &view, text);
         }
@@ -128,7 +128,7 @@ impl Balancer {
             format!(
                 "balancer {name} is out of service after {seconds:.1} s: {clients} \
                  disconnected\n{}",
-                describe_relocation(&view.status)
+                describe_relocation(view.status.relocation.as_ref())
             ),
         )
     }
@@ -227,8 +227,8 @@ impl Balancer {
     }
 }
 
-fn describe_relocation(status: &BalancerStatus) -> String {
-    let Some(report) = &status.relocation else {
+fn describe_relocation(report: Option<&RelocationReport>) -> String {
+    let Some(report) = report else {
         return String::new();
     };
     let clients = counted(report.moved, "client");
@@ -246,6 +246,31 @@ fn describe_relocation(status: &BalancerStatus) -> String {
         ),
     };
     report.reconnecting.iter().fold(summary, |text, client| {
-        text + &format!("  {client} {fate}\n")
+        // Its viewers are among the clients that follow the address, but their stream ends.
+        let effect = match client.starts_with("camera ") {
+            true => ", which interrupts its viewers",
+            false => "",
+        };
+        text + &format!("  {client} {fate}{effect}\n")
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn camera_that_cannot_follow_the_address_interrupts_its_viewers() {
+        let report = RelocationReport {
+            moved: 1,
+            reconnecting: vec!["camera door".to_owned(), "viewer of yard".to_owned()],
+            ..RelocationReport::default()
+        };
+        assert_eq!(
+            describe_relocation(Some(&report)),
+            "  1 client would follow the floating address and stay connected\n  camera door would \
+             have to reconnect, which interrupts its viewers\n  viewer of yard would have to \
+             reconnect\n"
+        );
+    }
 }
