@@ -88,7 +88,7 @@ impl Machine {
             .members
             .iter()
             .find(|member| member.node == *name)
-            .map_or(name, |member| fleet.machine_of(member));
+            .map_or(name.as_str(), |member| fleet.machine_of(member));
         let mut machine = Self {
             name: name.to_string(),
             nodes: Vec::new(),
@@ -119,8 +119,7 @@ impl Machine {
             }
         }
 
-        let is_here =
-            |view: &BalancerView| of_balancer(&fleet, &view.status.balancer) == name.as_str();
+        let is_here = |view: &BalancerView| of_balancer(&fleet, &view.status.balancer) == name;
         match api.balancer_states().await?.into_iter().find(is_here) {
             Some(view) if view.responding => {
                 let balancer =
@@ -131,7 +130,7 @@ impl Machine {
                 .down
                 .push(format!("balancer {}", view.status.balancer)),
             None if machine.nodes.is_empty() && machine.down.is_empty() => {
-                let known: Vec<&str> = fleet.machines().into_keys().map(NodeId::as_str).collect();
+                let known: Vec<&str> = fleet.machines().into_keys().collect();
                 bail!(
                     "there is no machine {name} in this fleet; its machines are {}",
                     known.join(", ")

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use crate::{FleetView, MemberView, NodeId};
+use crate::{FleetView, MemberView};
 
 impl FleetView {
     /// Returns the nodes of each machine, ingestion first.
-    pub fn machines(&self) -> BTreeMap<&NodeId, Vec<&MemberView>> {
+    pub fn machines(&self) -> BTreeMap<&str, Vec<&MemberView>> {
         let mut members: Vec<&MemberView> = self.members.iter().collect();
         members.sort_by_key(|member| member.facts.as_ref().map(|facts| facts.role));
 
@@ -21,17 +21,28 @@ impl FleetView {
     }
 
     /// Returns the name of a node's machine, which is the name of the first node on it.
-    pub fn machine_of<'a>(&'a self, member: &'a MemberView) -> &'a NodeId {
-        &self
-            .members
-            .iter()
-            .find(|first| member.is_second_node_of(first))
-            .unwrap_or(member)
-            .node
+    pub fn machine_of<'a>(&'a self, member: &'a MemberView) -> &'a str {
+        let members = || self.members.iter();
+        if let Some(first) = members().find(|first| member.is_second_node_of(first)) {
+            return first.node.as_str();
+        }
+
+        // A first node that was drained and then stopped has left the fleet.
+        member
+            .name_of_first_node()
+            .filter(|name| members().all(|other| other.node.as_str() != *name))
+            .unwrap_or(member.node.as_str())
     }
 }
 
 impl MemberView {
+    /// Returns `FIRST` for a node that is named `FIRST-ROLE` and runs as an instance of a unit.
+    fn name_of_first_node(&self) -> Option<&str> {
+        let facts = self.facts.as_ref().filter(|facts| !facts.unit.is_empty())?;
+        let rest = self.node.as_str().strip_suffix(facts.role.as_str())?;
+        rest.strip_suffix('-').filter(|name| !name.is_empty())
+    }
+
     /// A second node has the address of the first. It is named `FIRST-ROLE`, or it runs as an
     /// instance of the first node's systemd unit. The address alone proves nothing, because
     /// machines behind NAT share one.
@@ -49,5 +60,44 @@ impl MemberView {
 
         own_host == other_host
             && (suffix == Some(own.role.as_str()) || !own.unit.is_empty() && other.unit.is_empty())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    /// Each node is a name, a host and a unit instance.
+    fn machines(nodes: &[(&str, &str, &str)]) -> Vec<String> {
+        let members = Vec::from_iter(nodes.iter().map(|(name, host, unit)| {
+            let facts = json!({
+                "schema": 1, "role": "distribution", "zone": "", "rtsp": format!("{host}:8554"),
+                "http": "", "version": "", "started": 0, "unit": unit,
+            });
+            json!({"node": name, "liveness": "alive", "facts": facts})
+        }));
+        let fleet = json!({"cluster": "fleet", "seen_by": "m1", "at": 0, "members": members});
+        let fleet: FleetView = serde_json::from_value(fleet).unwrap();
+        fleet.machines().into_keys().map(str::to_owned).collect()
+    }
+
+    #[test]
+    fn second_node_stays_on_its_machine_after_the_first_has_left() {
+        let second = ("m1-distribution", "a", "distribution");
+        assert_eq!(machines(&[("m1", "a", ""), second]), ["m1"]);
+        assert_eq!(machines(&[second]), ["m1"]);
+    }
+
+    #[test]
+    fn name_alone_does_not_make_a_second_node() {
+        let second = ("m1-distribution", "a", "distribution");
+        let elsewhere = ("m1", "b", "");
+        assert_eq!(machines(&[elsewhere, second]), ["m1", "m1-distribution"]);
+        assert_eq!(
+            machines(&[("eu-distribution", "a", "")]),
+            ["eu-distribution"]
+        );
     }
 }

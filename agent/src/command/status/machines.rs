@@ -31,7 +31,7 @@ pub(super) fn render(
         .into_iter()
         .map(|(name, nodes)| {
             (
-                name.as_str(),
+                name,
                 Machine {
                     nodes,
                     ..Machine::default()

@@ -290,7 +290,7 @@ fn decision(view: &DecisionView, at: UnixMillis) -> Value {
     })
 }
 
-fn node(member: &MemberView, machine: &NodeId, at: UnixMillis) -> Value {
+fn node(member: &MemberView, machine: &str, at: UnixMillis) -> Value {
     let facts = member.facts.as_ref();
     let rebalanced = member
         .load
