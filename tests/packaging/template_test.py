@@ -362,6 +362,10 @@ class Units(unittest.TestCase):
         unit = (ROOT / "packaging/systemd/mediamtx.service").read_text()
         self.assertIn("\nIPAddressDeny=169.254.169.254 fd00:ec2::254\n", unit)
 
+    def test_mediamtx_starts_without_pulled_cameras(self) -> None:
+        unit = (ROOT / "packaging/systemd/mediamtx.service").read_text()
+        self.assertIn("\nExecStartPre=-+/usr/bin/mtxfleet stop-cleaner --before-start ", unit)
+
     def test_package_enables_restarts_and_stops_every_long_running_unit(self) -> None:
         scripts = "".join((ROOT / "packaging/debian" / name).read_text() for name in ("postinst", "prerm"))
         scripts = scripts.replace("\\\n", "").replace("$instance", "")

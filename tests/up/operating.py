@@ -40,6 +40,7 @@ class Operating(Case):
             re.findall(r"(?m)^(.*) is out of service after", output), ["m1", "m1-distribution", "balancer m1"]
         )
         wait_for("the status", lambda: re.search(r"m1 +all +offline", second.mtxfleet("status")))
+        self.restart_while_drained(first)
         first.mtxfleet("undrain", "--machine")
         uptime = re.search(r"(?m)^yard .* (\d+)([sm])$", second.mtxfleet("streams"))
         self.assertGreaterEqual(
@@ -95,6 +96,15 @@ class Operating(Case):
         # No other node can take the camera, so the drain must not wait for one.
         self.upgrade_mediamtx(new, "--force")
         wait_for("the camera after the upgrade", lambda: plays(new.url("viewer", "yard")))
+
+    def restart_while_drained(self, machine):
+        """Its file lists `yard`, because a user was added while the machine pulled that camera."""
+        self.assertIn("mtxfleet camera ", (machine.files / "mediamtx.yml").read_text())
+        machine.interrupt()
+        before = machine.log("mediamtx-ingestion")
+        machine.up()
+        self.assertNotIn("[path yard]", machine.log("mediamtx-ingestion").removeprefix(before))
+        self.assertIn("Its ingestion node is drained", machine.process.output())
 
     def upgrade_mediamtx(self, machine, *options):
         program = machine.home / "bin/mediamtx"

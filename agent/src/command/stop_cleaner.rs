@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
-use mtxfleet_mediamtx::file::{has_unwanted_cleaner, stop_unwanted_cleaner};
+use mtxfleet_mediamtx::file::{has_unwanted_cleaner, remove_pulled_cameras, stop_unwanted_cleaner};
 
 use super::output::print_text;
 
@@ -15,6 +15,9 @@ pub struct StopCleaner {
     /// Change nothing, and fail if the file needs the correction.
     #[arg(long)]
     check: bool,
+    /// Also remove the pulled cameras, which other nodes may have by now. MediaMTX must be stopped.
+    #[arg(long, conflicts_with = "check")]
+    before_start: bool,
 }
 
 impl StopCleaner {
@@ -22,6 +25,8 @@ impl StopCleaner {
         mtxfleet_daemon::account::become_owner_of(&self.file)?;
         if self.check {
             check(&self.file)
+        } else if self.before_start {
+            correct(&self.file).map(|()| forget_cameras(&self.file))
         } else {
             correct(&self.file)
         }
@@ -36,6 +41,16 @@ pub(super) fn check(file: &Path) -> anyhow::Result<()> {
          `mtxfleet stop-cleaner {shown}`"
     );
     Ok(())
+}
+
+/// MediaMTX may start even if this fails, because the agent soon closes the cameras of other nodes.
+pub(super) fn forget_cameras(file: &Path) {
+    if let Err(error) = remove_pulled_cameras(file) {
+        eprintln!(
+            "warning: cannot remove the pulled cameras from {}: {error}",
+            file.display()
+        );
+    }
 }
 
 pub(super) fn correct(file: &Path) -> anyhow::Result<()> {

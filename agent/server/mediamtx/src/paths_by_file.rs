@@ -139,9 +139,9 @@ impl PathsByFile {
              inventory: {lost:?}"
         );
 
-        // A restarted MediaMTX connects to every camera in the file. Do not add cameras that accept
-        // only one connection, because another node may be pulling them by the time of that
-        // restart.
+        // A MediaMTX that restarts in a container of its own connects to every camera in the file.
+        // Do not add cameras that accept only one connection, because another node may be pulling
+        // them by the time of that restart.
         let cameras = desired
             .pull
             .iter()

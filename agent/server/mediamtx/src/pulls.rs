@@ -164,9 +164,8 @@ async fn reconcile_forever(
     // The camera paths that have been reported to the node.
     let mut known = BTreeSet::new();
 
-    // Reconcile after every restart of MediaMTX. A restart restores the cameras in MediaMTX's
-    // configuration file, and some of them may have moved to other nodes since the file was
-    // written.
+    // Reconcile after every restart of MediaMTX. A restart loses the cameras, or restores those in
+    // MediaMTX's configuration file, which may have moved to other nodes since it was written.
     let mut starts = mediamtx.starts.subscribe();
     let mut marks = mediamtx.marks.subscribe();
     loop {

@@ -35,7 +35,13 @@ struct Process {
     command: Command,
     child: Child,
     log: PathBuf,
-    restart_request: Option<PathBuf>,
+    server: Option<ServerFiles>,
+}
+
+/// The files of a MediaMTX process.
+struct ServerFiles {
+    config: PathBuf,
+    restart_request: PathBuf,
 }
 
 impl Foreground {
@@ -64,7 +70,7 @@ impl Foreground {
         &mut self,
         name: String,
         mut command: Command,
-        restart_request: Option<PathBuf>,
+        server: Option<ServerFiles>,
     ) -> anyhow::Result<()> {
         let log = self.logs.join(format!("{name}.log"));
         let output = File::options().create(true).append(true).open(&log)?;
@@ -84,15 +90,14 @@ impl Foreground {
             command.env_remove(variable);
         }
 
-        let child = command
-            .spawn()
+        let child = launch(&mut command, server.as_ref())
             .with_context(|| format!("cannot start {name}"))?;
         self.processes.push(Process {
             name,
             command,
             child,
             log,
-            restart_request,
+            server,
         });
         Ok(())
     }
@@ -119,9 +124,9 @@ impl Foreground {
 impl Process {
     async fn keep_running(&mut self) -> anyhow::Result<()> {
         if self
-            .restart_request
+            .server
             .as_ref()
-            .is_some_and(|file| fs::remove_file(file).is_ok())
+            .is_some_and(|files| fs::remove_file(&files.restart_request).is_ok())
         {
             terminate(&mut self.child).await?;
         } else if let Some(status) = self.child.try_wait()? {
@@ -134,7 +139,7 @@ impl Process {
             return Ok(());
         }
 
-        match self.command.spawn() {
+        match launch(&mut self.command, self.server.as_ref()) {
             Ok(child) => self.child = child,
             Err(error) => eprintln!("cannot start {}: {error}", self.name),
         }
@@ -167,12 +172,12 @@ impl Supervisor for Foreground {
             }),
             Part::Servers => ROLES.into_iter().try_for_each(|role| {
                 let mut command = Command::new(&plan.mediamtx);
-                command.arg(layout.node(role).join("mediamtx.yml"));
-                self.spawn(
-                    format!("mediamtx-{role}"),
-                    command,
-                    Some(layout.restart_request(role)),
-                )
+                let files = ServerFiles {
+                    config: layout.node(role).join("mediamtx.yml"),
+                    restart_request: layout.restart_request(role),
+                };
+                command.arg(&files.config);
+                self.spawn(format!("mediamtx-{role}"), command, Some(files))
             }),
             Part::Balancer => {
                 let mut command = without_net_admin(&mtxfleet, plan);
@@ -243,6 +248,13 @@ impl Supervisor for Foreground {
     fn logs(&self) -> String {
         format!("The logs are in {}.", self.logs.display())
     }
+}
+
+fn launch(command: &mut Command, server: Option<&ServerFiles>) -> std::io::Result<Child> {
+    if let Some(files) = server {
+        stop_cleaner::forget_cameras(&files.config);
+    }
+    command.spawn()
 }
 
 /// Whether an environment variable must be hidden from MediaMTX. It also accepts the legacy prefix

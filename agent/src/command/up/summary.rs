@@ -3,11 +3,11 @@
 use std::net::SocketAddr;
 
 use mtxfleet_node::problems::kinds::{BALANCER_DOWN, BALANCER_STOPPED, NOBODY_SERVES};
-use mtxfleet_wire::{Problem, Role, StreamView, counted};
+use mtxfleet_wire::{NodeState, Problem, Role, StreamView, counted};
 
 use super::machine::NodePorts;
 use super::plan::Plan;
-use super::{balancer_file, nodes};
+use super::{ROLES, balancer_file, nodes};
 use crate::command::api::Api;
 use crate::command::init::host::url_host;
 use crate::command::{expire, urls};
@@ -34,11 +34,20 @@ pub(super) async fn print(plan: &Plan, last_line: &str) -> anyhow::Result<()> {
         expire::warn_about_node(&api, &machine.name).await;
     }
     let machines = api.fleet().await?.machines().len();
-    let heading = format!(
+    let mut heading = format!(
         "{} is up. The fleet has {}.",
         machine.name,
         counted(machines, "machine")
     );
+    for role in ROLES {
+        let load = Api::of_config(&layout.agent_toml(role))?.load().await;
+        if load.is_ok_and(|load| load.state == NodeState::Offline) {
+            heading += &format!(
+                "\nIts {role} node is drained. To return it to service, run `mtxfleet undrain \
+                 --machine`."
+            );
+        }
+    }
     // A container does not know the addresses and ports under which its clients reach it.
     if layout.is_container && plan.migration.is_some() {
         return print_text(format!("{heading}\n{last_line}\n"));

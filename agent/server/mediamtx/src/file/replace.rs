@@ -82,6 +82,16 @@ pub fn replace_and_reload(file: &Path, text: &str) -> io::Result<()> {
 /// # Errors
 /// Fails on file system errors, in which case `file` is unchanged.
 pub fn replace(file: &Path, text: &str, mode: u32) -> io::Result<bool> {
+    replace_through(file, ".new", text, mode)
+}
+
+/// Like [`replace`], with another suffix for the temporary file.
+pub(super) fn replace_through(
+    file: &Path,
+    suffix: &str,
+    text: &str,
+    mode: u32,
+) -> io::Result<bool> {
     // Resolve symbolic links, so that a link keeps pointing to the file.
     let file = std::fs::canonicalize(file).unwrap_or_else(|_| file.to_owned());
     let old = std::fs::metadata(&file).ok();
@@ -94,7 +104,7 @@ pub fn replace(file: &Path, text: &str, mode: u32) -> io::Result<bool> {
     }
 
     let mut temp = file.clone().into_os_string();
-    temp.push(".new");
+    temp.push(suffix);
     let temp = Path::new(&temp);
     let written =
         write_temp(temp, old.as_ref(), text, mode).and_then(|()| std::fs::rename(temp, &file));
