@@ -278,6 +278,35 @@ class Restoring(NetworkCase):
         wait_for("the report", lambda: "m1 (not in access.balancers" in restored.mtxfleet("status"), 60, 1)
 
 
+class ClientAddresses(NetworkCase):
+    def test_running_fleet_starts_to_pass_them_on(self):
+        self.start_fleet(2)
+        first, second = self.fleet
+        self.publish(self.url("camera", "door"))
+        self.watch(self.url("viewer", "door"))
+        wait_for("the camera", lambda: first.owner("door"))
+
+        def edit(pattern, replacement, **expected):
+            (file := self.directory / "settings.toml").write_text(
+                re.sub(pattern, replacement, first.mtxfleet("settings", "show"), flags=re.MULTILINE)
+            )
+            return first.mtxfleet("settings", "edit", "--from", file, **expected)
+
+        listed = f'[access]\nbalancers = ["{first.address}", "{second.address}"]'
+        self.assertIn("run `mtxfleet up` again", edit(r"^\[access\]", listed))
+        wait_for("the report", lambda: "m2 (hides client addresses" in first.mtxfleet("status"), 60, 1)
+        # Nobody has run `apply`, so m1 does not expect what this balancer is about to send.
+        second.interrupt()
+        self.assertIn("m1 applied its settings", second.up().process.output())
+        first.interrupt()
+        first.up()
+        wait_for("no report", lambda: "machines_differ" not in problems(first), 60, 1)
+
+        self.assertIn("refuse every client of m1, m2", edit(r"^balancers = .*", "", status=3))
+        edit(r'^name = "viewer"', f'name = "viewer"\nnetworks = ["{self.subnet}254"]')
+        self.assertTrue(plays(self.url("viewer", "door")))
+
+
 class OneWay(NetworkCase):
     def test_machine_that_receives_nothing_is_dead_and_refuses_writes(self):
         self.start_fleet(3)

@@ -13,6 +13,7 @@ use mtxfleet_wire::{FleetView, Liveness};
 use toml_edit::{Array, DocumentMut, value};
 
 use super::api::Api;
+use super::exit::Exit;
 use super::settings_change::{change, document};
 
 pub(super) const ADVICE: &str = "The access rules depend on client addresses. Until the balancers \
@@ -230,6 +231,39 @@ pub(super) fn warn_about_restored(restored: &DocumentMut) {
              edit`, and then run `mtxfleet apply`."
         );
     }
+}
+
+/// Says what else the balancers need, if an edit lists the first of them.
+pub(super) fn note_first_balancers(old: &str, new: &str) {
+    if lists_any(old) != Some(true) && lists_any(new) == Some(true) {
+        eprintln!("note: {ADVICE}");
+    }
+}
+
+/// Refuses to empty `access.balancers` while a balancer passes on client addresses.
+pub(super) async fn check_change(api: &Api, old: &str, new: &str) -> anyhow::Result<()> {
+    if lists_any(old) != Some(true) || lists_any(new) != Some(false) {
+        return Ok(());
+    }
+    let balancers = api.balancer_states().await?;
+    let sending = balancers
+        .iter()
+        .filter(|it| it.responding && it.status.sends_client_addresses == Some(true));
+    let names = Vec::from_iter(sending.map(|it| it.status.balancer.as_str())).join(", ");
+    if names.is_empty() {
+        return Ok(());
+    }
+    Err(Exit::Refused.with(format!(
+        "without access.balancers, the nodes would refuse every client of {names}. Keep that list, \
+         or first remove --send-proxy from each balancer's options and restart it"
+    )))
+}
+
+/// Returns `None` for invalid settings, and for those without `[access]`, which keep the old one.
+fn lists_any(text: &str) -> Option<bool> {
+    let settings: DocumentMut = text.parse().ok()?;
+    settings.get("access")?;
+    Some(listed(&settings).is_some_and(|list| !list.is_empty()))
 }
 
 fn listed(settings: &DocumentMut) -> Option<Vec<Network>> {

@@ -129,6 +129,7 @@ async fn edit(api: &Api, file: Option<PathBuf>, force: bool, why: String) -> any
         };
         let new = file.resolve(&current, base.as_deref(), force)?;
         note_kept_access(&text, &new);
+        super::client_addresses::note_first_balancers(&text, &new);
         return submit(api, &text, new_request(from, new, why, Vec::new())).await;
     }
 
@@ -145,6 +146,7 @@ async fn edit(api: &Api, file: Option<PathBuf>, force: bool, why: String) -> any
         }
 
         note_kept_access(&text, &new);
+        super::client_addresses::note_first_balancers(&text, &new);
         let began = Instant::now();
         let request = new_request(from.clone(), new, why.clone(), Vec::new());
         let saving = async {

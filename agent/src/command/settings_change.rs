@@ -69,6 +69,7 @@ pub async fn submit(
     current: &str,
     request: &SettingsCommand,
 ) -> anyhow::Result<Option<SettingsVersion>> {
+    super::client_addresses::check_change(api, current, &request.text).await?;
     // Check for nodes of older releases before submitting, because the change may revoke the token
     // that this command uses.
     let warning = older_nodes_warning(api, current, &request.text).await;

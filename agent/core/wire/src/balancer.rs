@@ -106,6 +106,9 @@ pub struct BalancerStatus {
     /// that packets do not reach.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub blocked_handover_ports: BTreeMap<String, u16>,
+    /// Whether the balancer runs with `--send-proxy`. Absent in earlier releases.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sends_client_addresses: Option<bool>,
 }
 
 impl BalancerStatus {

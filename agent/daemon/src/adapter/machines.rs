@@ -72,33 +72,48 @@ pub fn problems(members: &[MemberView], balancers: &[BalancerView]) -> Vec<Probl
     found
 }
 
-/// Checks the ingestion node of a machine that `mtxfleet up` has set up, which must have a balancer
-/// that the nodes trust.
+/// Checks the ingestion node of a machine that `mtxfleet up` has set up. It must have a balancer,
+/// which must pass on client addresses if the fleet uses them.
 pub fn own_balancer(
     own: &MemberView,
     balancers: &[BalancerView],
-    is_untrusted: bool,
+    trust: Trust,
 ) -> Option<ProblemReport> {
-    let reports = balancers
+    let reporting = balancers
         .iter()
-        .any(|it| it.responding && it.status.balancer == own.node.as_str());
-    if reports {
-        let why = "not in access.balancers; add it with `mtxfleet up`";
-        return is_untrusted.then(|| kinds::MACHINES_DIFFER.found(&own.node, why));
-    }
-    (own.load.as_ref()?.state == NodeState::Active)
-        .then(|| kinds::BALANCER_MISSING.found(&own.node, ""))
+        .find(|it| it.responding && it.status.balancer == own.node.as_str());
+    let Some(balancer) = reporting else {
+        return (own.load.as_ref()?.state == NodeState::Active)
+            .then(|| kinds::BALANCER_MISSING.found(&own.node, ""));
+    };
+    let why = match (trust, balancer.status.sends_client_addresses) {
+        (Trust::Unlisted, _) => "not in access.balancers; add it with `mtxfleet up`",
+        (Trust::Listed, Some(false)) => "hides client addresses; pass them on with `mtxfleet up`",
+        _ => return None,
+    };
+    Some(kinds::MACHINES_DIFFER.found(&own.node, why))
 }
 
-/// Whether `access.balancers` lists only other machines. A restore and `mtxfleet forget` remove a
-/// machine from that list, although it may still return.
-pub fn is_untrusted(config: &Config) -> bool {
+/// What `access.balancers` says about this machine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Trust {
+    /// The list is empty, or the machine's address is unknown.
+    Unknown,
+    Listed,
+    /// A restore and `mtxfleet forget` remove a machine from the list, although it may still return.
+    Unlisted,
+}
+
+pub fn trust(config: &Config) -> Trust {
     let own = config.http.listen.ip();
     let trusted = config.access.as_ref().map_or(&[][..], |it| &it.balancers);
-    !(own.is_unspecified()
-        || own.is_loopback()
-        || trusted.is_empty()
-        || trusted.iter().any(|network| network.contains(own)))
+    if trusted.iter().any(|network| network.contains(own)) {
+        Trust::Listed
+    } else if own.is_unspecified() || own.is_loopback() || trusted.is_empty() {
+        Trust::Unknown
+    } else {
+        Trust::Unlisted
+    }
 }
 
 fn shortcomings(own: &BalancerStatus, all: &[&BalancerStatus]) -> BTreeSet<String> {
@@ -228,9 +243,8 @@ mod tests {
                 ..BalancerStatus::default()
             };
             let balancers = [BalancerView { status, responding }];
-            let found = [false, true].map(|is_untrusted| {
-                own_balancer(&own, &balancers, is_untrusted).map(|it| it.problem)
-            });
+            let found = [Trust::Listed, Trust::Unlisted]
+                .map(|trust| own_balancer(&own, &balancers, trust).map(|it| it.problem));
             let expected = match responding {
                 true => [None, Some("machines_differ")],
                 false => [Some("balancer_missing"); 2],
@@ -240,13 +254,30 @@ mod tests {
     }
 
     #[test]
+    fn listed_balancer_must_pass_on_client_addresses() {
+        let own = Member::alive(peer("m1", Role::Ingestion), Mono::default()).view();
+        let is_reported = |trust, sends| {
+            let status = BalancerStatus {
+                balancer: "m1".to_owned(),
+                sends_client_addresses: Some(sends),
+                ..BalancerStatus::default()
+            };
+            let responding = true;
+            own_balancer(&own, &[BalancerView { status, responding }], trust).is_some()
+        };
+        assert!(is_reported(Trust::Listed, false));
+        assert!(!is_reported(Trust::Listed, true));
+        assert!(!is_reported(Trust::Unknown, false));
+    }
+
+    #[test]
     fn machine_is_untrusted_only_if_the_list_has_other_machines() {
         for (listen, balancers, expected) in [
-            ("10.0.0.7", "'10.0.0.8'", true),
-            ("10.0.0.7", "'10.0.0.8', '10.0.0.0/29'", false),
-            ("10.0.0.7", "", false),
-            ("127.0.0.1", "'10.0.0.8'", false),
-            ("0.0.0.0", "'10.0.0.8'", false),
+            ("10.0.0.7", "'10.0.0.8'", Trust::Unlisted),
+            ("10.0.0.7", "'10.0.0.8', '10.0.0.0/29'", Trust::Listed),
+            ("10.0.0.7", "", Trust::Unknown),
+            ("127.0.0.1", "'10.0.0.8'", Trust::Unknown),
+            ("0.0.0.0", "'10.0.0.8'", Trust::Unknown),
         ] {
             let text = format!(
                 "http.listen = '{listen}:8780'\nhttp.token = '{}'\naccess.balancers = [{balancers}]\n{}",
@@ -254,7 +285,7 @@ mod tests {
                 include_str!("../../../../docs/ref/agent.toml")
             );
             let config = Config::parse(&text, "agent.toml").unwrap_or_else(|it| panic!("{it}"));
-            assert_eq!(is_untrusted(&config), expected, "{listen} {balancers}");
+            assert_eq!(trust(&config), expected, "{listen} {balancers}");
         }
     }
 

@@ -115,11 +115,11 @@ impl Api {
         }
         let host = server.host.clone();
         let has_balancer = wiring.path.with_file_name("machine.json").exists();
-        let is_untrusted = wiring.watch(machines::is_untrusted);
+        let trust = wiring.watch(machines::trust);
         wiring.finders.push(Box::new(move || {
             let (now, balancers) = (host.now(), host.balancers());
             let mut found = machines::problems(&now.fleet.members, &balancers);
-            let own = machines::own_balancer(&now.node, &balancers, *is_untrusted.borrow());
+            let own = machines::own_balancer(&now.node, &balancers, *trust.borrow());
             found.extend(own.filter(|_| has_balancer));
             found
         }));

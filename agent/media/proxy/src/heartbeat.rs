@@ -154,6 +154,7 @@ impl<'a> Heartbeat<'a> {
                     is_stopped,
                 }),
             relocation: self.relocation_report(),
+            sends_client_addresses: Some(self.settings.send_proxy),
         };
 
         let send = async |node: &Node| {

@@ -396,8 +396,9 @@ fn user(
         // is.
         section.refuse(
             "networks",
-            "a load balancer hides client addresses; list the balancers that forward them in \
-             access.balancers, or set it to [] if clients connect directly",
+            "a load balancer hides client addresses. In a separate change, first list the \
+             balancers in access.balancers, and follow the steps that this prints. If clients \
+             connect without a balancer, set access.balancers = []",
         );
         return None;
     }

@@ -14,9 +14,9 @@ use serde::{Deserialize, Serialize};
 
 use super::layout::Layout;
 use super::machine::Machine;
-use super::nodes;
 use super::plan::Plan;
 use super::profile::Profile;
+use super::{balancer_file, nodes};
 use crate::command::api::{AgentAccess, Api};
 use crate::command::init::initial_settings::InitialSettings;
 use crate::command::init::settings::InitKeys;
@@ -325,15 +325,20 @@ impl Invitation {
 /// all have the permissions of its address. Returns whether the nodes must apply a change.
 pub(super) async fn trust_balancer(plan: &Plan, api: &Api) -> anyhow::Result<bool> {
     let own = plan.machine.source_addresses()?;
-    let is_trusted = nodes::load(&plan.layout)?
-        .access
-        .is_some_and(|access| Network::subtract(&own, &access.balancers).is_empty());
-    if is_trusted
-        || item_at(
-            &mut document(&api.settings(None).await?)?,
-            "access.balancers",
-        )?
-        .is_none()
+    if let Some(access) = nodes::load(&plan.layout)?.access
+        && Network::subtract(&own, &access.balancers).is_empty()
+    {
+        // The balancer is about to get this option, and a node that does not expect it yet would
+        // refuse all of its clients.
+        let lacks_option = balancer_file::read(&plan.layout)
+            .is_ok_and(|options| options.get("--send-proxy").is_none());
+        return Ok(lacks_option && !access.balancers.is_empty());
+    }
+    if item_at(
+        &mut document(&api.settings(None).await?)?,
+        "access.balancers",
+    )?
+    .is_none()
     {
         return Ok(false);
     }
