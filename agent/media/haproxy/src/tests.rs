@@ -257,6 +257,21 @@ fn removed_node_reopens_when_it_returns() {
 }
 
 #[test]
+fn drained_node_is_removed_although_its_address_responds() {
+    let mut world = World::with(&[(1, Active), (2, Active)]);
+    world.receive(&[(1, Active), (2, Offline)]);
+    for _ in 0..100 {
+        world.receive(&[(1, Active)]);
+    }
+
+    world.fleet.forget(|_| true);
+    assert_eq!(
+        world.step().last().unwrap(),
+        &format!("set server {READERS}/dist-2 state maint")
+    );
+}
+
+#[test]
 fn node_is_removed_only_if_unknown_and_down() {
     let mut world = World::with(&[(1, Active), (2, Active)]);
     for _ in 0..100 {

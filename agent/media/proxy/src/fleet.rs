@@ -326,10 +326,13 @@ impl Fleet {
             .retain(|_, node| node.has_agent() || !taken.contains(&node.rtsp));
     }
 
-    /// Removes nodes that no agent lists any longer and that HAProxy cannot reach either.
+    /// Removes nodes that no agent lists any longer, unless they may still serve clients. Whatever
+    /// responds at the address of a drained node may belong to another fleet by now.
     pub fn forget(&mut self, is_up: impl Fn(&NodeId) -> bool) {
-        self.nodes
-            .retain(|id, node| node.polls_since_listed < REMOVE_AFTER_POLLS || is_up(id));
+        self.nodes.retain(|id, node| {
+            node.polls_since_listed < REMOVE_AFTER_POLLS
+                || node.state != NodeState::Offline && is_up(id)
+        });
     }
 
     /// Whether an agent responded recently enough for this view to be current.
