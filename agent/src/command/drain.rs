@@ -369,8 +369,12 @@ fn summary(record: &DrainRecord, balancers: &[BalancerRecord]) -> String {
 fn camera_line(camera: &CameraOutcome) -> String {
     let stream = &camera.stream;
     match (&camera.how, camera.source) {
-        (CameraEnd::At(node), CameraSource::Pulled) => camera.away_ms.map_or_else(String::new, |ms| format!("  {stream} was not connected to both nodes at once, and reached {node} after a gap \
-             of {:.1} s; it may be at its connection limit\n", ms as f64 / 1e3)),
+        // The gap in the video is longer than the time for which no node seemed to have the camera.
+        (CameraEnd::At(node), CameraSource::Pulled) if camera.away_ms.is_some() => format!(
+            "  {stream} moved to {node} with a gap, because it was not connected to both nodes at \
+             once; it may be at its connection limit\n"
+        ),
+        (CameraEnd::At(_), CameraSource::Pulled) => String::new(),
         (CameraEnd::At(node), CameraSource::Pushed) => {
             let downtime = camera
                 .away_ms
