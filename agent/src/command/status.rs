@@ -293,6 +293,10 @@ mod tests {
         let view = BalancerView {
             status: mtxfleet_wire::BalancerStatus {
                 floating: Some(floating),
+                urls: mtxfleet_wire::BalancerUrls {
+                    watch: Some("rtsp://10.0.0.3:8554/".to_owned()),
+                    ..Default::default()
+                },
                 ..Default::default()
             },
             responding: true,

@@ -280,7 +280,8 @@ mod tests {
             ("0.0.0.0", "'10.0.0.8'", Trust::Unknown),
         ] {
             let text = format!(
-                "http.listen = '{listen}:8780'\nhttp.token = '{}'\naccess.balancers = [{balancers}]\n{}",
+                "http.listen = '{listen}:8780'\nhttp.token = '{}'\naccess.open = false\n\
+                 access.balancers = [{balancers}]\n{}",
                 "0123456789abcdef".repeat(2),
                 include_str!("../../../../docs/ref/agent.toml")
             );
