@@ -23,7 +23,11 @@ impl FleetView {
     /// Returns the name of a node's machine, which is the name of the first node on it.
     pub fn machine_of<'a>(&'a self, member: &'a MemberView) -> &'a str {
         let members = || self.members.iter();
-        if let Some(first) = members().find(|first| member.is_second_node_of(first)) {
+        // A dead machine can have the same address as its replacement, so the name decides.
+        let first = members()
+            .filter(|first| member.is_second_node_of(first))
+            .min_by_key(|first| member.name_of_first_node() != Some(first.node.as_str()));
+        if let Some(first) = first {
             return first.node.as_str();
         }
 
@@ -70,7 +74,7 @@ mod tests {
     use super::*;
 
     /// Each node is a name, a host and a unit instance.
-    fn machines(nodes: &[(&str, &str, &str)]) -> Vec<String> {
+    fn fleet(nodes: &[(&str, &str, &str)]) -> FleetView {
         let members = Vec::from_iter(nodes.iter().map(|(name, host, unit)| {
             let facts = json!({
                 "schema": 1, "role": "distribution", "zone": "", "rtsp": format!("{host}:8554"),
@@ -79,7 +83,11 @@ mod tests {
             json!({"node": name, "liveness": "alive", "facts": facts})
         }));
         let fleet = json!({"cluster": "fleet", "seen_by": "m1", "at": 0, "members": members});
-        let fleet: FleetView = serde_json::from_value(fleet).unwrap();
+        serde_json::from_value(fleet).unwrap()
+    }
+
+    fn machines(nodes: &[(&str, &str, &str)]) -> Vec<String> {
+        let fleet = fleet(nodes);
         fleet.machines().into_keys().map(str::to_owned).collect()
     }
 
@@ -88,6 +96,13 @@ mod tests {
         let second = ("m1-distribution", "a", "distribution");
         assert_eq!(machines(&[("m1", "a", ""), second]), ["m1"]);
         assert_eq!(machines(&[second]), ["m1"]);
+    }
+
+    #[test]
+    fn replacement_at_the_same_address_has_its_own_second_node() {
+        let second = ("m4-distribution", "a", "distribution");
+        let fleet = fleet(&[("m2", "a", ""), ("m4", "a", ""), second]);
+        assert_eq!(fleet.machine_of(&fleet.members[2]), "m4");
     }
 
     #[test]
