@@ -295,7 +295,7 @@ class ClientAddresses(NetworkCase):
         listed = f'[access]\nbalancers = ["{first.address}", "{second.address}"]'
         self.assertIn("run `mtxfleet up` again", edit(r"^\[access\]", listed))
         wait_for("the report", lambda: "m2 (hides client addresses" in first.mtxfleet("status"), 60, 1)
-        # Nobody has run `apply`, so m1 does not expect what this balancer is about to send.
+        # Without `apply`, m1 does not expect what this balancer is about to send.
         second.interrupt()
         self.assertIn("m1 applied its settings", second.up().process.output())
         first.interrupt()
