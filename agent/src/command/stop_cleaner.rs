@@ -1,5 +1,6 @@
 //! `mtxfleet stop-cleaner` corrects a `mediamtx.yml` of an earlier release without an agent. The
-//! package runs it during an upgrade, and before each start of MediaMTX.
+//! package runs it during an upgrade, and before each start of MediaMTX. Before a start, it also
+//! removes the pulled cameras from the file.
 
 use std::path::{Path, PathBuf};
 

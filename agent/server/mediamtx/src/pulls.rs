@@ -164,8 +164,8 @@ async fn reconcile_forever(
     // The camera paths that have been reported to the node.
     let mut known = BTreeSet::new();
 
-    // Reconcile after every restart of MediaMTX. A restart loses the cameras, or restores those in
-    // MediaMTX's configuration file, which may have moved to other nodes since it was written.
+    // Reconcile after every restart of MediaMTX. It usually starts without cameras. In a container
+    // of its own, it starts with those in its file, which may have moved to other nodes.
     let mut starts = mediamtx.starts.subscribe();
     let mut marks = mediamtx.marks.subscribe();
     loop {

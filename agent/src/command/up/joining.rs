@@ -328,8 +328,8 @@ pub(super) async fn trust_balancer(plan: &Plan, api: &Api) -> anyhow::Result<boo
     if let Some(access) = nodes::load(&plan.layout)?.access
         && Network::subtract(&own, &access.balancers).is_empty()
     {
-        // The balancer is about to get this option, and a node that does not expect it yet would
-        // refuse all of its clients.
+        // The balancer is about to get `--send-proxy`, and a node that does not expect that yet
+        // would refuse all of its clients.
         let lacks_option = balancer_file::read(&plan.layout)
             .is_ok_and(|options| options.get("--send-proxy").is_none());
         return Ok(lacks_option && !access.balancers.is_empty());

@@ -505,8 +505,7 @@ impl ServerFileWriter {
             .collect();
 
         // The cameras in `commands.keep` keep their current path settings, which are normally read
-        // from MediaMTX. If MediaMTX is down, use the settings in the file, because MediaMTX will
-        // start with those.
+        // from MediaMTX. If MediaMTX is down, only the file still has those settings.
         if matches!(server_state, ServerState::Down) {
             let is_kept = |name: &str| commands.keep.iter().any(|camera| camera.as_str() == name);
             cameras.extend(in_file().into_iter().filter(|(name, _)| is_kept(name)));
