@@ -16,6 +16,8 @@ pub struct Agent {
 
 impl Agent {
     pub async fn run(self) -> anyhow::Result<()> {
-        mtxfleet_daemon::run(self.config, self.drain_on_sigterm).await
+        // The unit of a machine's first node passes a path with two slashes in a row.
+        let config = self.config.components().collect();
+        mtxfleet_daemon::run(config, self.drain_on_sigterm).await
     }
 }

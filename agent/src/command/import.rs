@@ -324,7 +324,8 @@ pub(super) fn report(
 
 /// Formats changes as a table. A long run of additions is shortened unless `lists_all` is set.
 pub(super) fn changes_table(changes: &[Change], lists_all: bool) -> String {
-    let mut table = Table::new(&["CHANGE", "NAME", "DETAILS"]);
+    let has_details = changes.len() > MAX_LISTED || changes.iter().any(|it| !it.details.is_empty());
+    let mut table = Table::new(&["CHANGE", "NAME", if has_details { "DETAILS" } else { "" }]);
     for run in changes.chunk_by(|a, b| (a.verb, a.kind) == (b.verb, b.kind)) {
         let listed = if lists_all || run[0].verb != "add" {
             run.len()

@@ -49,7 +49,11 @@ impl Restore {
         );
 
         let api = Api::new(&self.access)?;
-        let current = api.settings(None).await?;
+        let current = api.settings(None).await.inspect_err(|_| {
+            if backup.node.as_ref().is_some_and(|it| it.machine.is_some()) {
+                eprintln!("note: if the whole fleet is lost, run `mtxfleet up --restore {file}`.");
+            }
+        })?;
         let mut restored = with_current_tokens(
             &keep_closed(&current.text, backup.settings.clone()),
             &current.text,

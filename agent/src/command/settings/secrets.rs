@@ -64,11 +64,18 @@ pub(super) fn restore(text: &str, sources: &[&str]) -> anyhow::Result<String> {
     }
     // The agent would also report each placeholder as an invalid secret.
     let mut document = text.parse::<DocumentMut>().map_err(|error| {
-        let before = text.bytes().take(error.span().map_or(0, |span| span.start));
+        let span = error.span().unwrap_or_default();
+        let before = text.bytes().take(span.start);
+        // The text of any other error may be a secret.
+        let key = text
+            .get(span)
+            .filter(|_| error.message().starts_with("duplicate key"));
+        let advice = key.map(|key| format!(" {key}; change its first occurrence instead"));
         anyhow::anyhow!(
-            "settings:{}: {}",
+            "settings:{}: {}{}",
             1 + before.filter(|byte| *byte == b'\n').count(),
-            error.message()
+            error.message(),
+            advice.unwrap_or_default()
         )
     })?;
 
@@ -323,6 +330,8 @@ mod tests {
         assert_eq!(restored, "token = [\"new\", \"old\"]\n");
         let error = restore("token = '(hidden)'\nretention = 60d", &[]).unwrap_err();
         assert!(error.to_string().starts_with("settings:2: "), "{error}");
+        let error = restore("token = '(hidden)'\n[recording]\n[recording]", &[]).unwrap_err();
+        assert!(error.to_string().contains("key recording;"), "{error}");
     }
 
     #[test]

@@ -126,7 +126,8 @@ kinds! {
     /// $ systemctl restart mtxfleet
     NODE_DEAD = "node_dead", Critical, 0,
         "A node is down.",
-        "on NAME: systemctl restart mtxfleet, if the machine is running; otherwise start it";
+        "on NAME: systemctl restart mtxfleet, if the machine is running; otherwise start it, or \
+         run `mtxfleet forget NAME` if it will not return";
     /// Each machine takes the [floating address](floating-address.md) if it receives no VRRP packets
     /// from the others. The usual cause is a firewall, because ufw drops them by default.
     /// Impact: Clients reach the machines at random, and are disconnected every few seconds.
@@ -893,8 +894,8 @@ kinds! {
     /// $ mtxfleet apply
     MEDIAMTX_SETTINGS = "mediamtx_settings", Warning, 0,
         "MediaMTX's configuration needs attention.",
-        "mtxfleet apply, if NAME has pending settings; a single machine needs --force, which \
-         disconnects its clients";
+        "mtxfleet apply, if NAME has pending settings (a single machine needs --force, which \
+         disconnects its clients); otherwise change the setting that is named above";
     /// A node has had more clients or traffic than its [capacity](autoscaling.md#rebalancing) for a
     /// minute, or its CPU usage has exceeded `cpu_limit` for ten minutes.
     /// Impact: Its clients may lose frames.
