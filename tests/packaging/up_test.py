@@ -202,6 +202,27 @@ class Up(unittest.TestCase):
         self.wait_in_service(fleet)
         self.assertEqual(self.gaps(viewer), [])
 
+    def test_mistyped_floating_address_is_corrected(self):
+        first, second = fleet = [self.boot(1, OLD_SERVER), self.boot(2)]
+        typo = "10.77.0.99"
+        first.run("mtxfleet up /etc/mediamtx/mediamtx.yml --yes", within=120)
+        second.run("mtxfleet up --join -", first.run("mtxfleet invite"), within=120)
+        first.run(f"mtxfleet up --address {typo}", within=120)
+        self.assertIn(f"m1 uses the floating address {typo}", second.run(f"! mtxfleet up --address {FLOATING} 2>&1"))
+
+        stranded = self.start("stranded", *FFMPEG, *TCP, "-i", url(typo), "-c", "copy", "-f", "null", "-")
+        wait_for("the viewer", lambda: first.run(f"ss -Ht state established src {typo}:8554"))
+        first.run(f"mtxfleet up --address {FLOATING} --yes", within=120)
+        stranded.wait(10)
+        self.assertNotIn(typo, first.run("ip address show eth0; cat /etc/mtxfleet/agent.toml"))
+
+        second.run(f"mtxfleet up --address {FLOATING}", within=120)
+        viewer = self.watch("floating", url(FLOATING))
+        for machine in fleet:
+            self.wait_in_service(fleet)
+            machine.run("systemctl restart mtxfleet-address", within=120)
+        self.assertEqual(self.gaps(viewer), [])
+
     def start_steady_clients(self, machine):
         """Starts cameras and recorders at the floating address that would never reconnect."""
         source = (*FFMPEG, "-re", "-i", self.video, "-c", "copy", "-f")

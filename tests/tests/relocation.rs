@@ -23,6 +23,7 @@ async fn setup_is_safe_and_firewalls_are_reported() -> anyhow::Result<()> {
         "real_networks",
         &[
             "Setup",
+            "MistypedAddress",
             "Leaving",
             "Restoring",
             "ClientAddresses",

@@ -212,6 +212,31 @@ class Setup(NetworkCase):
         wait_for("HTTPS", lambda: host.tries(f"curl -fsk https://{host.logins['viewer']}@{host.address}:8888/"))
 
 
+class MistypedAddress(NetworkCase):
+    def test_it_is_refused_or_reported_and_can_be_corrected(self):
+        self.enterContext(switch())
+        first, second = self.fleet = [Namespaced(self, number) for number in (1, 2)]
+        self.address, typo = f"{self.subnet}100", f"{self.subnet}10"
+        second.join(first.up()).interrupt()
+        first.interrupt()
+        first.up("--address", self.address)
+        refusal = second.try_up("--join", second.home / "invitation", "--address", typo, "--yes")
+        self.assertIn(f"pass `--address {self.address}`", refusal)
+
+        # In the foreground, a machine without an invitation cannot ask the fleet before it starts.
+        second.up("--address", typo)
+        advice = f"`mtxfleet up --address {self.address}`"
+        wait_for("the report", lambda: advice in first.mtxfleet("status"), 60, 1)
+
+        second.process.kill()
+        wait_for("the processes to exit", lambda: not second.has_processes())
+        self.assertIn("pass --yes", second.try_up("--address", self.address))
+        self.assertIn(f"http://{self.address}:8780/", second.up("--address", self.address).process.output())
+        wait_for("one address", lambda: not re.search(rf"{typo}\b", first.mtxfleet("status")), 60, 1)
+        wait_for("gossip", lambda: all(count_active_machines(host) == 2 for host in self.fleet))
+        self.move()
+
+
 class Leaving(NetworkCase):
     def test_failed_join_and_removed_machine_leave_nothing_behind(self):
         self.enterContext(switch())

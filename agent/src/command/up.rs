@@ -109,7 +109,7 @@ pub struct Up {
     /// Where to download MediaMTX if it is missing. A mirror must have the same layout.
     #[arg(long, value_name = "URL", env = "MTXFLEET_MEDIAMTX_RELEASES", default_value = download::RELEASES)]
     mediamtx_releases: String,
-    /// Do not ask before downloading MediaMTX or replacing a server.
+    /// Do not ask before downloading MediaMTX, or replacing a server or a floating address.
     #[arg(long)]
     yes: bool,
 }

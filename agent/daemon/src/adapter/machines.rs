@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use mtxfleet_config::Config;
 use mtxfleet_node::problems::kinds;
+use mtxfleet_sys::network::share_subnet;
 use mtxfleet_wire::{
     BalancerStatus, BalancerView, Liveness, MemberView, NodeState, ProblemReport, Role,
 };
@@ -54,9 +55,7 @@ pub fn problems(members: &[MemberView], balancers: &[BalancerView]) -> Vec<Probl
     let certificates = BTreeSet::from_iter(alike.iter().flat_map(|it| &it.certificate));
     for status in &alike {
         let mut differences = shortcomings(status, &alike);
-        if let Some(floating) = status.floating.filter(|it| doubtful.contains(&it.address)) {
-            differences.insert(format!("uses the floating address {}", floating.address));
-        }
+        differences.extend(other_address(status, &alike, &doubtful));
         found.extend(kinds::MACHINES_DIFFER.found_for(&status.balancer, differences.into_iter()));
         if let Some(checksum) = status
             .certificate
@@ -70,6 +69,33 @@ pub fn problems(members: &[MemberView], balancers: &[BalancerView]) -> Vec<Probl
     }
     found.extend(without_public_webrtc(members));
     found
+}
+
+/// Describes a floating address that may be mistyped: a `doubtful` one, which no balancer has, or one
+/// that lacks a majority in its subnet. Machines in different subnets cannot share an address.
+fn other_address(
+    own: &BalancerStatus,
+    all: &[&BalancerStatus],
+    doubtful: &[IpAddr],
+) -> Option<String> {
+    let address = own.floating?.address;
+    let users = || all.iter().filter_map(|it| Some((it, it.floating?.address)));
+    let weight = |address| {
+        let count = users().filter(|(_, it)| *it == address).count();
+        (!doubtful.contains(&address), count)
+    };
+    let (other, theirs) = users()
+        .filter(|(_, it)| *it != address)
+        .filter(|(_, it)| {
+            doubtful.contains(&address)
+                || weight(*it) >= weight(address) && share_subnet(*it, address)
+        })
+        .max_by_key(|(_, it)| weight(*it))?;
+    Some(format!(
+        "uses the floating address {address}, but {} uses {theirs}; if that is the right one, \
+         switch to it with `mtxfleet up --address {theirs}`",
+        other.balancer
+    ))
 }
 
 /// Checks the ingestion node of a machine that `mtxfleet up` has set up. It must have a balancer,
@@ -368,9 +394,23 @@ mod tests {
             (floating.address, floating.is_held) = ([10, 0, 0, 30].into(), false);
         });
         assert!(
-            found.starts_with("machines_differ m1 (uses the floating address 10.0.0.30)"),
+            found.starts_with("machines_differ m1 (uses the floating address 10.0.0.30, but m2"),
             "{found}"
         );
+    }
+
+    #[test]
+    fn two_floating_addresses_are_a_difference_only_in_one_subnet() {
+        for (second, expected) in [([127, 0, 0, 30], 2), ([192, 0, 2, 30], 0)] {
+            let found = after(|_, balancers| {
+                for (balancer, address) in balancers.into_iter().zip([[127, 0, 0, 3], second]) {
+                    let floating = balancer.floating.as_mut().unwrap();
+                    (floating.address, floating.is_held) = (address.into(), true);
+                }
+            });
+            let advice = found.matches("`mtxfleet up --address 127.0.0.3");
+            assert_eq!(advice.count(), expected, "{found}");
+        }
     }
 
     #[test]

@@ -3,7 +3,9 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, bail, ensure};
+use clap::Args as _;
+use clap::error::ErrorKind;
 
 use super::ROLES;
 use super::layout::Layout;
@@ -12,6 +14,7 @@ use super::machine::{
 };
 use super::nodes::{self, read_file, write_file};
 use super::plan::Plan;
+use crate::command::balancer::Balancer;
 use crate::command::init::local::local_address;
 
 pub(super) const FILE: &str = "balancer.conf";
@@ -92,6 +95,22 @@ impl Options {
             }
         }
         Ok(Self(options))
+    }
+
+    /// Fails if the balancer would not start with these options, such as after a typo.
+    pub(super) fn check(&self) -> anyhow::Result<()> {
+        let command = Balancer::augment_args(clap::Command::new("balancer").no_binary_name(true));
+        match command.try_get_matches_from(self.words()) {
+            // The file may supply an option through an environment variable.
+            Err(error) if error.kind() != ErrorKind::MissingRequiredArgument => {
+                let text = error.to_string();
+                let lines = text.lines().map(str::trim);
+                let lines =
+                    lines.filter_map(|it| it.strip_prefix("error: ").or(it.strip_prefix("tip: ")));
+                bail!("correct {FILE} first: {}", Vec::from_iter(lines).join("; "))
+            }
+            _ => Ok(()),
+        }
     }
 
     pub(super) fn get(&self, name: &str) -> Option<&str> {
@@ -256,6 +275,22 @@ mod tests {
     fn option_on_a_separate_line_is_refused() {
         let error = Options::parse("OPTIONS=--name m1\n  --certificate /site.pem\n").unwrap_err();
         assert!(error.to_string().contains("--certificate on a separate"));
+    }
+
+    #[test]
+    fn mistyped_option_is_refused() {
+        let machine = Machine::new("m1".parse().unwrap(), "127.0.0.1".to_owned());
+        let valid = Options::of_machine(&machine);
+        valid.check().unwrap();
+        for (name, value, expected) in [
+            ("--rtsps-bnid", "0.0.0.0:322", "'--rtsps-bind'"),
+            ("--hls-bind", "0.0.0.0;8888", "invalid value"),
+        ] {
+            let mut options = valid.clone();
+            options.set(name, value);
+            let error = options.check().unwrap_err().to_string();
+            assert!(error.contains(expected), "{error}");
+        }
     }
 
     #[test]

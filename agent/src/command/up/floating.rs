@@ -4,11 +4,13 @@ pub(super) mod link;
 mod survey;
 mod vrrp;
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use mtxfleet_proxy::control_files::DRAINED_FILE;
+use mtxfleet_sys::network::share_subnet;
 use mtxfleet_sys::program;
 use mtxfleet_wire::{Role, fnv1a};
 use rustix::thread::{CapabilitySet, capabilities};
@@ -20,6 +22,7 @@ use super::joining::Contacts;
 use super::machine::{Machine, NodePorts};
 use super::plan::Plan;
 use crate::command::init::host;
+use crate::command::input;
 
 pub(super) const CONFIG_FILE: &str = "keepalived.conf";
 
@@ -29,29 +32,33 @@ pub(super) fn default_router_id(address: IpAddr) -> u8 {
 }
 
 /// Gives `machine` the floating address and its router ID, if that is safe. `fleet` leads to the
-/// machines that may have the address already.
+/// machines that may have an address already. Returns the address that the new one replaces.
 pub(super) async fn plan(
     machine: &mut Machine,
     flags: &Up,
     is_new: bool,
     mut fleet: Contacts,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<Option<IpAddr>> {
     let address = match (machine.address, flags.address) {
-        (Some(current), Some(new)) if new != current && flags.restore.is_none() => {
+        (Some(current), Some(new)) if new != current && is_new && flags.restore.is_none() => {
             bail!("the fleet already has the floating address {current}; omit --address")
         }
         (_, Some(address)) | (Some(address), None) => address,
         (None, None) if flags.router_id.is_some() => {
             bail!("--router-id needs a floating address; pass --address too")
         }
-        (None, None) => return Ok(()),
+        (None, None) => return Ok(None),
     };
     let known = machine.address.replace(address);
-    let is_new = is_new || known.is_none();
+    let former = known.filter(|known| !is_new && *known != address);
+    let is_new = is_new || known != Some(address);
     let link = Link::find(address).await?;
     check(machine, address, is_new)?;
     if !is_new && flags.router_id.is_none() {
-        return Ok(());
+        return Ok(None);
+    }
+    if known != Some(address) {
+        check_only_one(address, &fleet.other_addresses(&machine.name).await)?;
     }
 
     let (owner, routers) = tokio::join!(link.probe(address), vrrp::listen(&link, address));
@@ -72,12 +79,31 @@ pub(super) async fn plan(
         is_ours: fleet.holds(address).await,
     };
 
-    let id = survey.choose_router_id(
-        flags.router_id,
-        machine.router_id.or(known.map(default_router_id)),
-    )?;
+    // An ID that was assigned to this machine stays with it, but a default one follows the address.
+    let inherited = known.filter(|_| former.is_none()).map(default_router_id);
+    let id = survey.choose_router_id(flags.router_id, machine.router_id.or(inherited))?;
     machine.router_id = Some(id).filter(|id| *id != default_router_id(address));
-    Ok(())
+
+    if let Some(former) = former {
+        if host::has_address(former) {
+            eprintln!("warning: replacing {former} disconnects all clients of this machine.");
+        }
+        let question = format!("Replace this machine's floating address {former} with {address}?");
+        input::confirm(&question, flags.yes)?;
+    }
+    Ok(former)
+}
+
+/// A second address in a subnet is almost always a typo, and no other machine would take it over.
+fn check_only_one(address: IpAddr, others: &BTreeMap<IpAddr, String>) -> anyhow::Result<()> {
+    match others.iter().find(|(it, _)| share_subnet(**it, address)) {
+        Some((theirs, name)) if !others.contains_key(&address) => bail!(
+            "{name} uses the floating address {theirs}, so nothing was changed; the machines of a \
+             subnet must share one address, so pass `--address {theirs}`, or first correct the \
+             address on {name}"
+        ),
+        _ => Ok(()),
+    }
 }
 
 fn check(machine: &Machine, address: IpAddr, is_new: bool) -> anyhow::Result<()> {

@@ -1,5 +1,6 @@
 //! Lets a machine join a fleet with an invitation, or start it again from a backup.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::Path;
 
@@ -9,7 +10,7 @@ use mtxfleet_config::ClusterKey;
 use mtxfleet_config::edit::item_at;
 use mtxfleet_import::backup::{self, Backup};
 use mtxfleet_tls::Identity;
-use mtxfleet_wire::{FleetView, ForgetCommand, Forgotten, Liveness, NodeId, Role};
+use mtxfleet_wire::{BalancerView, FleetView, ForgetCommand, Forgotten, Liveness, NodeId, Role};
 use serde::{Deserialize, Serialize};
 
 use super::layout::Layout;
@@ -119,16 +120,26 @@ impl Contacts {
 
     /// Whether a machine of this fleet has the floating address.
     pub(super) async fn holds(&self, address: IpAddr) -> bool {
-        let Some((api, fleet)) = self.reach().await else {
-            return false;
-        };
-        self.has_key_of(&fleet)
-            && api
-                .balancer_states()
-                .await
-                .iter()
-                .flatten()
-                .any(|view| view.holds(address))
+        self.balancers().await.iter().any(|it| it.holds(address))
+    }
+
+    /// Returns the floating addresses of the machines other than `own`, each with one of its users.
+    pub(super) async fn other_addresses(&self, own: &NodeId) -> BTreeMap<IpAddr, String> {
+        let statuses = self.balancers().await.into_iter().map(|it| it.status);
+        statuses
+            .filter(|it| it.balancer != own.as_str())
+            .filter_map(|it| Some((it.floating?.address, it.balancer)))
+            .collect()
+    }
+
+    /// Returns nothing if no agent of this fleet responds.
+    async fn balancers(&self) -> Vec<BalancerView> {
+        match self.reach().await {
+            Some((api, fleet)) if self.has_key_of(&fleet) => {
+                api.balancer_states().await.unwrap_or_default()
+            }
+            _ => Vec::new(),
+        }
     }
 }
 

@@ -77,9 +77,10 @@ pub(super) fn write(plan: &Plan) -> anyhow::Result<()> {
             layout.has_services,
         )?;
     }
-    if let Some(address) = plan.new_page {
+    if plan.changes_page() {
+        let address = plan.new_page.map(|it| toml_edit::value(it.to_string()));
         edit_toml(&layout.agent_toml(Role::Ingestion), |config| {
-            config["http"]["floating_listen"] = toml_edit::value(address.to_string())
+            config["http"]["floating_listen"] = address.unwrap_or_default()
         })?;
     }
     Ok(())

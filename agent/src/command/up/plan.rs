@@ -17,7 +17,7 @@ use super::machine::{HEALTH_PORT, Machine, NODE_HLS_PORT, NODE_WEBRTC_PORT, Node
 use super::machine::{NODE_WHIP_PORT, for_publishers};
 use super::migration::{self, Migration};
 use super::previous::Previous;
-use super::{ROLES, Up, download, floating, rejoining, services};
+use super::{ROLES, Up, balancer_file, download, floating, rejoining, services};
 use crate::command::init::host;
 use crate::command::init::initial_settings::InitialSettings;
 use crate::command::input;
@@ -30,6 +30,8 @@ pub(super) struct Plan {
     pub is_new: bool,
     /// The machine's address before this run, if it has changed.
     pub former_address: Option<String>,
+    /// The machine's floating address before this run, if another replaces it.
+    pub former_floating: Option<IpAddr>,
     /// The floating address and port at which the status page does not answer yet.
     pub new_page: Option<SocketAddr>,
     pub invitation: Option<Invitation>,
@@ -113,9 +115,9 @@ impl Plan {
             Some(invitation) => invitation.contacts(),
             None => Contacts::of_machine(&layout),
         };
-        floating::plan(&mut machine, flags, is_new, contacts).await?;
+        let former_floating = floating::plan(&mut machine, flags, is_new, contacts).await?;
         let lacks_page = |config: Config| {
-            config.http.floating_listen.is_none()
+            (config.http.floating_listen.is_none() || former_floating.is_some())
                 && config.http.listen
                     == machine.internal(NodePorts::for_role(Role::Ingestion).agent)
         };
@@ -125,6 +127,9 @@ impl Plan {
 
         let haproxy = program::find("haproxy")
             .context("HAProxy is not installed; run `apt install haproxy`")?;
+        if !is_new && balancer_file::path(&layout).exists() {
+            balancer_file::read(&layout)?.check()?;
+        }
         if layout.has_services && is_new {
             services::check_unused(&layout, previous.as_ref()).await?;
         }
@@ -161,6 +166,7 @@ impl Plan {
             machine,
             is_new,
             former_address,
+            former_floating,
             new_page,
             new_seeds,
             invitation,
@@ -170,6 +176,11 @@ impl Plan {
             mediamtx,
             haproxy,
         })
+    }
+
+    /// Whether the status page gains or loses a floating address.
+    pub(super) const fn changes_page(&self) -> bool {
+        self.new_page.is_some() || self.former_floating.is_some()
     }
 }
 

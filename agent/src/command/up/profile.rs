@@ -111,6 +111,7 @@ impl Profile {
 
     fn add_balancer(&mut self, file: &Path, machine: &Machine) -> anyhow::Result<()> {
         let options = Options::parse(&read_file(file)?)?;
+        options.check()?;
         if let Some(name) = options.get("--certificate") {
             let read = |name: &str| read_file(&file.with_file_name("").join(name));
             // A machine that is set up with an unusable certificate would not start.

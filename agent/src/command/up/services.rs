@@ -1,6 +1,7 @@
 //! Runs a machine's processes as the package's systemd units.
 
 use std::fs;
+use std::net::IpAddr;
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
@@ -11,10 +12,13 @@ use super::layout::Layout;
 use super::plan::Plan;
 use super::previous::Previous;
 use super::{DEFAULT_DRAIN_TIME, Part, Supervisor, balancer_file};
-use crate::command::init::host::has_units;
+use crate::command::init::host::{has_address, has_units};
 use crate::command::init::old_server::{KEPT_UNIT, Manager, UNIT_DIR};
 
 const SHUTDOWN_UNIT: &str = "mtxfleet-drain-at-shutdown";
+const ADDRESS_UNITS: [&str; 2] = ["mtxfleet-address", "mtxfleet-socket-mover"];
+/// The time that a balancer gets to close its connections.
+const CLOSING_TIME: Duration = Duration::from_secs(1);
 
 pub(super) fn are_available() -> bool {
     has_units() && Path::new("/run/systemd/system").exists() && rustix::process::geteuid().is_root()
@@ -124,7 +128,7 @@ impl Supervisor for Services {
                 if plan.former_address.is_some() {
                     systemctl(&["stop", "mediamtx", "mediamtx@distribution"]).await?;
                 }
-                if plan.new_page.is_some() || !plan.new_seeds.is_empty() {
+                if plan.changes_page() || !plan.new_seeds.is_empty() {
                     systemctl(&["try-restart", "mtxfleet"]).await?;
                 }
                 &["mtxfleet", "mtxfleet@distribution"]
@@ -140,11 +144,16 @@ impl Supervisor for Services {
                 }
                 &["mediamtx", "mediamtx@distribution"]
             }
-            Part::Balancer => &["mtxfleet-lb", SHUTDOWN_UNIT],
+            Part::Balancer => {
+                if let Some(former) = plan.former_floating {
+                    give_up(former).await?;
+                }
+                &["mtxfleet-lb", SHUTDOWN_UNIT]
+            }
             Part::Keepalived => {
                 // A reload applies a new file and leaves the address in place.
                 systemctl(&["try-reload-or-restart", "mtxfleet-address"]).await?;
-                &["mtxfleet-address", "mtxfleet-socket-mover"]
+                &ADDRESS_UNITS
             }
         };
         self.started.extend(units);
@@ -187,18 +196,12 @@ impl Supervisor for Services {
     }
 
     async fn revert(&mut self, plan: &Plan) -> anyhow::Result<()> {
-        match super::floating_address(&plan.layout.config)? {
-            Some(_) => systemctl(&["try-reload-or-restart", "mtxfleet-address"]).await?,
-            None => {
-                systemctl(&[
-                    "disable",
-                    "--now",
-                    "mtxfleet-address",
-                    "mtxfleet-socket-mover",
-                ])
-                .await?
-            }
-        }
+        let verb: &[&str] = match super::floating_address(&plan.layout.config)? {
+            Some(_) if plan.former_floating.is_some() => &["restart"],
+            Some(_) => &["try-reload-or-restart"],
+            None => &["disable", "--now"],
+        };
+        systemctl(&[verb, &ADDRESS_UNITS].concat()).await?;
         if plan.former_address.is_some() {
             systemctl(&["stop", "mediamtx", "mediamtx@distribution"]).await?;
         }
@@ -219,6 +222,16 @@ impl Supervisor for Services {
         "For the logs, run: journalctl --since -5min --unit 'mtxfleet*' --unit 'mediamtx*'"
             .to_owned()
     }
+}
+
+/// Stops using a floating address. Its connections are closed first, because their clients would
+/// hang once it is gone.
+async fn give_up(address: IpAddr) -> anyhow::Result<()> {
+    if has_address(address) {
+        _ = systemctl(&["kill", "mtxfleet-lb"]).await;
+        tokio::time::sleep(CLOSING_TIME).await;
+    }
+    systemctl(&[&["stop"], &ADDRESS_UNITS[..]].concat()).await
 }
 
 async fn rename_unit(from: &str, to: &str) -> anyhow::Result<()> {

@@ -2,6 +2,8 @@
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 
+use if_addrs::IfAddr;
+
 /// The value of the column `st` in `/proc/net/tcp`.
 const ESTABLISHED: &str = "01";
 
@@ -21,6 +23,18 @@ pub fn has_address(address: IpAddr) -> bool {
 pub fn interface_with(address: IpAddr) -> Option<String> {
     let all = if_addrs::get_if_addrs().ok()?;
     Some(all.into_iter().find(|it| it.ip() == address)?.name)
+}
+
+/// Whether one of this machine's subnets contains both addresses.
+pub fn share_subnet(first: IpAddr, second: IpAddr) -> bool {
+    let all = if_addrs::get_if_addrs().unwrap_or_default();
+    all.iter().any(|it| {
+        [first, second].iter().all(|ip| match (&it.addr, *ip) {
+            (IfAddr::V4(own), IpAddr::V4(ip)) => ip & own.netmask == own.ip & own.netmask,
+            (IfAddr::V6(own), IpAddr::V6(ip)) => ip & own.netmask == own.ip & own.netmask,
+            _ => false,
+        })
+    })
 }
 
 /// Returns the number of packets that an interface has received.
