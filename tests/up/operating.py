@@ -111,6 +111,11 @@ class Operating(Case):
         program.unlink()
         program.symlink_to("/bin/false")
         self.assertRegex(machine.mtxfleet("apply"), "(?s)(?=.*No settings are pending).*would not start")
+        self.change_users(machine)
+        program.unlink()
+        program.write_text("#!/bin/sh\necho ERR: an old version lacks this setting\n")
+        program.chmod(0o755)
+        self.change_users(machine)
         program.unlink()
         program.write_text("")
         wait_for("the report of the mode", lambda: "not executable" in machine.mtxfleet("status"))
@@ -120,6 +125,13 @@ class Operating(Case):
         self.assertEqual(machine.mtxfleet("apply", *options).count("is back in service"), 2)
         for role in "ingestion", "distribution":
             self.assertEqual((machine.files / f"logs/mediamtx-{role}.log").read_text().count("INF MediaMTX v"), 2)
+
+    def change_users(self, machine):
+        """The running server must get new users even if the installed binary cannot validate them."""
+        machine.mtxfleet("user", "add", "visitor", "--watch", "*")
+        wait_for("the new user", lambda: "visitor" in (machine.files / "mediamtx.yml").read_text())
+        machine.mtxfleet("user", "remove", "visitor")
+        wait_for("the removal", lambda: "visitor" not in (machine.files / "mediamtx.yml").read_text())
 
     def rtmp(self, machine, user, stream):
         return f"rtmp://{machine.address}/{stream}?user={machine.logins[user].replace(':', '&pass=')}"

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use mtxfleet_api::Snapshot;
 use mtxfleet_mediamtx::file::{Refusal, accepts};
+use mtxfleet_mediamtx::version::Version;
 use mtxfleet_mediamtx::{MediaMtx, checks, version};
 use mtxfleet_sys::clock::Clock;
 use mtxfleet_sys::program;
@@ -52,7 +53,8 @@ impl UpgradeWatcher {
 
     async fn run(&self, state: &watch::Sender<Upgrade>) {
         let mut known = self.installed().map(|(id, _)| id);
-        let mut installed_at = self.installed_while_stopped().await;
+        let mut installed_at = None;
+        let mut has_compared = false;
         let mut next_restart = Instant::now();
 
         while !state.is_closed() {
@@ -67,6 +69,14 @@ impl UpgradeWatcher {
                 // A symbolic link may have been pointed at an old file.
                 installed_at = Some(changed.max(last_poll));
                 state.send_replace(Upgrade::None);
+            }
+            if !has_compared && let Some((running, started)) = self.mediamtx.running_version().await
+            {
+                has_compared = true;
+                // No restart could catch up with a file from the future.
+                if changed <= Clock::wall() && self.may_predate_binary(running, started).await {
+                    installed_at = installed_at.or(Some(changed));
+                }
             }
 
             let Some(installed) = installed_at else {
@@ -100,17 +110,14 @@ impl UpgradeWatcher {
         Some(((file.ino(), file.len(), file.mtime()), UnixMillis(changed)))
     }
 
-    /// Detects a binary that was installed before this agent started. Only its version can show
-    /// that, because the clock may have been wrong when MediaMTX started.
-    async fn installed_while_stopped(&self) -> Option<UnixMillis> {
-        let (running, _) = self.mediamtx.running_version().await?;
+    /// Whether the binary may have been installed between MediaMTX's start and this agent's. A start
+    /// time before the boot comes from a wrong clock, so only the versions can show it then.
+    async fn may_predate_binary(&self, running: Option<Version>, started: UnixMillis) -> bool {
         let program = self.program.clone();
-        let installed = tokio::task::spawn_blocking(move || version::installed(&program))
-            .await
-            .ok()??;
-        self.installed()
-            .filter(|_| running != Some(installed))
-            .map(|(_, changed)| changed)
+        sysinfo::System::boot_time().is_ok_and(|boot| started.0 / 1000 >= boot)
+            || tokio::task::spawn_blocking(move || version::installed(&program))
+                .await
+                .is_ok_and(|installed| installed != running)
     }
 
     async fn check(&self) -> Upgrade {

@@ -65,6 +65,8 @@ pub struct ServerFileWriter {
     clock: Clock,
     /// The last text that was validated, and the result.
     last_validation: Option<(String, Result<(), Refusal>)>,
+    /// The state of the installed binary at the last sync.
+    validated_by: Option<Upgrade>,
     rejected: rejected::Rejected,
     /// Warnings about operator settings that conflict with the fleet's requirements.
     warnings: Vec<String>,
@@ -96,6 +98,14 @@ enum SyncOutcome {
     Deferred(Vec<String>),
 }
 
+/// What a new file changes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Scope {
+    Anything,
+    /// The agent has checked the users itself, so they need no binary that can validate them.
+    Users,
+}
+
 /// The current state of MediaMTX.
 enum ServerState {
     Up(ServerSample),
@@ -119,6 +129,7 @@ impl ServerFileWriter {
             pulls,
             clock,
             last_validation: None,
+            validated_by: None,
             rejected: Default::default(),
             warnings: Vec::new(),
             own_settings: None,
@@ -202,7 +213,8 @@ impl ServerFileWriter {
                     Some(advice.to_owned())
                 }
                 Upgrade::Unusable(why) => Some(format!(
-                    "the new MediaMTX binary would not start; install a supported version: {why}"
+                    "the new MediaMTX binary would not start, so install a working one of a \
+                     supported version: {why}"
                 )),
             });
         let text = warnings
@@ -221,6 +233,7 @@ impl ServerFileWriter {
     }
 
     async fn sync(&mut self) -> anyhow::Result<SyncOutcome> {
+        self.follow_binary();
         let outcome = self.sync_all().await;
         self.mediamtx
             .is_file_outdated
@@ -294,7 +307,7 @@ impl ServerFileWriter {
             let mut usable = document.clone();
             self.warnings
                 .extend(self.rejected.revert(&mut usable, before));
-            let outcome = self.change_to(usable, old.clone()).await;
+            let outcome = self.change_to(usable, old.clone(), Scope::Anything).await;
             let is_refused = outcome
                 .as_ref()
                 .is_err_and(|error| matches!(error.downcast_ref(), Some(Refusal::Refused(_))));
@@ -322,7 +335,7 @@ impl ServerFileWriter {
         match old.with_users_of(&new) {
             Some(mut document) => {
                 document.stop_unwanted_cleaner();
-                self.change_to(document, read_existing(&self.file).await?)
+                self.change_to(document, read_existing(&self.file).await?, Scope::Users)
                     .await
             }
             None => Ok(SyncOutcome::Unchanged),
@@ -335,6 +348,7 @@ impl ServerFileWriter {
         &mut self,
         mut document: Document,
         old: Option<Document>,
+        scope: Scope,
     ) -> anyhow::Result<SyncOutcome> {
         let without_cameras = |document: &Document| document.without_marked(MARK_KEY, MARK);
         let is_same = old
@@ -373,7 +387,7 @@ impl ServerFileWriter {
 
         if !is_same {
             let untested = accepted.map(|old| complete.without_paths_of(old));
-            self.validate(&untested.as_ref().unwrap_or(&complete).to_string())
+            self.validate(&untested.as_ref().unwrap_or(&complete).to_string(), scope)
                 .await?;
         }
 
@@ -404,7 +418,7 @@ impl ServerFileWriter {
         }
         .to_string();
         if !deferred.is_empty() {
-            self.validate(&text).await?;
+            self.validate(&text, scope).await?;
         }
 
         self.mediamtx.dropped_paths.send_modify(|dropped| {
@@ -453,8 +467,9 @@ impl ServerFileWriter {
     ///
     /// # Errors
     /// Fails if that process rejects the text. Also fails if validation is impossible while
-    /// MediaMTX is running, because an invalid file would make it exit.
-    async fn validate(&mut self, text: &str) -> Result<(), Refusal> {
+    /// MediaMTX is running, because an invalid file would make it exit. A change of the users fails
+    /// only if it is the reason for a rejection.
+    async fn validate(&mut self, text: &str, scope: Scope) -> Result<(), Refusal> {
         let is_known = |(last, result): &(String, _)| {
             last == text && !matches!(result, Err(Refusal::NotValidated(_)))
         };
@@ -463,16 +478,40 @@ impl ServerFileWriter {
             self.last_validation = Some((text.to_owned(), result));
         }
 
-        match &self.last_validation {
-            Some((_, Err(Refusal::NotValidated(why)))) if self.down > 0 => {
-                tracing::warn!(
-                    why,
-                    "writing MediaMTX's configuration file without validating it"
-                );
-                Ok(())
-            }
-            Some((_, result)) => result.clone(),
-            None => Ok(()),
+        let Some((_, Err(refusal))) = &self.last_validation else {
+            return Ok(());
+        };
+        let may_write = match refusal {
+            Refusal::NotValidated(_) => self.down > 0 || scope == Scope::Users,
+            _ => scope == Scope::Users && self.is_current_file_rejected().await,
+        };
+        if !may_write {
+            return Err(refusal.clone());
+        }
+        tracing::warn!(
+            why = %refusal,
+            "writing MediaMTX's configuration file without validating it"
+        );
+        Ok(())
+    }
+
+    /// An older binary may have been installed since MediaMTX started. Its verdict on a new file
+    /// then says nothing about the running server.
+    async fn is_current_file_rejected(&self) -> bool {
+        let Ok(text) = tokio::fs::read_to_string(&self.file).await else {
+            return false;
+        };
+        let program = &self.config().mediamtx.rendered.program;
+        accepts(program, &text).await.is_err()
+    }
+
+    /// Discards the verdicts of a binary that has been replaced.
+    fn follow_binary(&mut self) {
+        let upgrade = self.upgrade.as_ref().map(|it| it.borrow().clone());
+        if self.validated_by != upgrade {
+            self.validated_by = upgrade;
+            self.last_validation = None;
+            self.rejected = Default::default();
         }
     }
 

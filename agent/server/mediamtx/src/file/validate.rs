@@ -90,7 +90,10 @@ pub async fn accepts(program: &str, text: &str) -> Result<(), Refusal> {
         .collect();
     let log = redact_urls(log.join("; ").trim_start_matches([':', ' ']));
     Err(if log.is_empty() {
-        Refusal::NotValidated(format!("{program} printed no error message"))
+        Refusal::NotValidated(format!(
+            "{program} ended without an error message ({})",
+            output.status
+        ))
     } else {
         Refusal::Refused(log)
     })
