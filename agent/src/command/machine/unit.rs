@@ -3,13 +3,14 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use anyhow::anyhow;
 use mtxfleet_daemon::account::CONFIG_DIR;
 use mtxfleet_proxy::control_files::{DrainFile, Presence};
-use mtxfleet_wire::{DrainCommand, NodeState};
-use tokio::time::{sleep, timeout};
+use mtxfleet_wire::{DrainCommand, NodeState, Role};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::seconds;
-use crate::command::api::{Api, POLL_INTERVAL};
+use crate::command::api::{Api, POLL_INTERVAL, live_members};
 use crate::command::drain::watch;
 use crate::command::undrain::undrain_node;
 
@@ -19,6 +20,13 @@ const BALANCER_RESTART_TIME: Duration = Duration::from_secs(2);
 const DRAIN_TIME: Duration = Duration::from_secs(30);
 /// How long after its time limit a drain may take to report its end.
 const REPORT_TIME: Duration = Duration::from_secs(10);
+/// The longest wait for another machine's restart.
+const TURN_TIME: Duration = Duration::from_secs(30);
+/// A node that has returned to service can take clients within this time.
+const RETURN_TIME: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Other machines recognise a restart by this text.
+const REASON: &str = "MediaMTX is being stopped";
 
 #[derive(Debug, Clone, Copy, clap::ValueEnum)]
 pub enum Unit {
@@ -41,22 +49,23 @@ impl Unit {
         if load.state != NodeState::Active || !load.is_healthy() {
             return Ok(());
         }
-        let command = DrainCommand {
-            keep: true,
-            reason: "MediaMTX is being stopped".to_owned(),
-            within_seconds: Some(seconds(DRAIN_TIME)),
-            ..DrainCommand::default()
-        };
-        match api.request_drain(&command).await? {
-            Ok(view) => {
-                std::fs::write(marker, [])?;
-                timeout(DRAIN_TIME + REPORT_TIME, watch(&api, view, false)).await?
+
+        // A configuration tool may restart MediaMTX on all machines at once. The last ingestion node
+        // then waits until another has returned. If distribution nodes waited too, two machines
+        // could wait for each other.
+        let started = Instant::now();
+        let mut deadline = started;
+        while let Err(error) = drain(&api, &marker).await {
+            if matches!(self, Self::Mediamtx) && is_another_restarting(&api).await {
+                deadline = (Instant::now() + RETURN_TIME).min(started + TURN_TIME);
             }
-            Err(refusal) => {
-                eprintln!("The node is not drained: {refusal}");
-                Ok(())
+            if Instant::now() >= deadline {
+                eprintln!("The node is not drained: {error:#}");
+                break;
             }
+            sleep(RETRY_INTERVAL).await;
         }
+        Ok(())
     }
 
     /// Returns to service what [`Self::before_stop`] drained, and retries until the node is running.
@@ -101,6 +110,43 @@ impl Unit {
                 .join("mediamtx-stopped")
         })
     }
+}
+
+async fn drain(api: &Api, marker: &Path) -> anyhow::Result<()> {
+    let command = DrainCommand {
+        keep: true,
+        reason: REASON.to_owned(),
+        within_seconds: Some(seconds(DRAIN_TIME)),
+        ..DrainCommand::default()
+    };
+    let view = api.request_drain(&command).await?;
+    let view = view.map_err(|refusal| anyhow!("{refusal}"))?;
+    std::fs::write(marker, [])?;
+    timeout(DRAIN_TIME + REPORT_TIME, watch(api, view, false)).await?
+}
+
+/// Whether another ingestion node is draining, or is drained because its MediaMTX was stopped.
+async fn is_another_restarting(api: &Api) -> bool {
+    let Ok(fleet) = api.fleet().await else {
+        return false;
+    };
+    for member in live_members(&fleet).filter(|it| it.node != fleet.seen_by) {
+        if member
+            .facts
+            .as_ref()
+            .is_some_and(|it| it.role == Role::Ingestion)
+            && member
+                .load
+                .as_ref()
+                .is_some_and(|it| it.state != NodeState::Active)
+            && let Ok(agent) = api.for_member(&fleet, &member.node)
+            && let Ok(Some(view)) = agent.drain().await
+            && view.record.is_none_or(|record| record.reason == REASON)
+        {
+            return true;
+        }
+    }
+    false
 }
 
 /// This needs no agent, because `systemctl` may be restarting the agents too.
