@@ -3,6 +3,7 @@
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use mediamtx_config::Network;
@@ -73,6 +74,8 @@ pub struct NodeSettings {
     /// The networks that users in `[access]` are restricted to, excluding the load balancers listed
     /// in that section.
     pub client_networks: Vec<Network>,
+    /// The paths in the fleet settings.
+    pub paths: Arc<mtxfleet_paths::Paths>,
 }
 
 impl NodeSettings {

@@ -30,6 +30,7 @@ pub fn settings(role: Role) -> NodeSettings {
     NodeSettings {
         id: id("me"),
         facts: facts("me", role),
+        paths: Default::default(),
         capacity: Bitrate(1_000_000_000),
         full_at: mtxfleet_leader::node_capacity(role, &[]),
         capacities: mtxfleet_wire::Amounts::default(),

@@ -146,6 +146,17 @@ impl Paths {
             .filter(|name| is_pulled(name, &self.effective(name)))
     }
 
+    /// Returns each pinned path with the name of its node.
+    pub fn pinned(&self) -> impl Iterator<Item = (&str, &str)> {
+        let paths = self.paths.iter();
+        paths
+            .filter(|(name, _)| !self.cameras.contains(*name))
+            .filter_map(|(name, fields)| {
+                let node = fields.get(NODE_KEY).or(self.defaults.get(NODE_KEY))?;
+                Some((name.as_str(), node.as_str()?))
+            })
+    }
+
     /// Returns every key and value, in the defaults and in all paths.
     pub fn values(&self) -> impl Iterator<Item = (&String, &Value)> {
         self.paths.values().chain([&self.defaults]).flatten()

@@ -123,6 +123,7 @@ pub(super) fn node_settings(
             tls: tls(config),
             ..facts
         },
+        paths: config.applications.paths.clone(),
         capacity: config.mediamtx.capacity,
         full_at: mtxfleet_leader::node_capacity(
             config.node.role,

@@ -86,16 +86,31 @@ pub fn all(view: View<'_>, of: Parts<'_>, more: &[ProblemReport]) -> Found {
     balancers(view, &mut detected);
     clocks(view, &mut detected);
     inventories(view, &mut detected);
+    pinned_paths(view, &mut detected);
 
     // Report publishing cameras that no node has. Skip cameras that already have a more specific
-    // problem.
-    for stream in of.health.availability.missing_streams() {
+    // problem, and streams that stop whenever nobody watches them.
+    let missing = of.health.availability.missing_streams();
+    for stream in missing.filter(|it| !view.settings.paths.is_on_demand(it.as_str())) {
         let is_reported = |kind: &Kind| detected.0.contains_key(&(kind.id, stream.to_string()));
         if !is_reported(&kinds::CAMERA_SILENT) && !is_reported(&kinds::CAMERA_REFUSED) {
             detected.add(&kinds::CAMERA_GONE, stream, "");
         }
     }
     detected.0
+}
+
+/// Reports paths whose node is not in the fleet. A node that is merely down has its own problem.
+fn pinned_paths(view: View<'_>, detected: &mut Detected) {
+    for (path, node) in view.settings.paths.pinned() {
+        let is_its_node = |member: &Member| {
+            let role = member.peer.facts.as_ref().map(|facts| facts.role);
+            member.peer.node.as_str() == node && role != Some(Role::Distribution)
+        };
+        if !view.fleet.everyone().any(is_its_node) {
+            detected.add(&kinds::PATH_WITHOUT_NODE, path, format!("pinned to {node}"));
+        }
+    }
 }
 
 fn check_load(member: &Member, load: &LoadReport, detected: &mut Detected) {

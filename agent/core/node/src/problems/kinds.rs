@@ -483,6 +483,16 @@ kinds! {
         "A machine lacks something that clients get from the others.",
         "on NAME: mtxfleet up, after correcting its agent.toml, balancer.conf, certificate or \
          firewall";
+    /// Some sources [run on one node only](../connect/applications.md#change-paths), which the path's key `node`
+    /// names. That name is outdated after you replace the machine or restore the fleet under a new name.
+    /// Impact: No node runs the path's source, so its stream is unavailable.
+    /// Diagnosis: The status output names the missing node.
+    /// $ mtxfleet status
+    /// Fix: Start that machine. If it will not return, set `node` to the machine that has the source now.
+    /// $ mtxfleet settings edit
+    PATH_WITHOUT_NODE = "path_without_node", Warning, 30,
+        "A path is pinned to a node that is not an ingestion node of this fleet.",
+        "mtxfleet settings edit, to set the key `node` of the path NAME to another machine";
     /// WebRTC media goes directly to a node, so machines cannot share a router's forwarded port.
     /// Impact: WebRTC viewers outside the router get no video for the streams that this node serves.
     /// Diagnosis: Compare the nodes' public addresses and ports.
@@ -818,7 +828,7 @@ kinds! {
     /// Fix: Create a user for the client, and enter the printed URL in the camera or player.
     /// $ mtxfleet user add new-camera --publish NAME
     NO_LOGIN = "no_login", Warning, 0,
-        "A client is still connected without credentials.",
+        "A client is still connected without valid credentials.",
         "mtxfleet user add new-camera --publish NAME, to create a user for the camera and print \
          its URL";
     /// A camera, recorder or worker keeps connecting with wrong or missing credentials. A viewer is
@@ -895,7 +905,7 @@ kinds! {
     MEDIAMTX_SETTINGS = "mediamtx_settings", Warning, 0,
         "MediaMTX's configuration needs attention.",
         "mtxfleet apply, if NAME has pending settings (a single machine needs --force, which \
-         disconnects its clients); otherwise change the setting that is named above";
+         disconnects its clients); otherwise follow the advice after its name";
     /// A node has had more clients or traffic than its [capacity](autoscaling.md#rebalancing) for a
     /// minute, or its CPU usage has exceeded `cpu_limit` for ten minutes.
     /// Impact: Its clients may lose frames.

@@ -413,6 +413,39 @@ fn lost_publisher_is_reported_until_another_node_has_it() {
     assert_eq!(reported(&health(&world)), []);
 }
 
+fn set_paths(world: &mut World, text: &str) {
+    let paths = Arc::new(mtxfleet_paths::Paths::parse(text).expect("valid"));
+    world.apply(Event::Reloaded(Box::new(NodeSettings {
+        paths,
+        ..settings(Role::Distribution)
+    })));
+}
+
+#[test]
+fn idle_stream_on_demand_is_not_a_lost_camera() {
+    let mut at = fleet();
+    at[0].streams = Arc::new([StreamReport {
+        pushed: true,
+        ..stream("cam7", true, &[])
+    }]);
+    let mut world = world();
+    set_paths(&mut world, "paths.cam7.runOnDemand = 'publish'");
+    advance(&mut world, 40, &at);
+    advance(&mut world, 13, &fleet());
+    assert_eq!(reported(&health(&world)), []);
+}
+
+#[test]
+fn path_that_is_pinned_to_an_unknown_node_is_reported() {
+    let mut world = world();
+    set_paths(&mut world, "paths.kept.node = 'b'\npaths.lost.node = 'old'");
+    advance(&mut world, 40, &fleet());
+    assert_eq!(
+        reported(&health(&world)),
+        [("path_without_node", vec!["lost"])]
+    );
+}
+
 #[test]
 fn pulled_camera_is_reported_when_unreachable_but_not_when_removed() {
     let mut at = fleet();
