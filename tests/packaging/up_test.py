@@ -11,6 +11,7 @@ import shlex
 import tempfile
 import time
 import unittest
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from tests.lab import booted, network, segments
@@ -222,6 +223,33 @@ class Up(unittest.TestCase):
             self.wait_in_service(fleet)
             machine.run("systemctl restart mtxfleet-address", within=120)
         self.assertEqual(self.gaps(viewer), [])
+
+    def test_all_machines_restart_mediamtx_at_once(self):
+        first, *others = fleet = [self.boot(1, OLD_SERVER), self.boot(2), self.boot(3)]
+        first.run(f"mtxfleet up /etc/mediamtx/mediamtx.yml --address {FLOATING} --yes", within=120)
+        for machine in others:
+            machine.run("mtxfleet up --join -", first.run("mtxfleet invite"), within=120)
+        viewer = self.watch("floating", url(FLOATING))
+
+        for _ in range(3):
+            self.wait_in_service(fleet)
+            with ThreadPoolExecutor() as pool:
+                list(pool.map(lambda it: it.run("systemctl restart mediamtx mediamtx@distribution", within=120), fleet))
+        self.assertEqual(self.gaps(viewer), [])
+        for machine in fleet:
+            self.assertNotIn("not drained", machine.run("journalctl --unit mtxfleet-drain-before@mediamtx"))
+
+    def test_new_binary_and_old_server_are_noticed(self):
+        machine = self.boot(1, OLD_SERVER)
+        machine.run("mtxfleet up /etc/mediamtx/mediamtx.yml --yes", within=120)
+        machine.run("cp /usr/local/bin/mediamtx /root/good")
+        for source, report in ("/bin/false", "would not start"), ("/root/good", "a new MediaMTX binary is installed"):
+            machine.run(f"install {source} /usr/local/bin/mediamtx && systemctl restart mtxfleet mtxfleet@distribution")
+            wait_for(report, lambda report=report: report in (machine.tries("mtxfleet status") or ""))
+
+        machine.run("apt remove --yes mtxfleet && systemctl enable --now mediamtx-before-mtxfleet", within=120)
+        production.install(machine, Path(os.environ["PACKAGE"]))
+        self.assertIn("the old server is running again", machine.run("! mtxfleet up 2>&1"))
 
     def start_steady_clients(self, machine):
         """Starts cameras and recorders at the floating address that would never reconnect."""

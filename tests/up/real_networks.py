@@ -9,7 +9,7 @@ from tests.lab.case import main
 from tests.lab.foreground import Namespaced
 from tests.lab.network import isolate, switch
 from tests.lab.numbered import Camera, Viewer, harm, wait_for_frames
-from tests.lab.programs import plays, shell
+from tests.lab.programs import FFMPEG, plays, shell
 from tests.lab.waiting import wait_for
 from tests.lab.web import request
 from tests.up.floating import NetworkCase, add_rule, count_active_machines
@@ -275,6 +275,30 @@ class Leaving(NetworkCase):
         first.up().mtxfleet("user", "add", "anna", "--watch", "*")
         second.join(first)
         wait_for("the new user", lambda: "anna" in second.mtxfleet("user", "list"), 30, 1)
+
+
+class PinnedSource(NetworkCase):
+    def test_join_asks_and_interrupts_it_briefly_and_a_restore_reports_it(self):
+        self.enterContext(switch())
+        first, second = self.fleet = [Namespaced(self, number) for number in (1, 2)]
+        user = {"user": "nvr", "pass": "secret", "ips": [f"{self.subnet}254"], "permissions": [{"action": "read"}]}
+        settings = {"authInternalUsers": [user], "paths": {"udp": {"source": "udp+mpegts://0.0.0.0:5555"}}}
+        (file := self.directory / "mediamtx.yml").write_text(json.dumps(settings, indent=1))
+        (invitation := self.directory / "invitation").write_text(first.up(file).mtxfleet("invite"))
+        video = "-re -f lavfi -i testsrc2=size=160x90 -c:v libx264 -g 25 -f mpegts"
+        self.spawn(*FFMPEG, *video.split(), f"udp://{first.address}:5555?pkt_size=1316")
+        wait_for("the source", lambda: first.owner("udp"))
+        self.spawn(*FFMPEG, *f"-rtsp_transport tcp -i rtsp://nvr:secret@{first.address}:8554/udp -f null -".split())
+
+        self.assertIn("interrupts udp", second.try_up("--join", invitation))
+        wait_for("one machine", lambda: "has 1 machine" in first.mtxfleet("status"), 30, 1)
+        seconds = re.search(r"m1 is out of service after ([\d.]+) s", second.join(first).process.output())
+        self.assertLess(float(seconds[1]), 120, second.process.output())
+        wait_for("the source to return", lambda: first.owner("udp"))
+
+        first.mtxfleet("backup", backup := self.directory / "backup.json")
+        restored = Namespaced(self, 3).up("--restore", backup)
+        wait_for("the report", lambda: "udp (pinned to m1)" in restored.mtxfleet("status"), 60, 1)
 
 
 class Restoring(NetworkCase):

@@ -13,7 +13,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use mtxfleet_wire::{
     DrainCommand, DrainOutcome, DrainRecord, DrainRefusal, FleetView, LoadReport, MemberView,
-    NodeId, NodeState, RequestedBy, ServerHealth,
+    NodeId, NodeState, RequestedBy, ServerHealth, StreamName,
 };
 
 use super::api::{AGENT_RESTART_TIMEOUT, AgentAccess, Api, POLL_INTERVAL, live_members, wait_for};
@@ -30,6 +30,10 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time limit for the drain of a role's only node. It refuses new clients meanwhile, and would
 /// wait for minutes for another node to take its cameras.
 const LAST_NODE_SECONDS: u32 = 20;
+
+/// The time limit for the drain of a node with a pinned source, which would otherwise wait for
+/// minutes for that source to move. The other cameras get as much time as in a reboot.
+const PINNED_SECONDS: u32 = 120;
 
 /// How many times to poll for nodes with pending settings before concluding that there are none. An
 /// agent takes up to 5 s to notice a change.
@@ -165,6 +169,7 @@ impl Apply {
 
             let force = self.force;
             let is_last = force && is_last_of_role(&agent.fleet().await?, node);
+            let has_pinned = !pinned_streams(agent).await.is_empty();
             let reason = REASON.to_owned();
             let ordered_by = RequestedBy::Apply;
             let order = DrainCommand {
@@ -172,7 +177,9 @@ impl Apply {
                 keep: true,
                 reason,
                 ordered_by,
-                within_seconds: is_last.then_some(LAST_NODE_SECONDS),
+                within_seconds: is_last
+                    .then_some(LAST_NODE_SECONDS)
+                    .or(has_pinned.then_some(PINNED_SECONDS)),
                 ..DrainCommand::default()
             };
             // The node may not know yet of a peer that has only just entered service.
@@ -250,6 +257,19 @@ impl Apply {
             return Ok(());
         }
         print_text(format!("{line}\n"))
+    }
+}
+
+/// Returns the streams that a drain of this node would stop. An older agent reports none.
+pub(super) async fn pinned_streams(agent: &Api) -> Vec<StreamName> {
+    let dry_run = DrainCommand {
+        force: true,
+        dry_run: true,
+        ..DrainCommand::default()
+    };
+    match agent.request_drain(&dry_run).await {
+        Ok(Ok(view)) => view.outlook.map(|it| it.pinned).unwrap_or_default(),
+        _ => Vec::new(),
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::Path;
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, bail, ensure};
 use mediamtx_config::Network;
 use mtxfleet_config::ClusterKey;
 use mtxfleet_config::edit::item_at;
@@ -18,7 +18,8 @@ use super::machine::Machine;
 use super::plan::Plan;
 use super::profile::Profile;
 use super::{balancer_file, nodes};
-use crate::command::api::{AgentAccess, Api};
+use crate::command::api::{AgentAccess, Api, live_members};
+use crate::command::apply::pinned_streams;
 use crate::command::init::initial_settings::InitialSettings;
 use crate::command::init::settings::InitKeys;
 use crate::command::init::{self, host, parse_input};
@@ -354,6 +355,9 @@ pub(super) async fn trust_balancer(plan: &Plan, api: &Api) -> anyhow::Result<boo
         return Ok(false);
     }
 
+    if !plan.may_stop_pinned {
+        check_nothing_pinned(api).await?;
+    }
     change(
         api,
         &format!("balancer {} added", plan.machine.name),
@@ -374,6 +378,22 @@ pub(super) async fn trust_balancer(plan: &Plan, api: &Api) -> anyhow::Result<boo
         )?;
     }
     Ok(needs_apply)
+}
+
+/// Fails if the drains of the other nodes would stop a source that cannot move.
+async fn check_nothing_pinned(api: &Api) -> anyhow::Result<()> {
+    let fleet = api.fleet().await?;
+    for member in live_members(&fleet).filter(|it| it.node != fleet.seen_by) {
+        let pinned = pinned_streams(&api.for_member(&fleet, &member.node)?).await;
+        if let Some(stream) = pinned.first() {
+            bail!(
+                "{0} must drain before it can trust this machine's balancer, which interrupts \
+                 {stream} because its source is pinned to {0}; pass --yes to accept that",
+                member.node
+            );
+        }
+    }
+    Ok(())
 }
 
 /// Returns an agent on another machine, if this new machine has already joined.

@@ -37,6 +37,8 @@ pub(super) struct Plan {
     pub invitation: Option<Invitation>,
     /// The seeds through which a machine that has lost contact joins again.
     pub new_seeds: Vec<String>,
+    /// Whether the drains that a join needs may interrupt pinned sources.
+    pub may_stop_pinned: bool,
     /// The settings of a new fleet.
     pub initial: Option<InitialSettings>,
     pub migration: Option<Migration>,
@@ -133,6 +135,12 @@ impl Plan {
         if layout.has_services && is_new {
             services::check_unused(&layout, previous.as_ref()).await?;
         }
+        if layout.has_services
+            && previous.is_none()
+            && let Some(file) = &machine.imported
+        {
+            services::check_not_rolled_back(file).await?;
+        }
         if is_new || !layout.has_services {
             check_ports(&machine, previous.is_some())?;
         }
@@ -169,6 +177,7 @@ impl Plan {
             former_floating,
             new_page,
             new_seeds,
+            may_stop_pinned: flags.yes || !is_new,
             invitation,
             initial,
             migration,

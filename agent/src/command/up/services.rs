@@ -51,6 +51,18 @@ pub(super) async fn check_unused(
     Ok(())
 }
 
+/// Fails if the server that was migrated from `file` runs again in place of the fleet.
+pub(super) async fn check_not_rolled_back(file: &Path) -> anyhow::Result<()> {
+    ensure!(
+        !matches!(Previous::find(file), Ok(Some(_)))
+            || systemctl(&["is-active", "mtxfleet-lb"]).await.is_ok(),
+        "the old server is running again, so nothing was changed; to replace it, run \
+         `mtxfleet up {}`",
+        file.display()
+    );
+    Ok(())
+}
+
 /// Debian starts its own HAProxy at installation, with a file that serves nothing.
 pub(super) async fn disable_unused_haproxy() {
     let is_unchanged = output("dpkg", &["--verify", "haproxy"])
