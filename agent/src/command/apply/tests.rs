@@ -8,7 +8,9 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
 use axum::{Json, Router};
-use mtxfleet_wire::{DrainId, DrainView, FleetView, Liveness, NodeFacts, Role, SCHEMA, UnixMillis};
+use mtxfleet_wire::{
+    DrainId, DrainPreview, DrainView, FleetView, Liveness, NodeFacts, Role, SCHEMA, UnixMillis,
+};
 use serde_json::Value;
 
 use super::*;
@@ -44,6 +46,9 @@ struct Node {
     drains_for: u32,
     /// The number of responses that have no load report, as if the agent had just started.
     starts_for: u32,
+    pinned: Vec<StreamName>,
+    /// The time limit of the last drain.
+    time_limit: Option<u32>,
 }
 
 type Shared = Arc<Mutex<Fleet>>;
@@ -64,6 +69,21 @@ impl Node {
             moves: None,
             cameras: None,
             settings: None,
+        }
+    }
+
+    fn preview(&self) -> DrainView {
+        let preview = DrainPreview {
+            legs: Vec::new(),
+            readers: 0,
+            readers_elsewhere: 0,
+            pinned: self.pinned.clone(),
+            viewer_window: 0.0,
+        };
+        let id = DrainId::new("dry-run").expect("valid");
+        DrainView {
+            outlook: Some(preview),
+            ..DrainView::inactive(id, self.id.clone(), UnixMillis(1))
         }
     }
 
@@ -125,6 +145,12 @@ async fn serve(fleet: Shared, number: usize) -> String {
     let drain = drain.post(
         move |State(fleet): State<Shared>, Json(order): Json<Value>| async move {
             let mut fleet = fleet.lock().expect("not poisoned");
+            if order.get("dry_run").is_some() {
+                return match fleet.is_old {
+                    true => StatusCode::BAD_REQUEST.into_response(),
+                    false => Json(fleet.nodes[number].preview()).into_response(),
+                };
+            }
             if std::mem::take(&mut fleet.lags) {
                 let refusal = DrainRefusal::BelowMinimum {
                     role: Role::Distribution,
@@ -147,6 +173,7 @@ async fn serve(fleet: Shared, number: usize) -> String {
             node.load.state = NodeState::Offline;
             node.load.waiting_settings = 0;
             node.drained = Some((order.reason, ordered_by));
+            node.time_limit = order.within_seconds;
 
             let message = format!("drain {}", node.id);
             let view = node.drain();
@@ -231,6 +258,8 @@ async fn fleet(nodes: &[(u32, Option<Drained<&str>>)]) -> Shared {
             drained,
             drains_for: 0,
             starts_for: 0,
+            pinned: Vec::new(),
+            time_limit: None,
         };
 
         fleet.lock().expect("not poisoned").nodes.push(node);
@@ -393,4 +422,15 @@ async fn waits_for_an_agent_that_has_just_started() {
     let (done, requests) = run(&fleet, &[]).await;
     done.expect("applied");
     assert_eq!(requests, ["drain d1", "undrain d1"]);
+}
+
+#[tokio::test]
+async fn only_the_drain_of_a_node_with_a_pinned_source_has_a_time_limit() {
+    let fleet = fleet(&[(1, None), (1, None)]).await;
+    fleet.lock().expect("not poisoned").nodes[1].pinned = vec!["udp".parse().expect("valid")];
+    run(&fleet, &[]).await.0.expect("it succeeds");
+
+    let fleet = fleet.lock().expect("not poisoned");
+    let limits = Vec::from_iter(fleet.nodes.iter().map(|node| node.time_limit));
+    assert_eq!(limits, [None, Some(PINNED_SECONDS)]);
 }
