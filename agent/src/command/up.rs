@@ -150,6 +150,8 @@ impl Up {
             && self.directory.is_none()
             && services::are_available();
         let layout = if has_services {
+            // The services run as other users, and must be able to read what root writes here.
+            rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
             Layout::packaged()
         } else {
             Layout::in_directory(self.directory.as_deref(), self.container)?

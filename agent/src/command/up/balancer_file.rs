@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail, ensure};
 use clap::Args as _;
-use clap::error::ErrorKind;
 
 use super::ROLES;
 use super::layout::Layout;
@@ -100,17 +99,16 @@ impl Options {
     /// Fails if the balancer would not start with these options, such as after a typo.
     pub(super) fn check(&self) -> anyhow::Result<()> {
         let command = Balancer::augment_args(clap::Command::new("balancer").no_binary_name(true));
-        match command.try_get_matches_from(self.words()) {
-            // The file may supply an option through an environment variable.
-            Err(error) if error.kind() != ErrorKind::MissingRequiredArgument => {
-                let text = error.to_string();
-                let lines = text.lines().map(str::trim);
-                let lines =
-                    lines.filter_map(|it| it.strip_prefix("error: ").or(it.strip_prefix("tip: ")));
-                bail!("correct {FILE} first: {}", Vec::from_iter(lines).join("; "))
-            }
-            _ => Ok(()),
-        }
+        // Another line of the file may set MTXFLEET_AGENTS.
+        let command = command.mut_arg("agents", |agents| agents.required(false));
+        let Err(error) = command.try_get_matches_from(self.words()) else {
+            return Ok(());
+        };
+        let text = error.to_string();
+        let reason = text.trim_start_matches("error: ").split("Usage:").next();
+        let reason = reason.and_then(|it| it.split("For more information").next());
+        let words = Vec::from_iter(reason.unwrap_or_default().split_whitespace());
+        bail!("correct {FILE} first: {}", words.join(" "))
     }
 
     pub(super) fn get(&self, name: &str) -> Option<&str> {
@@ -285,6 +283,7 @@ mod tests {
         for (name, value, expected) in [
             ("--rtsps-bnid", "0.0.0.0:322", "'--rtsps-bind'"),
             ("--hls-bind", "0.0.0.0;8888", "invalid value"),
+            ("--rtsps-bind", "0.0.0.0:322", "--certificate"),
         ] {
             let mut options = valid.clone();
             options.set(name, value);

@@ -416,13 +416,14 @@ pub(super) async fn other_machine(plan: &Plan) -> Option<Api> {
 pub(super) async fn take_back(plan: &Plan, api: &Api) -> anyhow::Result<()> {
     let name = plan.machine.name.as_str();
     forget::wait_until_down(api, name).await?;
-    api.post::<Forgotten>(
-        "/v1/forget",
-        &ForgetCommand {
-            stream: name.parse()?,
-        },
-    )
-    .await?;
+    let request = ForgetCommand {
+        stream: name.parse()?,
+    };
+    // Gossip spreads that nodes were forgotten, but each agent tracks the balancers separately.
+    let ask = async |agent: Api| agent.post::<Forgotten>("/v1/forget", &request).await;
+    for (_, answer) in api.call_all(ask).await? {
+        answer?;
+    }
     client_addresses::forget(api, &plan.machine.advertise)
         .await
         .map(drop)

@@ -16,6 +16,7 @@ use crate::command::init::host::{has_address, has_units};
 use crate::command::init::old_server::{KEPT_UNIT, Manager, UNIT_DIR};
 
 const SHUTDOWN_UNIT: &str = "mtxfleet-drain-at-shutdown";
+const SERVER_UNITS: [&str; 2] = ["mediamtx", "mediamtx@distribution"];
 const ADDRESS_UNITS: [&str; 2] = ["mtxfleet-address", "mtxfleet-socket-mover"];
 /// The time that a balancer gets to close its connections.
 const CLOSING_TIME: Duration = Duration::from_secs(1);
@@ -154,7 +155,7 @@ impl Supervisor for Services {
                     self.has_renamed_unit = true;
                     rename_unit("mediamtx", KEPT_UNIT).await?;
                 }
-                &["mediamtx", "mediamtx@distribution"]
+                &SERVER_UNITS
             }
             Part::Balancer => {
                 if let Some(former) = plan.former_floating {
@@ -199,6 +200,11 @@ impl Supervisor for Services {
             _ = systemctl(&["stop", unit]).await;
             // The balancer's and the agents' child processes outlive a normal stop.
             _ = systemctl(&["kill", "--signal=KILL", unit]).await;
+        }
+        // An agent may have asked for a restart of its MediaMTX before it was stopped too.
+        if self.started.contains(&SERVER_UNITS[0]) {
+            _ = systemctl(&["stop", "mediamtx-restart"]).await;
+            _ = systemctl(&[&["stop"], &SERVER_UNITS[..]].concat()).await;
         }
         if self.has_renamed_unit
             && let Err(error) = rename_unit(KEPT_UNIT, "mediamtx").await
