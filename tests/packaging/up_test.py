@@ -251,6 +251,20 @@ class Up(unittest.TestCase):
         production.install(machine, Path(os.environ["PACKAGE"]))
         self.assertIn("the old server is running again", machine.run("! mtxfleet up 2>&1"))
 
+    def test_restore_with_a_strict_umask_keeps_a_port_private(self):
+        file = "/etc/mediamtx/mediamtx.yml"
+        machine = self.boot(1, OLD_SERVER | {file: OLD_SERVER[file] + "api: yes\n"})
+        machine.run(f"mtxfleet up {file} --yes", within=120)
+        certificate = run("openssl", *"req -x509 -nodes -newkey rsa:2048 -subj /CN=live.example -keyout -".split())
+        machine.run("install -m 640 /dev/stdin /etc/mtxfleet-lb/live.pem", certificate)
+        machine.run("sed -i '/^OPTIONS/s|$| --certificate /etc/mtxfleet-lb/live.pem|' /etc/mtxfleet-lb/balancer.conf")
+        machine.run("""sed -i '/^api_listen/s/".*"/"127.0.0.1:9997"/' /etc/mtxfleet/agent.toml""")
+        machine.run("mtxfleet backup /root/backup.json && apt purge --yes mtxfleet", within=120)
+
+        production.install(machine, Path(os.environ["PACKAGE"]))
+        machine.run("umask 077 && mtxfleet up --restore /root/backup.json", within=120)
+        self.assertIn("127.0.0.1:9997", machine.run("ss -Hltn sport 9997"))
+
     def start_steady_clients(self, machine):
         """Starts cameras and recorders at the floating address that would never reconnect."""
         source = (*FFMPEG, "-re", "-i", self.video, "-c", "copy", "-f")

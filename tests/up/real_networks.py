@@ -203,10 +203,13 @@ class Setup(NetworkCase):
         ):
             file.write_text(text)
             self.assertRegex(second.try_up("--join", file), error)
+        for port in 8780, 9780:
+            self.assertNotIn('"m2"', json.dumps(request(f"http://{first.address}:{port}/v1/balancers")[1]))
         second.run(ALLOW_ALL)
 
     def check_alike(self, host):
         self.assertEqual(router_id(host), "7")
+        self.assertNotIn("was not copied", host.process.output())
         self.assertIn(f"https://{self.address}:8888/", host.process.output())
         self.assertEqual(json.loads((host.files / "machine.json").read_text())["address"], self.address)
         wait_for("HTTPS", lambda: host.tries(f"curl -fsk https://{host.logins['viewer']}@{host.address}:8888/"))

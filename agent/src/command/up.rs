@@ -19,6 +19,7 @@ pub(super) mod machine;
 mod migration;
 mod new_address;
 mod node_config;
+mod node_files;
 mod nodes;
 mod open_ports;
 mod plan;

@@ -44,6 +44,14 @@ const SHARED_KEYS: [&str; 4] = [
     "balancer.addresses",
 ];
 
+/// Keys whose values an invitation carries, wherever the node keeps them.
+const SHARED_TOKENS: [&str; 4] = [
+    "http.token",
+    "http.token_file",
+    "http.worker_token",
+    "http.worker_token_file",
+];
+
 #[derive(Debug, clap::Args)]
 pub struct Invite {
     /// Path to the configuration file of this machine's agent [default: /etc/mtxfleet/agent.toml,
@@ -85,6 +93,12 @@ impl Invite {
         }
         print_text(joining::render(profile, agents, &invitation.write()?)?)
     }
+}
+
+/// Whether an invitation carries this key of `agent.toml`.
+pub(crate) fn is_shared(key: &str) -> bool {
+    let section = key.split_once('.').map_or(key, |(section, _)| section);
+    SHARED.contains(&section) || SHARED_KEYS.contains(&key) || SHARED_TOKENS.contains(&key)
 }
 
 /// Adds other live nodes as seeds, so that the new node can still find the fleet after the inviting

@@ -5,7 +5,6 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
 use anyhow::Context as _;
-use mtxfleet_config::Config;
 use mtxfleet_daemon::account::{CONFIG_DIR, as_owner_of};
 use mtxfleet_import::mediamtx::listeners::{Listener, Listeners};
 use serde::{Deserialize, Serialize};
@@ -14,7 +13,8 @@ use super::balancer_file::{self, Options};
 use super::floating::link::Link;
 use super::layout::Layout;
 use super::machine::Machine;
-use super::nodes::{OVERRIDES_FILE, read_file, write_file};
+use super::node_files::NodeFiles;
+use super::nodes::{read_file, write_file};
 use crate::command::init::host;
 
 const CERTIFICATE_FILE: &str = "live.pem";
@@ -65,9 +65,11 @@ impl Profile {
     /// Returns `None` if `mtxfleet up` has not set up this directory. In the package, only root can
     /// read the balancer's files.
     pub(crate) fn read(directory: &Path) -> anyhow::Result<Option<Self>> {
-        let Some(machine) = Machine::load(directory)? else {
+        let Some(mut machine) = Machine::load(directory)? else {
             return Ok(None);
         };
+        let nodes = NodeFiles::read(directory)?;
+        nodes.update_listeners(&mut machine);
         let mut profile = Self {
             address: machine.address.filter(|_| machine.router_id.is_none()),
             address_and_router_id: machine.address.zip(machine.router_id),
@@ -81,13 +83,9 @@ impl Profile {
                 .map(|(_, listener)| listener)
                 .filter(|it| it.ip.is_some())
                 .collect(),
-            overrides: Some(directory.join(OVERRIDES_FILE))
-                .filter(|file| file.exists())
-                .as_deref()
-                .map(read_file)
-                .transpose()?,
+            overrides: nodes.shared_overrides(directory)?,
             advertise: machine.advertise.clone(),
-            notes: as_owner_of(directory, || Ok(unshared(directory, &machine)))?,
+            notes: nodes.notes(&machine),
             ..Self::default()
         };
 
@@ -200,38 +198,6 @@ impl Profile {
             port: theirs.port(),
         })
     }
-}
-
-/// Describes the settings of the machine's nodes that are valid only there.
-fn unshared(directory: &Path, machine: &Machine) -> Vec<String> {
-    let name = &machine.name;
-    let [ingestion, distribution] = ["agent.toml", "distribution/agent.toml"]
-        .map(|file| Config::load(&directory.join(file)).ok());
-    let public = distribution
-        .as_ref()
-        .and_then(mtxfleet_daemon::adapter::machines::forwarded_webrtc)
-        .unwrap_or_default();
-    let mut notes = Vec::from_iter(public.first().map(|address| format!(
-        "WebRTC viewers reach {name} at the public address {address}, which machines cannot share. Forward a \
-         UDP port to this machine, and set mediamtx.webrtc_media and mediamtx.webrtc_public in distribution/agent.toml"
-    )));
-    if let Some(config) = ingestion {
-        let keys = [
-            (
-                "applications.anonymous_api",
-                !config.applications.anonymous_api.is_empty(),
-            ),
-            (
-                "applications.anonymous_metrics",
-                !config.applications.anonymous_metrics.is_empty(),
-            ),
-            ("http.tls_listen", config.http.tls.is_some()),
-        ];
-        notes.extend(keys.iter().filter(|(_, is_set)| *is_set).map(|(key, _)| {
-            format!("{key} of {name} was not copied. If clients need it, set it in agent.toml")
-        }));
-    }
-    notes
 }
 
 /// Returns the address that stands for another machine's bind address on this machine, whose nodes
