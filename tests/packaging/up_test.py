@@ -255,7 +255,7 @@ class Up(unittest.TestCase):
         file = "/etc/mediamtx/mediamtx.yml"
         machine = self.boot(1, OLD_SERVER | {file: OLD_SERVER[file] + "api: yes\n"})
         machine.run(f"mtxfleet up {file} --yes", within=120)
-        certificate = run("openssl", *"req -x509 -nodes -newkey rsa:2048 -subj /CN=live.example -keyout -".split())
+        certificate = run("sh", "-c", "openssl req -x509 -nodes -newkey rsa:2048 -subj /CN=live.example -keyout -")
         machine.run("install -m 640 /dev/stdin /etc/mtxfleet-lb/live.pem", certificate)
         machine.run("sed -i '/^OPTIONS/s|$| --certificate /etc/mtxfleet-lb/live.pem|' /etc/mtxfleet-lb/balancer.conf")
         machine.run("""sed -i '/^api_listen/s/".*"/"127.0.0.1:9997"/' /etc/mtxfleet/agent.toml""")
