@@ -32,7 +32,7 @@ const GENERATED: [(&str, &str); 7] = [
     ),
 ];
 
-/// A node whose file is missing or invalid is `None`.
+/// A node whose file is missing is `None`.
 pub(super) struct NodeFiles {
     ingestion: Option<NodeFile>,
     distribution: Option<NodeFile>,
@@ -48,9 +48,10 @@ struct NodeFile {
 
 impl NodeFile {
     fn read(file: &Path) -> anyhow::Result<Option<Self>> {
-        let Ok(config) = Config::load(file) else {
+        if !file.try_exists()? {
             return Ok(None);
-        };
+        }
+        let config = Config::load(file)?;
         let overrides = config.mediamtx.rendered.own_settings.as_deref();
         Ok(Some(Self {
             keys: key_names(&to_current(&read_toml(file)?).parse()?),
@@ -74,8 +75,8 @@ impl NodeFiles {
         self.ingestion.iter().chain(&self.distribution)
     }
 
-    /// `machine` has the ports of the first setup. The next machine must not reopen one that the
-    /// operator has since moved or closed.
+    /// Replaces the ports that `machine` recorded at its setup with the current ones, so that the
+    /// next machine does not reopen a port that the operator has moved or closed.
     pub(super) fn update_listeners(&self, machine: &mut Machine) {
         let Some(ingestion) = &self.ingestion else {
             return;
@@ -150,7 +151,10 @@ impl NodeFiles {
 
         let keys = BTreeSet::from_iter(self.both().flat_map(|node| &node.keys));
         for key in keys {
-            if !invite::is_shared(key) && !is_generated(key) {
+            // An invitation takes its keys only from the ingestion node's file.
+            let is_copied =
+                invite::is_shared(key) && self.ingestion.iter().any(|node| node.keys.contains(key));
+            if !is_copied && !is_generated(key) {
                 notes.push(format!(
                     "{key} of {name} was not copied. If this machine needs it, set it in agent.toml"
                 ));
@@ -210,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_that_were_moved_or_closed_stay_so() {
+    fn moved_and_closed_ports_are_not_reopened() {
         let mut machine = machine();
         let open = |port| Some(Listener { ip: None, port });
         (machine.listeners.api, machine.listeners.playback) = (open(9997), open(9996));
@@ -239,10 +243,25 @@ mod tests {
     fn every_key_that_is_not_inherited_is_named() {
         let (nodes, _) = machine_with(
             "recording.retention = '30d'\ndrain.notice = '5s'",
-            "mediamtx.capacity = '100Mbit/s'",
+            "mediamtx.capacity = '100Mbit/s'\nbalancer.names = ['live.example']",
         );
         let notes = nodes.notes(&machine());
         let keys = Vec::from_iter(notes.iter().filter_map(|it| it.split(' ').next()));
-        assert_eq!(keys, ["mediamtx.capacity", "recording.retention"]);
+        assert_eq!(
+            keys,
+            ["balancer.names", "mediamtx.capacity", "recording.retention"]
+        );
+    }
+
+    #[test]
+    fn invalid_file_is_not_treated_as_missing() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("distribution/agent.toml");
+        assert!(NodeFiles::read(directory.path()).is_ok());
+
+        std::fs::create_dir(file.parent().unwrap()).unwrap();
+        std::fs::write(&file, "mediamtx.rtpm = '127.0.0.1:1935'").unwrap();
+        let error = NodeFiles::read(directory.path()).err().unwrap();
+        assert!(format!("{error:#}").contains("distribution/agent.toml"));
     }
 }

@@ -201,7 +201,7 @@ impl Supervisor for Services {
             // The balancer's and the agents' child processes outlive a normal stop.
             _ = systemctl(&["kill", "--signal=KILL", unit]).await;
         }
-        // An agent may have asked for a restart of its MediaMTX before it was stopped too.
+        // Before it stopped, an agent may have requested a restart of its MediaMTX.
         if self.started.contains(&SERVER_UNITS[0]) {
             _ = systemctl(&["stop", "mediamtx-restart"]).await;
             _ = systemctl(&[&["stop"], &SERVER_UNITS[..]].concat()).await;
