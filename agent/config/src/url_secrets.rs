@@ -68,9 +68,15 @@ fn secrets(url: &str) -> Vec<(&str, Range<usize>)> {
         ));
     }
 
+    // In an RTMP URL, MediaMTX takes the text after `#` as the stream key.
+    let (rest, stream_key) = url[offset..]
+        .split_once('#')
+        .filter(|_| url.starts_with("rtmp"))
+        .unwrap_or((&url[offset..], ""));
+
     // Some cameras separate parameters with `_` or `;`. A password may contain those, so only `&`
     // ends a secret.
-    for parameters in url[offset..].split('&') {
+    for parameters in rest.split('&') {
         found.extend(parameters.match_indices('=').find_map(|(at, _)| {
             let name = parameters[..at]
                 .rsplit(['/', '?', ';', '='])
@@ -88,6 +94,7 @@ fn secrets(url: &str) -> Vec<(&str, Range<usize>)> {
         offset += parameters.len() + 1;
     }
 
+    found.push(("#", url.len() - stream_key.len()..url.len()));
     found.retain(|(_, range)| !range.is_empty());
     found
 }
@@ -124,6 +131,7 @@ mod tests {
             "srt://cam:8890?streamid=read:gate:bob:(hidden)&latency=1",
             "srt://cam:8890?streamid=#!::m=request,r=gate,u=bob,s=(hidden)",
             "srt://cam:8890?streamid=read:gate",
+            "rtmps://example.org/live?pass=(hidden)#(hidden)",
             "rtsp://cam/bypass/live@1?channel=1",
         ] {
             let url = shown

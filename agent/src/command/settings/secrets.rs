@@ -7,14 +7,19 @@ use mtxfleet_config::url_secrets::HIDDEN;
 use toml_edit::visit_mut::VisitMut;
 use toml_edit::{DocumentMut, Item, KeyMut, TableLike, Value};
 
-const SECRET_KEYS: [&str; 6] = [
+const SECRET_KEYS: [&str; 8] = [
     "srtPublishPassphrase",
+    "srtReadPassphrase",
     "whepBearerToken",
+    "whipBearerToken",
     "password",
     "token",
     "worker_token",
     "secret",
 ];
+
+/// The URL of a camera or webhook, and that of a destination in `forward`.
+const URL_KEYS: [&str; 2] = ["url", "dest"];
 
 /// Returns the text with a placeholder for each secret. Comments and layout stay as they are.
 pub(super) fn hide(text: &str) -> String {
@@ -238,7 +243,7 @@ impl<'a> Entry<'a> {
             identity: identity(table),
             fields: other_fields(table),
             until: text("until"),
-            secrets: SECRET_KEYS.into_iter().chain(["url"]).map(text).collect(),
+            secrets: SECRET_KEYS.into_iter().chain(URL_KEYS).map(text).collect(),
         }
     }
 
@@ -251,11 +256,8 @@ impl<'a> Entry<'a> {
 }
 
 fn identity_key(entry: &dyn TableLike) -> &'static str {
-    if entry.contains_key("name") {
-        "name"
-    } else {
-        "url"
-    }
+    let mut keys = std::iter::once("name").chain(URL_KEYS);
+    keys.find(|key| entry.contains_key(key)).unwrap_or("name")
 }
 
 fn identity(entry: &dyn TableLike) -> Option<String> {
@@ -398,6 +400,20 @@ mod tests {
             error.to_string().contains("access.user[bob].password"),
             "{error}"
         );
+    }
+
+    #[test]
+    fn secrets_of_forwarding_are_hidden_and_stay_with_their_destination() {
+        let path = |all: &[&str]| format!("[paths.show]\nforward = [{}]\n", all.join(","));
+        let first = r#"{ dest = "rtmp://a/live#s3cret-1" }"#;
+        let second = r#"{ dest = "rtmp://a/live#s3cret-2" }"#;
+        let whip = r#"{ dest = "whip://b/show", whipBearerToken = "s3cret-3" }"#;
+        let before = path(&[first, second, whip]);
+        assert!(!hide(&before).contains("s3cret"));
+
+        let after = path(&[whip, first, second]);
+        assert_eq!(restore(&hide(&after), &[&before]).unwrap(), after);
+        restore(&hide(&path(&[second, whip])), &[&before]).unwrap_err();
     }
 
     #[test]
