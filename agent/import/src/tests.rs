@@ -74,6 +74,14 @@ fn preview_says_that_a_camera_replaces_an_on_demand_source() {
 }
 
 #[test]
+fn pattern_keeps_its_segment_duration() {
+    let file = "api: yes\npaths: {'~^cam': {record: yes, recordSegmentDuration: 10m}}";
+    let (text, _) = import("", file).expect("valid");
+    let recording = &table(&text)["recording"];
+    assert_eq!(recording["segment_duration"].as_str(), Some("10m"));
+}
+
+#[test]
 fn server_configuration_becomes_valid_fleet_settings() {
     let (text, _) = import("[access]\nbalancers = []\n", SERVER).expect("valid");
     let mut settings = table(&text);

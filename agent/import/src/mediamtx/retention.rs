@@ -94,9 +94,11 @@ pub(super) fn import_policies(root: &Map, paths: &[Path<'_>], source: &mut Sourc
 
     // A recording override needs an exact stream name, so streams that match a path pattern can
     // only use the fleet's default policy. Choose the policy with the longest retention as that
-    // default, so that no recording is deleted early.
+    // default, so that no recording is deleted early. Among equals, the reversed order selects the
+    // first pattern instead of `pathDefaults`.
     let of_patterns = recorded
         .iter()
+        .rev()
         .filter(|(path, _)| path.is_pattern())
         .map(|(_, policy)| *policy);
     let default = Policy::from_path(&Path::defaults(root)).ok();
