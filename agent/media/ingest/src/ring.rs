@@ -16,7 +16,7 @@ pub const RETENTION: Duration = Duration::from_secs(10);
 
 /// How long packets are kept once every node has been sent them. It covers the backlog that a new
 /// node may get (`MAX_REPLAY` in `input`), and the frame before that.
-const SENT_RETENTION: Duration = Duration::from_secs(5);
+pub const SENT_RETENTION: Duration = Duration::from_secs(5);
 
 /// The buffer size limit per camera, regardless of bit rate.
 pub const MAX_BYTES: usize = 16 * 1024 * 1024;

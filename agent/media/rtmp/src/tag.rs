@@ -7,6 +7,8 @@ use crate::message::{AUDIO, DATA, Message, VIDEO};
 
 // Legacy codec IDs.
 const H264: u8 = 7;
+/// This ID is unofficial, but MediaMTX accepts it.
+const H265: u8 = 12;
 const AAC: u8 = 10;
 /// This audio codec ID introduces an Enhanced RTMP header.
 const ENHANCED_AUDIO: u8 = 9;
@@ -48,6 +50,7 @@ pub struct Tag<'a> {
     pub content: Content,
     pub is_enhanced: bool,
     pub is_h264: bool,
+    pub is_h265: bool,
     /// The rest of the body after the tag header.
     pub data: &'a [u8],
 }
@@ -68,6 +71,7 @@ impl<'a> Tag<'a> {
                     content,
                     is_enhanced: false,
                     is_h264: false,
+                    is_h265: false,
                     data: &message.body,
                 };
                 names
@@ -81,15 +85,20 @@ impl<'a> Tag<'a> {
     fn video(body: &'a [u8]) -> Option<Self> {
         let (first, rest) = body.split_first()?;
         let is_enhanced = first & 0x80 != 0;
-        let (packet_type, id, is_h264, has_offset, mut data) = if is_enhanced {
+        let (packet_type, id, codec, has_offset, mut data) = if is_enhanced {
             let (packet_type, codec, id, data) = enhanced_header(body, VIDEO_MULTITRACK)?;
             let has_offset = packet_type == CODED_FRAMES && matches!(codec, b"avc1" | b"hvc1");
-            (packet_type, id, codec == b"avc1", has_offset, data)
+            (packet_type, id, Some(codec), has_offset, data)
         } else {
             let (packet_type, data) = rest
                 .split_first()
                 .filter(|(packet_type, _)| **packet_type <= CODED_FRAMES)?;
-            (*packet_type, 0, first & 0x0f == H264, true, data)
+            let codec = match first & 0x0f {
+                H264 => Some(b"avc1"),
+                H265 => Some(b"hvc1"),
+                _ => None,
+            };
+            (*packet_type, 0, codec, true, data)
         };
 
         let offset = if has_offset {
@@ -111,7 +120,8 @@ impl<'a> Tag<'a> {
             track: Track::Video(id),
             content,
             is_enhanced,
-            is_h264,
+            is_h264: codec == Some(b"avc1"),
+            is_h265: codec == Some(b"hvc1"),
             data,
         })
     }
@@ -141,6 +151,7 @@ impl<'a> Tag<'a> {
             content,
             is_enhanced: first >> 4 == ENHANCED_AUDIO,
             is_h264: false,
+            is_h265: false,
             data,
         })
     }

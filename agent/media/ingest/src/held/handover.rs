@@ -8,7 +8,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use mtxfleet_connections::transfer::ClientHandle;
 use mtxfleet_connections::{
     HandoverConnection, HandoverKind, SessionGrant, TlsSnapshot, request_bytes, transfer, udp,
@@ -40,7 +40,8 @@ pub(super) struct Handover {
     node: NodeId,
     node_read: NodeInput,
     /// The age and length of each chunk in the buffer of the camera's recent packets. The chunks'
-    /// bytes follow in a separate message.
+    /// bytes follow in a separate message. Any further bytes in that message are the camera's last
+    /// keyframe, which an earlier release neither sends nor reads.
     kept: Vec<(Duration, usize)>,
     /// The time since the camera was authenticated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -205,6 +206,7 @@ impl Held {
         let kept = ring
             .chunks()
             .map(|(_, bytes)| bytes)
+            .chain(ring.injector.keyframe.iter().map(Bytes::as_ref))
             .collect::<Vec<_>>()
             .concat();
         Ok((handover, kept))
@@ -316,6 +318,10 @@ pub(crate) async fn take_over(
 
     let now = held.now;
     let mut kept = &kept[..];
+    // The keyframe is restored first, because the chunks may have a newer one.
+    let chunks_length: usize = handover.kept.iter().map(|(_, length)| length).sum();
+    let keyframe = kept.get(chunks_length..).filter(|bytes| !bytes.is_empty());
+    held.buffers.ring.injector.keyframe = Vec::from_iter(keyframe.map(Bytes::copy_from_slice));
     for (age, length) in handover.kept {
         let chunk = kept.split_off(..length).unwrap_or_default();
         held.input

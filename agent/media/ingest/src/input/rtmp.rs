@@ -117,15 +117,18 @@ impl RtmpInput {
                     buffers.ring.forget_frames();
                 }
             }
-            Some(Tag {
-                track,
-                content:
-                    Content::Frame {
-                        is_keyframe,
-                        composition_offset,
-                    },
-                ..
-            }) if track == self.main_track().unwrap_or(track) => {
+            Some(
+                frame @ Tag {
+                    track,
+                    content:
+                        Content::Frame {
+                            is_keyframe,
+                            composition_offset,
+                        },
+                    ..
+                },
+            ) if track == self.main_track().unwrap_or(track) => {
+                let is_keyframe = is_keyframe && !flv::has_ordinary_slices(&frame);
                 let time = message.timestamp.wrapping_add_signed(composition_offset);
                 let is_late = self.newest.is_some_and(|newest| {
                     (1..MAX_REORDERING_MS).contains(&newest.wrapping_sub(time))

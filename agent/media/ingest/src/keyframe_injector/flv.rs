@@ -6,6 +6,18 @@ use mtxfleet_rtmp::{Content, Message, Tag};
 
 use super::order::Layout;
 
+/// Whether a frame of H.264 or H.265 is an ordinary picture. Encoders with intra refresh or open
+/// GOPs flag some of those as keyframes, but MediaMTX does not start a recording there.
+pub(crate) fn has_ordinary_slices(frame: &Tag<'_>) -> bool {
+    let codec = match (frame.is_h264, frame.is_h265) {
+        (true, _) => Codec::H264,
+        (_, true) => Codec::H265,
+        _ => return false,
+    };
+    let mut kinds = units(frame.data, 4).map(|unit| codec.nal_kind(unit));
+    kinds.find(|kind| kind.is_slice()) == Some(NalKind::Slice)
+}
+
 /// Turns `keyframe` into a replacement for the first message of `backlog`, which is a frame of the
 /// same track. The result has that frame's presentation time and picture order count. `header` is
 /// the track's sequence header.

@@ -14,9 +14,11 @@ use tokio::net::{TcpListener, TcpStream, UnixListener};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::Publishing;
 use crate::publishing::tests::{example_node, publishing};
+use crate::ring::SENT_RETENTION;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -323,6 +325,62 @@ async fn encrypted_publisher_is_forwarded_and_reported_but_a_stalled_handshake_t
     }
 }
 
+async fn hand_over(successor: &Successor, listener: UnixListener, new: &Arc<Publishing>) {
+    successor.started.cancel();
+    let taking_over = Arc::clone(new);
+    tokio::spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            let mut call = HandoverConnection::from(stream);
+            assert_eq!(
+                call.receive_json::<HandoverKind>().await.unwrap().0,
+                HandoverKind::Camera
+            );
+            _ = taking_over.take_over(call).await;
+        }
+    });
+
+    let handed_over = async {
+        while !new.holds("site") {
+            sleep(Duration::from_millis(10)).await;
+        }
+    };
+    timeout(TIMEOUT, handed_over).await.expect("test timed out");
+}
+
+#[tokio::test]
+async fn next_process_can_repeat_a_keyframe_that_has_left_the_buffer() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("socket");
+    let listener = UnixListener::bind(&path).unwrap();
+    let successor = Successor::at(path);
+    let (mut first, nodes, new) = with_one_node().await;
+    let mut next = MockNode::start(2).await;
+    let old = publishing(nodes.subscribe(), successor.clone());
+    let mut client = start(&old, "publish", "ann").await;
+    first.expect(&[message(9, 0, HEADER), keyframe(0)]).await;
+    let _camera = AbortOnDropHandle::new(tokio::spawn(async move {
+        for time in (40..).step_by(40) {
+            let frame = message(9, time, b"\x27\x01\0\0\0 delta");
+            client.write_all(&frame.encode()).await.unwrap();
+            sleep(Duration::from_millis(40)).await;
+        }
+    }));
+
+    sleep(SENT_RETENTION + Duration::from_secs(1)).await;
+    hand_over(&successor, listener, &new).await;
+    nodes.send_replace(Arc::new(vec![
+        Node {
+            is_open: false,
+            ..first.node
+        },
+        next.node.clone(),
+    ]));
+    for body in [HEADER, &keyframe(0).body] {
+        let received = timeout(TIMEOUT, next.received.recv()).await.unwrap();
+        assert_eq!(received.unwrap().body, body);
+    }
+}
+
 #[tokio::test]
 async fn next_process_takes_over_in_the_middle_of_a_message_and_can_move_the_publisher() {
     let dir = tempfile::tempdir().unwrap();
@@ -341,25 +399,7 @@ async fn next_process_takes_over_in_the_middle_of_a_message_and_can_move_the_pub
         .unwrap();
     first.expect(&[message(9, 0, HEADER), keyframe(0)]).await;
 
-    successor.started.cancel();
-    let taking_over = Arc::clone(&new);
-    tokio::spawn(async move {
-        while let Ok((stream, _)) = listener.accept().await {
-            let mut call = HandoverConnection::from(stream);
-            assert_eq!(
-                call.receive_json::<HandoverKind>().await.unwrap().0,
-                HandoverKind::Camera
-            );
-            _ = taking_over.take_over(call).await;
-        }
-    });
-
-    let handed_over = async {
-        while !new.holds("site") {
-            sleep(Duration::from_millis(10)).await;
-        }
-    };
-    timeout(TIMEOUT, handed_over).await.expect("test timed out");
+    hand_over(&successor, listener, &new).await;
     client.write_all(&encoded[12 + 128..]).await.unwrap();
     first.expect(&[long]).await;
 

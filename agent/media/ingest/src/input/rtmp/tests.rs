@@ -108,6 +108,25 @@ fn keyframe_is_repeated_if_the_last_one_is_too_old() {
 }
 
 #[test]
+fn recovery_point_is_no_starting_point_although_it_is_flagged_as_a_keyframe() {
+    for (header, start, idr, ordinary) in [
+        (&b"\x17\0\0\0\0"[..], &b"\x17\x01\0\0\0"[..], 0x65, 0x41),
+        (b"\x1c\0\0\0\0", b"\x1c\x01\0\0\0", 0x26, 0x02),
+        (b"\x90hvc1", b"\x93hvc1", 0x26, 0x02),
+    ] {
+        let [idr, ordinary] = [idr, ordinary].map(|nal| [start, &[0, 0, 0, 2, nal, 1]].concat());
+        let mut publisher = Publisher::with(RtmpInput::default(), 0);
+        publisher.send(9, header);
+        publisher.send(9, &idr);
+        for _ in 0..300 {
+            publisher.time += 100;
+            publisher.send(9, &ordinary);
+        }
+        assert_eq!(publisher.replay()[..2], at(27_600, &[header, &idr]));
+    }
+}
+
+#[test]
 fn muted_audio_track_is_announced_by_its_last_frame() {
     let mut publisher = Publisher::new();
     publisher.send(8, AUDIO_FRAME);
