@@ -77,6 +77,16 @@ pub fn numbered_frames(numbers: &[u32]) -> Vec<u8> {
         .collect()
 }
 
+/// Returns a file from [`numbered_frames`] without its video frames.
+pub fn only_audio(file: &[u8]) -> Vec<u8> {
+    let mut demuxer = Demuxer::default();
+    let mut samples = demuxer.push(file).expect("a valid file");
+    samples.retain(|sample| sample.track != 0);
+    let init = demuxer.init().expect("the file has tracks");
+    let written = FragmentWriter::default().write(init, &samples);
+    written.expect("the samples are valid").to_vec()
+}
+
 /// Returns the numbers of the video frames that [`numbered_frames`] created.
 pub fn numbers(samples: &[MediaSample]) -> Vec<u32> {
     let number = |sample: &MediaSample| {

@@ -149,10 +149,12 @@ impl Joiner {
         self.init.as_ref()
     }
 
-    /// Returns the time at which the output ends so far.
+    /// Returns the time at which the output's video ends so far, or its audio if it has no video.
     pub fn position(&self) -> Option<UnixMillis> {
         let init = self.init.as_ref()?;
-        let end = self.origin + init.tracks[init.main].nanos(self.ends[init.main]?);
+        let end_of = |track: usize| Some(init.tracks[track].nanos(self.ends[track]?));
+        let end = end_of(init.main).or_else(|| (0..self.ends.len()).find_map(end_of))?;
+        let end = self.origin + end;
         u64::try_from(end / 1_000_000).ok().map(UnixMillis)
     }
 
@@ -252,7 +254,7 @@ impl Joiner {
     /// returns those that the output does not have yet.
     fn flush(&mut self) -> Vec<MediaSample> {
         let mut samples = std::mem::take(&mut self.piece.pending);
-        let Some(init) = &self.init else {
+        let Some(init) = self.init.as_ref().filter(|_| !samples.is_empty()) else {
             return Vec::new();
         };
 
@@ -363,14 +365,18 @@ impl Joiner {
         let end = track.nanos(self.ends[init.main].unwrap_or_default());
         let by_clock = self.shift_by_clock();
 
+        // A camera's audio can continue while its video pauses.
+        if frames.is_empty() {
+            return Some((0, by_clock));
+        }
+
         // This input recording may end before the output does, and then has no new frames.
         let known: HashSet<&u64> = self.history.iter().collect();
         let start = |index: &usize| track.nanos(frames[*index].dts) + by_clock;
-        if frames.is_empty()
-            || start(&0) < end
-                && frames
-                    .iter()
-                    .all(|frame| known.contains(&track.hash(frame)))
+        if start(&0) < end
+            && frames
+                .iter()
+                .all(|frame| known.contains(&track.hash(frame)))
         {
             return None;
         }

@@ -41,6 +41,14 @@ pub(crate) enum Selection {
 }
 
 #[derive(Debug)]
+pub(crate) struct Newest {
+    pub file: SegmentFile<File>,
+    /// The end of the file's last frame.
+    pub end: UnixMillis,
+    pub written: UnixMillis,
+}
+
+#[derive(Debug)]
 pub struct Disk {
     root: PathBuf,
     has_all_streams: bool,
@@ -160,12 +168,8 @@ impl Disk {
         })
     }
 
-    /// Returns the end of the newest frame and when it was written, unless the last files have no
-    /// frames.
-    pub(crate) fn newest(
-        &self,
-        stream: &StreamName,
-    ) -> io::Result<Option<(UnixMillis, UnixMillis)>> {
+    /// Returns the newest file that has a frame, unless the last files have none.
+    pub(crate) fn newest(&self, stream: &StreamName) -> io::Result<Option<Newest>> {
         let now = Clock::wall();
         let mut last: Vec<Name> = self.with(stream, |directory| {
             // A camera's clock may be ahead now, or may have left files with future times.
@@ -188,7 +192,8 @@ impl Disk {
             if let Some(mut file) = open(&path, &name)?
                 && let Some(end) = file.tail()?.end
             {
-                return Ok(Some((end, modified(&path.metadata()?))));
+                let written = modified(&path.metadata()?);
+                return Ok(Some(Newest { file, end, written }));
             }
         }
         Ok(None)

@@ -401,12 +401,13 @@ kinds! {
     RECORDING_PAUSED = "recording_paused", Critical, 0,
         "The recording disk is full, so nothing is recorded.",
         "on NAME: df -h, then free space or set storage.delete_oldest";
-    /// The stream is live, but its files contain little or none of the last minute.
+    /// The stream is live, but its files contain little or none of the last minute, or only its audio.
     /// Impact: Clips of this time will be missing, and frames cannot be recovered after a crash.
     /// Diagnosis: MediaMTX logs the reason on the stream's ingestion node.
     /// $ journalctl --unit mediamtx --grep recorder
     /// Fix: Correct the permissions of the recording directory, or change the codec that the log
-    /// names. With GStreamer, send AAC through `rtpmp4gpay`.
+    /// names. With GStreamer, send AAC through `rtpmp4gpay`. If the log names no error, check that
+    /// the camera sends video, with regular IDR frames.
     STREAM_NOT_RECORDED = "stream_not_recorded", Warning, 0,
         "MediaMTX is not recording a live stream.",
         "on the node that has NAME: journalctl --unit mediamtx --grep recorder";

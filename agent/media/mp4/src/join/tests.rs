@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use super::*;
-use crate::fixtures::{numbered_frames, numbers};
+use crate::fixtures::{numbered_frames, numbers, only_audio};
 use crate::fragmented::FragmentWriter;
 
 /// Joins recordings that are each given as frame numbers and the time of the first frame in
@@ -88,6 +88,28 @@ fn last_piece_is_cut_when_both_clocks_have_reached_the_end() {
 
         assert_eq!(numbers(&output), frames(0..count), "{clock_error} ms");
         assert_eq!(times(&output, 1).len(), count as usize, "audio");
+    }
+}
+
+#[test]
+fn piece_without_video_contributes_its_audio() {
+    for silent in 0..3 {
+        let mut joiner = Joiner::default();
+        let mut output = Vec::new();
+        for (index, range) in [0..60, 50..110, 100..150].into_iter().enumerate() {
+            let file = numbered_frames(&frames(range.clone()));
+            let file = if index == silent {
+                only_audio(&file)
+            } else {
+                file
+            };
+            joiner.begin(UnixMillis(1_000_000 + u64::from(range.start) * 40));
+            output.extend(joiner.push(&file).expect("a valid piece"));
+            output.extend(joiner.finish());
+            assert!(joiner.position().is_some());
+        }
+        assert_eq!(times(&output, 1).len(), 150, "piece {silent}");
+        assert!(is_even(&times(&output, 1), 320), "piece {silent}");
     }
 }
 

@@ -100,13 +100,20 @@ impl Excerpt {
         Ok(None)
     }
 
-    /// Returns the frame that lasts through the whole range, if no other frame begins in it.
+    /// Returns the output of a range in which no video frame begins. That is its audio, and any
+    /// frame that lasts through the range.
     pub fn finish(&mut self) -> io::Result<Option<Bytes>> {
-        if self.decoded_until.is_some_and(|end| end > 0) {
-            self.write()
-        } else {
-            Ok(None)
+        if let Some((init, _)) = &self.output
+            && self.decoded_until.is_none_or(|end| end <= 0)
+        {
+            self.pending.retain(|sample| sample.track != init.main);
+            // Audio often outlasts the last frame of a run by a moment, which is no recording.
+            let end = |last: &MediaSample| init.tracks[last.track].nanos(last.end());
+            if self.pending.last().map(end) < Some(NANOS) {
+                return Ok(None);
+            }
         }
+        self.write()
     }
 
     fn push_frame(&mut self, frame: MediaSample) {

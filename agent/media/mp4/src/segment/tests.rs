@@ -3,7 +3,7 @@
 use std::io::Cursor;
 
 use super::*;
-use crate::fixtures::{TWO_SECONDS as FILE, as_segment, cut, run};
+use crate::fixtures::{TWO_SECONDS as FILE, as_segment, cut, numbered_frames, only_audio, run};
 
 fn segment(number: u64, dts: i64, ntp: i64) -> Vec<u8> {
     as_segment(FILE, 0xab, number, dts, ntp)
@@ -266,6 +266,26 @@ fn renamed(mut file: Vec<u8>, old: &[u8; 4], nth: usize, new: &[u8; 4]) -> Vec<u
         .0;
     file[at..at + 4].copy_from_slice(new);
     file
+}
+
+#[test]
+fn file_with_only_audio_is_recognized_and_played() {
+    let open = |file: &[u8]| {
+        let segment = Cursor::new(as_segment(file, 1, 0, 0, 1_000_000_000_000));
+        SegmentFile::open(segment, None).unwrap().unwrap()
+    };
+    let both = numbered_frames(&Vec::from_iter(0..100));
+    let mut audio = open(&only_audio(&both));
+    let second = UnixMillis(1_001_000);
+    assert!(!open(&both).lacks_video_since(second).unwrap());
+    assert!(!audio.lacks_video_since(UnixMillis(999_000)).unwrap());
+    assert!(audio.lacks_video_since(second).unwrap());
+
+    let mut excerpt = Excerpt::new(second..UnixMillis(1_003_000));
+    assert_eq!(excerpt.read(&mut audio).unwrap(), None);
+    let played = excerpt.finish().unwrap().expect("audio");
+    let samples = crate::demux::Demuxer::default().push(&played).unwrap();
+    assert_eq!(samples.len(), 50);
 }
 
 #[test]

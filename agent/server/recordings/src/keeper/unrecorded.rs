@@ -9,6 +9,7 @@ use mtxfleet_wire::{StreamName, UnixMillis};
 use tokio::time::Instant;
 
 use super::Running;
+use crate::disk::{Disk, Newest};
 
 /// A stream that was live for this long must have recordings of a third of that time. Some cameras
 /// send one frame every 20 s, and MediaMTX writes a frame only after the next two.
@@ -42,19 +43,7 @@ impl Running {
         });
         let disk = &self.keeper.disk;
         let is_unrecorded = |stream: &StreamName| -> io::Result<bool> {
-            // Use the files' own times, which may come from the camera's clock.
-            let recorded = match disk.newest(stream)? {
-                Some((end, written)) if Clock::wall().since(written) < LIVE_WINDOW => {
-                    let spans = disk
-                        .list(
-                            stream,
-                            UnixMillis(end.0.saturating_sub(LIVE_WINDOW.as_millis() as u64))..end,
-                        )?
-                        .spans;
-                    spans.iter().map(|span| span.end.since(span.start)).sum()
-                }
-                _ => Duration::ZERO,
-            };
+            let recorded = recently_recorded(disk, stream)?;
             Ok(recorded < LIVE_WINDOW / 3 && disk.is_responsible_for(stream)?)
         };
 
@@ -68,4 +57,19 @@ impl Running {
             .cloned()
             .collect();
     }
+}
+
+/// Returns how much of the last [`LIVE_WINDOW`] is recorded. Audio does not count without its video.
+fn recently_recorded(disk: &Disk, stream: &StreamName) -> io::Result<Duration> {
+    let is_recent = |newest: &Newest| Clock::wall().since(newest.written) < LIVE_WINDOW;
+    let Some(Newest { mut file, end, .. }) = disk.newest(stream)?.filter(is_recent) else {
+        return Ok(Duration::ZERO);
+    };
+    // Use the files' own times, which may come from the camera's clock.
+    let start = UnixMillis(end.0.saturating_sub(LIVE_WINDOW.as_millis() as u64));
+    if file.lacks_video_since(start)? {
+        return Ok(Duration::ZERO);
+    }
+    let spans = disk.list(stream, start..end)?.spans;
+    Ok(spans.iter().map(|span| span.end.since(span.start)).sum())
 }
