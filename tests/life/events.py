@@ -73,11 +73,10 @@ def restore_in_blackout(site, name):
         power_on(site, each)
     site.publishing_since = None
 
-    # The restore has removed the old machines from access.balancers.
-    for each in old if site.model.has_address_rules else ():
+    # The old machines return to access.balancers, which the nodes load only in a drain.
+    if site.model.has_address_rules:
         site.settle()
-        site.show(each, "mtxfleet", "up")
-        site.machines[each].repeat_up()
+        site.command(name, "apply")
 
 
 @step(dispensable(), LOCAL, weight=1)

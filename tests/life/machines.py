@@ -91,10 +91,6 @@ class Quick(Hardware, Namespaced):
         self.reset_network()
         self.power_on()
 
-    def repeat_up(self):
-        self.restart_balancer()
-        wait_for(f"{self.name} to start", lambda: "Ctrl-C" in self.process.output(), 240)
-
     def wipe(self):
         shell(f"rm -rf {self.disk}/*")
         self.reset_network()
@@ -147,9 +143,6 @@ class Installed(Hardware, Booted):
 
     def restart_balancer(self):
         self.run("systemctl restart mtxfleet-lb")
-
-    def repeat_up(self):
-        self.run("mtxfleet up", within=240)
 
     def wipe(self):
         self.dismantle()

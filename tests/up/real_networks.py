@@ -308,7 +308,7 @@ class Restoring(NetworkCase):
     def test_old_machine_finds_the_restored_fleet_at_the_floating_address(self):
         self.enterContext(switch())
         users = [{"user": name, "pass": "secret", "permissions": [{"action": "read"}]} for name in ("anna", "nvr")]
-        users[1]["ips"] = [f"{self.subnet}200"]
+        users[1]["ips"] = [f"{self.subnet}0/25"]
         settings = {"authInternalUsers": users, "paths": {"door": {}}}
         (file := self.directory / "mediamtx.yml").write_text(json.dumps(settings, indent=1))
         old = Namespaced(self, 1).up(file, "--address", f"{self.subnet}100")
@@ -327,7 +327,10 @@ class Restoring(NetworkCase):
         only_new = f'balancers = ["{restored.address}"]'
         file.write_text(re.sub(r"(?m)^balancers = .*", only_new, restored.mtxfleet("settings", "show")))
         restored.mtxfleet("settings", "edit", "--from", file)
-        wait_for("the report", lambda: "m1 (not in access.balancers" in restored.mtxfleet("status"), 60, 1)
+        wait_for("its return to the list", lambda: "balancer m1 returned" in restored.mtxfleet("settings", "history"))
+        self.assertRegex(restored.mtxfleet("settings", "show"), rf'(?m)^balancers = .*"{old.address}[/"]')
+        # The machine is in the user's networks, but this client is not.
+        wait_for("a refusal", lambda: request(f"http://{old.address}:8888/door/index.m3u8", login="nvr:secret")[0] == 401)
 
 
 class ClientAddresses(NetworkCase):

@@ -1,9 +1,11 @@
 //! Finds and compares items in the TOML of the fleet settings, for edits that keep the operator's
 //! comments.
 
+mod balancers;
 mod paths;
 
 use anyhow::Context as _;
+pub use balancers::{add_balancers, balancers_in};
 pub use paths::{cameras, remove_path, set_path, store_path};
 use toml_edit::{ArrayOfTables, DocumentMut, Item, Table};
 

@@ -4,13 +4,12 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
-use anyhow::Context as _;
 use mediamtx_config::Network;
-use mtxfleet_config::edit::item_at;
+use mtxfleet_config::edit::{add_balancers, balancers_in, item_at};
 use mtxfleet_import::Source;
 use mtxfleet_import::plan::Change;
 use mtxfleet_wire::{FleetView, Liveness};
-use toml_edit::{Array, DocumentMut, value};
+use toml_edit::DocumentMut;
 
 use super::api::Api;
 use super::exit::Exit;
@@ -93,7 +92,7 @@ pub(super) async fn forget(api: &Api, host: &str) -> anyhow::Result<bool> {
         .filter(|it| it.liveness == Liveness::Alive)
         .filter_map(|it| it.facts?.gossip.parse::<SocketAddr>().ok())
         .any(|it| it.ip() == ip);
-    let trusted = listed(&document(&api.settings(None).await?)?).unwrap_or_default();
+    let trusted = balancers_in(&document(&api.settings(None).await?)?).unwrap_or_default();
     if is_used || !trusted.contains(&ip.into()) {
         return Ok(false);
     }
@@ -102,29 +101,6 @@ pub(super) async fn forget(api: &Api, host: &str) -> anyhow::Result<bool> {
     })
     .await?;
     Ok(true)
-}
-
-/// Adds addresses to `access.balancers`, and creates that key even if there are none. Returns the
-/// new list, if it has changed.
-pub(super) fn add_balancers(
-    settings: &mut DocumentMut,
-    balancers: &[Network],
-) -> anyhow::Result<Option<String>> {
-    let known = listed(settings);
-    let missing = Network::subtract(
-        &Network::merge(balancers.to_vec()),
-        known.as_deref().unwrap_or_default(),
-    );
-    if known.is_some() && missing.is_empty() {
-        return Ok(None);
-    }
-
-    let list = item_at(settings, "access.balancers")?
-        .or_insert(value(Array::new()))
-        .as_array_mut()
-        .context("access.balancers is not a list")?;
-    list.extend(missing.iter().map(Network::to_string));
-    Ok(Some(list.to_string().trim().to_owned()))
 }
 
 /// Returns the addresses of the running balancers that have a machine of their own.
@@ -161,17 +137,21 @@ pub(super) async fn update_restored(
     restored: &mut DocumentMut,
     current: &DocumentMut,
 ) -> anyhow::Result<()> {
-    if listed(restored).is_none() {
+    if balancers_in(restored).is_none() {
         return Ok(());
     }
     let mut balancers = balancers_beside_nodes(api).await?;
     let mut surviving = Vec::from_iter(polling_balancers(&api.fleet().await?));
-    if let Some(mut trusted) = listed(current) {
+    if let Some(mut trusted) = balancers_in(current) {
         // Any host can poll an agent, so polling does not bring a removed address back.
         surviving.retain(|address| trusted.iter().any(|it| it.contains(*address)));
         // Only the current list includes the machines that are switched off.
         trusted.retain(Network::is_single_address);
-        let expected = [listed(restored).unwrap_or_default(), balancers.clone()].concat();
+        let expected = [
+            balancers_in(restored).unwrap_or_default(),
+            balancers.clone(),
+        ]
+        .concat();
         for kept in Network::subtract(&trusted, &expected) {
             eprintln!(
                 "note: {kept} stays in access.balancers. If it is not a balancer, remove it with \
@@ -182,7 +162,7 @@ pub(super) async fn update_restored(
     }
     replace_balancers(restored, &balancers, &surviving)?;
 
-    if listed(restored).map(Network::merge) != listed(current).map(Network::merge) {
+    if balancers_in(restored).map(Network::merge) != balancers_in(current).map(Network::merge) {
         eprintln!("note: {ADVICE}");
     }
     Ok(())
@@ -195,7 +175,7 @@ pub(super) fn replace_balancers(
     balancers: &[Network],
     surviving: &[IpAddr],
 ) -> anyhow::Result<()> {
-    let Some(mut lost) = listed(restored) else {
+    let Some(mut lost) = balancers_in(restored) else {
         return Ok(());
     };
     lost.retain(|entry| {
@@ -221,7 +201,7 @@ pub(super) fn replace_balancers(
 /// Names the addresses that a backup's settings trust. With `mtxfleet init`, the operator maintains
 /// that list, and its balancers usually outlive the nodes.
 pub(super) fn warn_about_restored(restored: &DocumentMut) {
-    let trusted = listed(restored).unwrap_or_default();
+    let trusted = balancers_in(restored).unwrap_or_default();
     let remote = trusted.iter().filter(|address| !address.is_loopback());
     let addresses = Vec::from_iter(remote.map(Network::to_string)).join(", ");
     if !addresses.is_empty() {
@@ -254,8 +234,8 @@ pub(super) async fn check_change(api: &Api, old: &str, new: &str) -> anyhow::Res
         return Ok(());
     }
     Err(Exit::Refused.with(format!(
-        "without access.balancers, the nodes would refuse every client of {names}. Keep that list, \
-         or first remove --send-proxy from each balancer's options and restart it"
+        "without access.balancers, the nodes would refuse every client of {names}. Use settings \
+         that have that list, or first remove --send-proxy from each balancer's options and restart it"
     )))
 }
 
@@ -263,16 +243,7 @@ pub(super) async fn check_change(api: &Api, old: &str, new: &str) -> anyhow::Res
 fn lists_any(text: &str) -> Option<bool> {
     let settings: DocumentMut = text.parse().ok()?;
     settings.get("access")?;
-    Some(listed(&settings).is_some_and(|list| !list.is_empty()))
-}
-
-fn listed(settings: &DocumentMut) -> Option<Vec<Network>> {
-    let list = settings.get("access")?.get("balancers")?.as_array()?;
-    Some(
-        list.iter()
-            .filter_map(|entry| entry.as_str()?.parse().ok())
-            .collect(),
-    )
+    Some(balancers_in(&settings).is_some_and(|list| !list.is_empty()))
 }
 
 #[cfg(test)]
@@ -292,7 +263,7 @@ mod tests {
 
         replace_balancers(&mut settings, &today, &polling).unwrap();
         assert_eq!(
-            listed(&settings).unwrap(),
+            balancers_in(&settings).unwrap(),
             networks("10.0.0.2 10.0.0.9 10.1.0.0/24 10.0.0.4 10.0.0.5")
         );
     }

@@ -72,7 +72,7 @@ impl Forget {
             eprintln!(
                 "Removed {address} from access.balancers. MediaMTX trusts any host with that address \
                  until you run `mtxfleet apply`, with --force if only one machine is left. If {name} \
-                 returns, run `mtxfleet up` on it."
+                 returns, it adds itself again, which needs another `mtxfleet apply`."
             );
         }
         ensure!(

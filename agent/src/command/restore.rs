@@ -60,6 +60,7 @@ impl Restore {
         )?;
         keep_retention(&mut restored, &current.text.parse()?)?;
         client_addresses::update_restored(&api, &mut restored, &current.text.parse()?).await?;
+        client_addresses::check_change(&api, &current.text, &restored.to_string()).await?;
         let changes = differences(&current.text.parse()?, &restored.to_string().parse()?);
         print_text(format!(
             "Backup of fleet {}, made at {}.\n",

@@ -15,6 +15,7 @@ pub mod inventory;
 pub mod machines;
 pub mod new_cameras;
 pub mod open_access;
+pub mod own_balancer;
 pub mod relay_process;
 pub mod revocation;
 pub mod server_file;

@@ -18,7 +18,7 @@ use crate::adapter::forwarder::Forwarder;
 use crate::adapter::revocation::{self, Revoker};
 use crate::adapter::systemd::Systemd;
 use crate::adapter::webhook::Webhooks;
-use crate::adapter::{frames_lost, machines, open_access, unauthenticated};
+use crate::adapter::{frames_lost, machines, open_access, own_balancer, unauthenticated};
 use crate::auth;
 use crate::auth::AuthService;
 use crate::event_loop::adapters::{Api, Fleet, Server};
@@ -116,6 +116,14 @@ impl Api {
         let host = server.host.clone();
         let has_balancer = wiring.path.with_file_name("machine.json").exists();
         let trust = wiring.watch(machines::trust);
+        if has_balancer {
+            let address = config.http.listen.ip();
+            tokio::spawn(own_balancer::keep_listed(
+                host.clone(),
+                trust.clone(),
+                address,
+            ));
+        }
         wiring.finders.push(Box::new(move || {
             let (now, balancers) = (host.now(), host.balancers());
             let mut found = machines::problems(&now.fleet.members, &balancers);

@@ -337,8 +337,11 @@ impl Invitation {
 /// all have the permissions of its address. Returns whether the nodes must apply a change.
 pub(super) async fn trust_balancer(plan: &Plan, api: &Api) -> anyhow::Result<bool> {
     let own = plan.machine.source_addresses()?;
+    let former = plan.former_address.as_ref().and_then(|it| it.parse().ok());
+    // The agent may just have listed the new address, but it does not remove the former one.
     if let Some(access) = nodes::load(&plan.layout)?.access
         && Network::subtract(&own, &access.balancers).is_empty()
+        && former.is_none_or(|former| !access.balancers.contains(&former))
     {
         // The balancer is about to get `--send-proxy`, and a node that does not expect that yet
         // would refuse all of its clients.
@@ -362,10 +365,10 @@ pub(super) async fn trust_balancer(plan: &Plan, api: &Api) -> anyhow::Result<boo
         api,
         &format!("balancer {} added", plan.machine.name),
         |_, settings| {
-            if let Some(Ok(former)) = plan.former_address.as_deref().map(str::parse) {
+            if let Some(former) = former {
                 client_addresses::remove_balancer(settings, former)?;
             }
-            client_addresses::add_balancers(settings, &own)
+            mtxfleet_config::edit::add_balancers(settings, &own)
         },
     )
     .await?;
