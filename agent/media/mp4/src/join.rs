@@ -60,7 +60,8 @@ pub enum JoinError {
 pub struct Joiner {
     /// The tracks of the output. They are taken from the first input recording that has a frame.
     init: Option<Init>,
-    /// The time at which the output's timeline starts, in nanoseconds since the Unix epoch.
+    /// The time at which the output's timeline starts, in nanoseconds since the Unix epoch. It moves
+    /// back whenever the output repeats a period.
     origin: i128,
     /// For each track, the end of its last sample in the output.
     ends: Vec<Option<i64>>,
@@ -273,6 +274,10 @@ impl Joiner {
                     return Vec::new();
                 };
 
+                // Repeated time must not add up, or later recordings would seem too early to match.
+                if !self.piece.is_matched {
+                    self.origin -= shift - self.shift_by_clock();
+                }
                 samples.retain(|sample| {
                     let is_skipped = sample.track == init.main && skipped > 0;
                     skipped -= usize::from(is_skipped);
@@ -373,19 +378,18 @@ impl Joiner {
         // This input recording may end before the output does, and then has no new frames.
         let known: HashSet<&u64> = self.history.iter().collect();
         let start = |index: &usize| track.nanos(frames[*index].dts) + by_clock;
-        if start(&0) < end
-            && frames
-                .iter()
-                .all(|frame| known.contains(&track.hash(frame)))
-        {
+        let is_known = |frame: &&MediaSample| known.contains(&track.hash(frame));
+        if start(&0) < end && frames.iter().all(is_known) {
             return None;
         }
 
         // No frame matches, so decoding must restart at a keyframe. If the times overlap, prefer
-        // repeating a few frames to losing some.
+        // repeating a few frames to losing some. Recordings without any common frame may overlap
+        // only because the times of the earlier one are late, so the later one is kept whole.
+        let is_all_new = !known.is_empty() && !frames.iter().any(is_known);
         let keyframes = || (0..frames.len()).filter(|index| frames[*index].keyframe);
         let first = keyframes()
-            .rfind(|index| start(index) <= end)
+            .rfind(|index| start(index) <= end && !is_all_new)
             .or_else(|| keyframes().next())?;
         Some((first, by_clock + (end - start(&first)).max(0)))
     }

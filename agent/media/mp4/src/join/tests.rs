@@ -128,6 +128,25 @@ fn time_never_runs_backwards_when_the_next_clock_is_behind() {
 }
 
 #[test]
+fn camera_that_reconnects_loses_no_frame_to_the_late_times_of_its_last_recording() {
+    // Each of the first four recordings seems to end 4 seconds after the next one begins.
+    let reconnected = |run: u32| {
+        (
+            frames(run * 1_000..run * 1_000 + 500),
+            u64::from(run) * 16_000,
+        )
+    };
+    let mut pieces = Vec::from_iter((0..5).map(reconnected));
+    let mut expected = Vec::from_iter(pieces.iter().flat_map(|(frames, _)| frames.clone()));
+    pieces.push((frames(4_400..4_900), 80_000));
+    expected.extend(4_500..4_900);
+
+    let output = joined(&pieces);
+    assert_eq!(numbers(&output), expected);
+    assert!(is_even(&times(&output, 0), 3_600));
+}
+
+#[test]
 fn still_scene_is_joined_by_the_clocks() {
     let still = |range: Range<u32>| range.map(|number| number % 25).collect();
     assert_eq!(
