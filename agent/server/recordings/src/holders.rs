@@ -79,10 +79,10 @@ impl Holders {
                 && !nodes.contains_key(&member.node)
                 && nodes.len() < MAX_NODES
             {
-                nodes
-                    .entry(member.node.clone())
-                    .or_insert(Holder::EMPTY)
-                    .update_period(load, has_archive, now);
+                let holder = nodes.entry(member.node.clone()).or_insert(Holder::EMPTY);
+                // The node may be dead already, and its disk may return under another name.
+                holder.disk = load.recording.as_ref().and_then(|it| it.disk.clone());
+                holder.update_period(load, has_archive, now);
             }
         }
 

@@ -172,6 +172,19 @@ fn disk_that_returns_under_any_name_is_no_loss() {
 }
 
 #[test]
+fn node_that_was_only_seen_dead_is_dropped_when_its_disk_returns() {
+    let mut witness = Witness::default();
+    let dead = MemberView {
+        liveness: Liveness::Dead,
+        ..recorder("m1", "a", 0)
+    };
+    witness.watch(&[dead], 9);
+    witness.watch(&[recorder("m2", "a", 0)], 9);
+    let nodes = witness.holders.nodes(UnixMillis(witness.now));
+    assert_eq!(Vec::from_iter(nodes.iter().map(NodeId::as_str)), ["m2"]);
+}
+
+#[test]
 fn quick_reboot_and_a_node_that_died_before_this_one_joined_are_not_reported() {
     let mut drained = [recorder("m1", "a", 0)];
     drained[0].load.as_mut().unwrap().state = NodeState::Offline;
