@@ -330,7 +330,8 @@ class Restoring(NetworkCase):
         wait_for("its return to the list", lambda: "balancer m1 returned" in restored.mtxfleet("settings", "history"))
         self.assertRegex(restored.mtxfleet("settings", "show"), rf'(?m)^balancers = .*"{old.address}[/"]')
         # The machine is in the user's networks, but this client is not.
-        wait_for("a refusal", lambda: request(f"http://{old.address}:8888/door/index.m3u8", login="nvr:secret")[0] == 401)
+        playlist = f"http://{old.address}:8888/door/index.m3u8"
+        wait_for("a refusal", lambda: request(playlist, login="nvr:secret")[0] == 401)
 
 
 class ClientAddresses(NetworkCase):
@@ -347,6 +348,7 @@ class ClientAddresses(NetworkCase):
             )
             return first.mtxfleet("settings", "edit", "--from", file, **expected)
 
+        first.mtxfleet("backup", backup := self.directory / "backup.json")
         listed = f'[access]\nbalancers = ["{first.address}", "{second.address}"]'
         self.assertIn("run `mtxfleet up` again", edit(r"^\[access\]", listed))
         wait_for("the report", lambda: "m2 (hides client addresses" in first.mtxfleet("status"), 60, 1)
@@ -358,6 +360,7 @@ class ClientAddresses(NetworkCase):
         wait_for("no report", lambda: "machines_differ" not in problems(first), 60, 1)
 
         self.assertIn("refuse every client of m1, m2", edit(r"^balancers = .*", "", status=3))
+        self.assertIn("refuse every client", first.mtxfleet("restore", backup, "--dry-run", status=3))
         edit(r'^name = "viewer"', f'name = "viewer"\nnetworks = ["{self.subnet}254"]')
         self.assertTrue(plays(self.url("viewer", "door")))
 
