@@ -105,7 +105,8 @@ class Events(Both):
         def refusal(url):
             started = time.monotonic()
             done = execute(*FFMPEG, *transport_options(url, "tcp"), "-i", url)
-            return time.monotonic() - started < MAX_REFUSAL_SECONDS and ["404" in done.stderr]
+            # The digits alone also occur in the addresses and times that ffmpeg logs.
+            return time.monotonic() - started < MAX_REFUSAL_SECONDS and ["404 Not Found" in done.stderr]
 
         urls = "rtsp://{}:8554/typo", "rtmp://{}/typo", "srt://{}:8890?streamid=read:typo&connect_timeout=9000"
         # On an overloaded machine an agent can answer late, and the viewer then waits.
