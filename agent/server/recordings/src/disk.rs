@@ -41,14 +41,6 @@ pub(crate) enum Selection {
 }
 
 #[derive(Debug)]
-pub(crate) struct Newest {
-    pub file: SegmentFile<File>,
-    /// The end of the file's last frame.
-    pub end: UnixMillis,
-    pub written: UnixMillis,
-}
-
-#[derive(Debug)]
 pub struct Disk {
     root: PathBuf,
     has_all_streams: bool,
@@ -168,8 +160,12 @@ impl Disk {
         })
     }
 
-    /// Returns the newest file that has a frame, unless the last files have none.
-    pub(crate) fn newest(&self, stream: &StreamName) -> io::Result<Option<Newest>> {
+    /// Returns the end of the newest frame and when it was written, unless the last files have no
+    /// frames.
+    pub(crate) fn newest(
+        &self,
+        stream: &StreamName,
+    ) -> io::Result<Option<(UnixMillis, UnixMillis)>> {
         let now = Clock::wall();
         let mut last: Vec<Name> = self.with(stream, |directory| {
             // A camera's clock may be ahead now, or may have left files with future times.
@@ -192,11 +188,32 @@ impl Disk {
             if let Some(mut file) = open(&path, &name)?
                 && let Some(end) = file.tail()?.end
             {
-                let written = modified(&path.metadata()?);
-                return Ok(Some(Newest { file, end, written }));
+                return Ok(Some((end, modified(&path.metadata()?))));
             }
         }
         Ok(None)
+    }
+
+    /// Whether the files of a period have video, or audio if the stream has no video track. MediaMTX
+    /// records the audio alone until it receives a keyframe.
+    pub(crate) fn has_frames(
+        &self,
+        stream: &StreamName,
+        period: &Range<UnixMillis>,
+    ) -> io::Result<bool> {
+        let names: Vec<Name> = self.with(stream, |directory| {
+            let positions = directory.around(period)?;
+            Ok(positions.map(|at| directory.names.get(at)).collect())
+        })?;
+        for name in names.iter().rev() {
+            if let Some(mut file) = open(&self.path(stream, name), name)?
+                && file.tail()?.end > Some(period.start)
+                && file.has_frame_since(period.start)?
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Summarizes the recordings of each stream.

@@ -112,20 +112,17 @@ impl<R: Read + Seek> SegmentFile<R> {
         })
     }
 
-    /// Whether the file reaches back to `time`, but has only audio from there to its end although it
-    /// has a video track.
-    pub fn lacks_video_since(&mut self, time: UnixMillis) -> io::Result<bool> {
-        if time < self.head.start {
-            return Ok(false);
-        }
+    /// Whether the file has a video frame from about `time` on. Without a video track, the first
+    /// track counts.
+    pub fn has_frame_since(&mut self, time: UnixMillis) -> io::Result<bool> {
         let mut from = self.offset_before(i128::from(time.0) * 1_000_000)?;
         while let Some(fragment) = self.first_in(from, self.length)? {
             if fragment.samples.iter().any(|it| it.track == self.init.main) {
-                return Ok(false);
+                return Ok(true);
             }
             from = fragment.end;
         }
-        Ok(true)
+        Ok(false)
     }
 
     /// Moves to a fragment from which the frame at `time` can be decoded.

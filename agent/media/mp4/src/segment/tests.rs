@@ -277,9 +277,8 @@ fn file_with_only_audio_is_recognized_and_played() {
     let both = numbered_frames(&Vec::from_iter(0..100));
     let mut audio = open(&only_audio(&both));
     let second = UnixMillis(1_001_000);
-    assert!(!open(&both).lacks_video_since(second).unwrap());
-    assert!(!audio.lacks_video_since(UnixMillis(999_000)).unwrap());
-    assert!(audio.lacks_video_since(second).unwrap());
+    assert!(open(&both).has_frame_since(second).unwrap());
+    assert!(!audio.has_frame_since(second).unwrap());
 
     let mut excerpt = Excerpt::new(second..UnixMillis(1_003_000));
     assert_eq!(excerpt.read(&mut audio).unwrap(), None);

@@ -375,6 +375,22 @@ fn clock_that_steps_back_leaves_no_hole_in_a_clip() {
 }
 
 #[test]
+fn period_has_no_frames_if_all_of_its_files_have_only_audio() {
+    let fixture = Fixture::new();
+    fixture.write(&gate(), 1, 0, 0..100);
+    for number in 1..4 {
+        let start = time(number * 100);
+        let nanos = start.0 as i64 * 1_000_000;
+        let audio = mtxfleet_mp4::fixtures::only_audio(&numbered_frames(&Vec::from_iter(0..100)));
+        let file = as_segment(&audio, 1, number.into(), nanos, nanos);
+        fixture.write_bytes(&gate(), start, &file);
+    }
+    let has_frames = |from| fixture.disk.has_frames(&gate(), &(time(from)..time(400)));
+    assert!(has_frames(50).unwrap());
+    assert!(!has_frames(150).unwrap());
+}
+
+#[test]
 fn directory_that_cannot_be_read_is_an_error() {
     let fixture = Fixture::new();
     fs::write(fixture.disk.root.join("site"), "").unwrap();

@@ -9,7 +9,6 @@ use mtxfleet_wire::{StreamName, UnixMillis};
 use tokio::time::Instant;
 
 use super::Running;
-use crate::disk::{Disk, Newest};
 
 /// A stream that was live for this long must have recordings of a third of that time. Some cameras
 /// send one frame every 20 s, and MediaMTX writes a frame only after the next two.
@@ -43,7 +42,20 @@ impl Running {
         });
         let disk = &self.keeper.disk;
         let is_unrecorded = |stream: &StreamName| -> io::Result<bool> {
-            let recorded = recently_recorded(disk, stream)?;
+            // Use the files' own times, which may come from the camera's clock.
+            let recorded = match disk.newest(stream)? {
+                Some((end, written)) if Clock::wall().since(written) < LIVE_WINDOW => {
+                    let period =
+                        UnixMillis(end.0.saturating_sub(LIVE_WINDOW.as_millis() as u64))..end;
+                    if disk.has_frames(stream, &period)? {
+                        let spans = disk.list(stream, period)?.spans;
+                        spans.iter().map(|span| span.end.since(span.start)).sum()
+                    } else {
+                        Duration::ZERO
+                    }
+                }
+                _ => Duration::ZERO,
+            };
             Ok(recorded < LIVE_WINDOW / 3 && disk.is_responsible_for(stream)?)
         };
 
@@ -57,19 +69,4 @@ impl Running {
             .cloned()
             .collect();
     }
-}
-
-/// Returns how much of the last [`LIVE_WINDOW`] is recorded. Audio does not count without its video.
-fn recently_recorded(disk: &Disk, stream: &StreamName) -> io::Result<Duration> {
-    let is_recent = |newest: &Newest| Clock::wall().since(newest.written) < LIVE_WINDOW;
-    let Some(Newest { mut file, end, .. }) = disk.newest(stream)?.filter(is_recent) else {
-        return Ok(Duration::ZERO);
-    };
-    // Use the files' own times, which may come from the camera's clock.
-    let start = UnixMillis(end.0.saturating_sub(LIVE_WINDOW.as_millis() as u64));
-    if file.lacks_video_since(start)? {
-        return Ok(Duration::ZERO);
-    }
-    let spans = disk.list(stream, start..end)?.spans;
-    Ok(spans.iter().map(|span| span.end.since(span.start)).sum())
 }

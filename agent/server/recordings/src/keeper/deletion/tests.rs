@@ -167,7 +167,7 @@ fn foreign_and_misdated_files_disturb_nothing() {
                     .unwrap()
                     .spans,
                 disk.stored().unwrap()[stream].oldest,
-                disk.newest(stream).unwrap().map(|it| (it.end, it.written)),
+                disk.newest(stream).unwrap(),
             )
         };
         let before = look();
