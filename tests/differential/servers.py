@@ -226,7 +226,9 @@ class Servers:
         def in_service(agent: str) -> bool:
             members = call_api(f"http://{agent}/v1/fleet")["members"]
             alive = (member for member in members if member["liveness"] == "alive")
-            states = {member["node"]: (member["load"] or {}).get("state") for member in alive}
+            # A joining node is active before its MediaMTX has the fleet's users.
+            ready = (member for member in alive if not (member.get("settings") or {}).get("waits"))
+            states = {member["node"]: (member["load"] or {}).get("state") for member in ready}
             return all(states.get(node) == "active" for node in nodes)
 
         await self.require(f"{', '.join(nodes)} to be in service", lambda: all(map(in_service, self.agents.values())))
