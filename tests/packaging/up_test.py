@@ -203,6 +203,37 @@ class Up(unittest.TestCase):
         self.wait_in_service(fleet)
         self.assertEqual(self.gaps(viewer), [])
 
+    def test_upgrade_keeps_services_whose_files_are_mistyped(self):
+        first, second = fleet = [self.boot(1, OLD_SERVER), self.boot(2, release="trixie")]
+        first.run(f"mtxfleet up /etc/mediamtx/mediamtx.yml --address {FLOATING} --yes", within=120)
+        second.run("mtxfleet up --join -", first.run("mtxfleet invite"), within=120)
+        self.wait_in_service(fleet)
+        files = "/etc/mtxfleet/agent.toml /etc/mtxfleet-lb/balancer.conf"
+
+        def upgrade(machine, edit):
+            """Returns the installation's output, and the units that it restarted."""
+            units = "mtxfleet", "mtxfleet-lb", "mtxfleet-socket-mover"
+            show = f"systemctl show --value --property MainPID {' '.join(units)}"
+            before = machine.run(show).split()
+            machine.run(f"tar cPf /root/good.tar {files} && {edit}")
+            output = machine.run("dpkg --install /root/upgrade.deb 2>&1", within=120)
+            machine.run("tar xPf /root/good.tar")
+            return output, [unit for unit, old, new in zip(units, before, machine.run(show).split()) if old != new]
+
+        option = "sed -i '/^OPTIONS/s|$| {}|' /etc/mtxfleet-lb/balancer.conf".format
+        for machine in fleet:
+            machine.put("/root/upgrade.deb", Path(os.environ["PACKAGE"]))
+            output, restarted = upgrade(machine, "echo 'level = debug' >>/etc/mtxfleet/agent.toml")
+            self.assertEqual(restarted, ["mtxfleet-lb"], output)
+            self.assertIn("systemctl restart mtxfleet.service mtxfleet-socket-mover.service", output)
+            for typo in "--thraeds 2", "--threads two":
+                output, restarted = upgrade(machine, option(typo))
+                self.assertEqual(restarted, ["mtxfleet", "mtxfleet-socket-mover"], output)
+                self.assertIn("correct /etc/mtxfleet-lb/balancer.conf", output)
+            output, _ = upgrade(machine, option("--certificate /missing.pem"))
+            self.assertIn("mtxfleet-lb.service did not start", output)
+            machine.run("systemctl restart mtxfleet-lb")
+
     def test_mistyped_floating_address_is_corrected(self):
         first, second = fleet = [self.boot(1, OLD_SERVER), self.boot(2)]
         typo = "10.77.0.99"
