@@ -478,8 +478,8 @@ impl Balancer {
         }
     }
 
-    fn write(&self) -> io::Result<()> {
-        let with_dir = |error: io::Error| {
+    fn write(&mut self) -> io::Result<()> {
+        self.write_files().map_err(|error| {
             io::Error::new(
                 error.kind(),
                 format!(
@@ -487,11 +487,10 @@ impl Balancer {
                     self.dir.display()
                 ),
             )
-        };
-        self.write_files().map_err(with_dir)
+        })
     }
 
-    fn write_files(&self) -> io::Result<()> {
+    fn write_files(&mut self) -> io::Result<()> {
         let fleet = &self.known.fleet;
         let settings = self.settings();
         let wanted = settings.live_servers();

@@ -87,7 +87,7 @@ impl Reconciler {
 
     /// Returns the state in which each server should start, for the server state file.
     pub fn initial_states<'a>(
-        &self,
+        &mut self,
         fleet: &'a Fleet,
         wanted: &'a [LiveServer],
         live: &'a [Server],
@@ -96,13 +96,19 @@ impl Reconciler {
             .iter()
             .map(|server| (slot_of(server), server))
             .collect();
+        let wanted = with_nodes(wanted, fleet);
+        // The state file closes these servers. Their nodes may return before HAProxy is first
+        // polled, and the servers would then look as if an operator had closed them.
+        let drained = wanted.iter().filter(|(_, (_, node))| !node.is_in_service());
+        self.closed.extend(drained.map(|(place, _)| place.clone()));
+
         let start = |(place, (server, node))| InitialState {
             server,
             node,
             live: live.get(&place).copied(),
             closed_by_fleet: self.closed.contains(&place),
         };
-        with_nodes(wanted, fleet).into_iter().map(start).collect()
+        wanted.into_iter().map(start).collect()
     }
 
     fn add(&mut self, place: &Slot, server: &LiveServer) -> [String; 3] {

@@ -60,7 +60,7 @@ impl World {
             .live_servers()
     }
 
-    fn state(&self) -> String {
+    fn state(&mut self) -> String {
         let wanted = self.wanted();
         state_file(
             &self
@@ -196,6 +196,15 @@ fn only_servers_closed_by_the_fleet_are_reopened() {
 }
 
 #[test]
+fn node_that_returns_while_haproxy_starts_is_reopened() {
+    let mut world = World::with(&[(1, Active), (2, Offline)]);
+    assert_eq!(
+        world.steps(&[(1, Active), (2, Active)]).last(),
+        Some(&format!("set server {READERS}/dist-2 state ready"))
+    );
+}
+
+#[test]
 fn drained_node_is_closed_unless_the_fleet_view_is_stale() {
     let mut world = World::with(&[(1, Active), (2, Active)]);
     let now = [(1, Active), (2, Offline)];
@@ -217,18 +226,18 @@ fn drained_node_is_closed_unless_the_fleet_view_is_stale() {
 fn state_file_closes_drained_nodes_and_keeps_other_states() {
     let mut world = World::with(&[(1, Active), (2, Offline), (3, Active)]);
     world.set(3, 1);
-    let closed = |world: &World| {
+    let closed = |world: &mut World| {
         let servers = servers(&world.state())
             .into_iter()
             .filter(Server::is_closed);
         servers.map(|server| server.name).collect::<Vec<_>>()
     };
-    assert_eq!(closed(&world), ["dist-2", "dist-3"]);
+    assert_eq!(closed(&mut world), ["dist-2", "dist-3"]);
 
     world.steps(&[(1, Active), (2, Offline), (3, Active)]);
     world.receive(&[(1, Active), (2, Active), (3, Active)]);
     assert_eq!(
-        closed(&world),
+        closed(&mut world),
         ["dist-3"],
         "an operator's maintenance is kept"
     );
