@@ -1,6 +1,7 @@
 //! `mtxfleet drain` asks a node to drain, and can preview the drain or follow its five phases.
 //! Balancers are handled by [`super::balancer_drain`].
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -171,6 +172,7 @@ pub(super) fn describe_preview(
             .any(|record| record.cameras.contains(stream))
     };
 
+    let mut listed = BTreeSet::new();
     for leg in &preview.legs {
         let to: Vec<&str> = leg
             .candidates
@@ -189,6 +191,8 @@ pub(super) fn describe_preview(
         };
 
         let reader = match leg.worker.balancer_among(balancers) {
+            // After an upgrade, the old and the new process of a balancer may both read the stream.
+            Some(balancer) if !listed.insert((balancer, &leg.stream)) => continue,
             Some(balancer) => {
                 let viewers = counted(viewers_behind(balancer, &leg.stream, balancers), "viewer");
                 format!("{viewers} of {} via {balancer}", leg.stream)
@@ -405,6 +409,27 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn dry_run_lists_the_viewers_of_a_balancer_with_two_processes_once() {
+        let legs = [(1, "gate"), (2, "gate"), (2, "yard")].map(|(process, stream)| {
+            json!({
+                "leg": "2008f713-66f0-810d-8cbd-8462f61588df", "stream": stream, "candidates": [],
+                "worker": format!("lb-{process}~balancer.{stream}"),
+            })
+        });
+        let preview = json!({ "legs": legs, "readers": 0, "viewer_window": 0.0 });
+        let view = DrainView::inactive(
+            DrainId::new("d1.1").expect("valid"),
+            mtxfleet_wire::NodeId::new("d1").expect("valid"),
+            mtxfleet_wire::UnixMillis(1),
+        );
+
+        let text = describe_preview(&view, &serde_json::from_value(preview).expect("valid"), &[]);
+        for line in ["1 viewer of gate via lb", "1 viewer of yard via lb"] {
+            assert_eq!(text.matches(line).count(), 1, "{text}");
+        }
+    }
 
     #[test]
     fn only_a_slow_phase_says_what_it_is_waiting_for() {
