@@ -41,6 +41,8 @@ class Operating(Case):
         )
         wait_for("the status", lambda: re.search(r"m1 +all +offline", second.mtxfleet("status")))
         self.restart_while_drained(first)
+        self.assertIn("partly drained (node m1-distribution and its balancer)", first.mtxfleet("undrain"))
+        self.assertIn("partly drained (node m1-distribution)", first.mtxfleet("undrain", "m1", "--balancer"))
         first.mtxfleet("undrain", "--machine")
         uptime = re.search(r"(?m)^yard .* (\d+)([sm])$", second.mtxfleet("streams"))
         self.assertGreaterEqual(

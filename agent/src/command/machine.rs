@@ -275,6 +275,35 @@ impl Machine {
         }
     }
 
+    /// Warns if `name` has returned to service alone, while other parts of its machine are drained.
+    pub(super) async fn warn_of_drained_parts(api: &Api, name: Option<&NodeId>, is_balancer: bool) {
+        let Ok(machine) = Self::known(api, name).await else {
+            return;
+        };
+        let nodes = machine.nodes.iter();
+        let mut parts: Vec<String> = nodes
+            .filter(|node| node.state != NodeState::Active)
+            .map(|node| format!("node {}", node.id))
+            .collect();
+        // The agents hear of a balancer's return a moment later.
+        if !is_balancer
+            && machine
+                .balancer
+                .is_some_and(|(_, state)| !state.is_in_service())
+        {
+            parts.push("its balancer".to_owned());
+        }
+
+        if !parts.is_empty() {
+            eprintln!(
+                "warning: machine {0} is still partly drained ({1}); to return all of it to \
+                 service, run `mtxfleet undrain --machine {0}`",
+                machine.name,
+                parts.join(" and ")
+            );
+        }
+    }
+
     fn check_responding(&self) -> anyhow::Result<()> {
         anyhow::ensure!(
             self.down.is_empty(),

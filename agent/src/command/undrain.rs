@@ -43,10 +43,14 @@ impl Undrain {
                 .await;
         }
 
-        match Balancer::find(&api, flags.node.as_ref(), balancer).await? {
-            Some(balancer) => balancer.undrain(flags.json).await,
-            None => undrain_node(&api.for_node(flags.node.as_ref()).await?, flags.json).await,
+        let name = flags.node.as_ref();
+        let balancer = Balancer::find(&api, name, balancer).await?;
+        match &balancer {
+            Some(balancer) => balancer.undrain(flags.json).await?,
+            None => undrain_node(&api.for_node(name).await?, flags.json).await?,
         }
+        Machine::warn_of_drained_parts(&api, name, balancer.is_some()).await;
+        Ok(())
     }
 }
 
