@@ -368,7 +368,7 @@ class Units(unittest.TestCase):
 
     def test_package_enables_restarts_and_stops_every_long_running_unit(self) -> None:
         scripts = "".join((ROOT / "packaging/debian" / name).read_text() for name in ("postinst", "prerm"))
-        scripts = scripts.replace("\\\n", "").replace("$instance", "")
+        scripts = scripts.replace("\\\n", "").replace("$instance", "").replace("restart_balancer", "try-restart")
         for file in (ROOT / "packaging/systemd").glob("mtxfleet*.service"):
             unit = file.read_text()
             if "\nRestart=" in unit:
