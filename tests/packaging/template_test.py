@@ -384,7 +384,7 @@ class Units(unittest.TestCase):
             script = script.replace(directory, folder)
         programs = Path(folder, "bin")
         programs.mkdir()
-        mocks = dict.fromkeys(("systemd-sysusers", "chown", "chmod", "sleep"), "#!/bin/sh\n")
+        mocks = dict.fromkeys(("systemd-sysusers", "systemd-run", "chown", "chmod", "sleep"), "#!/bin/sh\n")
         for name, text in {**mocks, "systemctl": SYSTEMCTL, "mtxfleet": f"#!/bin/sh\n{mtxfleet}"}.items():
             (programs / name).write_text(text)
             (programs / name).chmod(0o755)
