@@ -1,9 +1,11 @@
 """Checks the floating address, the settings and `status` on networks with other hosts, firewalls and outages."""
 
+import contextlib
 import json
 import re
 import signal
 import time
+from pathlib import Path
 
 from tests.lab.case import main
 from tests.lab.foreground import Namespaced
@@ -278,6 +280,24 @@ class Leaving(NetworkCase):
         first.up().mtxfleet("user", "add", "anna", "--watch", "*")
         second.join(first)
         wait_for("the new user", lambda: "anna" in second.mtxfleet("user", "list"), 30, 1)
+
+
+class CopiedMachine(NetworkCase):
+    def test_original_stays_a_trusted_balancer(self):
+        self.enterContext(switch())
+        original, copy = self.fleet = [Namespaced(self, number) for number in (1, 2)]
+        user = {"user": "nvr", "pass": "secret", "ips": [f"{self.subnet}0/25"], "permissions": [{"action": "read"}]}
+        (file := self.directory / "mediamtx.yml").write_text(json.dumps({"authInternalUsers": [user]}, indent=1))
+        original.up(file)
+        for source in filter(Path.is_file, original.files.rglob("*")):
+            (target := copy.files / source.relative_to(original.files)).parent.mkdir(parents=True, exist_ok=True)
+            with contextlib.suppress(FileNotFoundError):
+                target.write_bytes(source.read_bytes().replace(bytes(original.files), bytes(copy.files)))
+                target.chmod(source.stat().st_mode)
+        copy.name = original.name
+        listed = re.search(r"(?m)^balancers = .*", copy.up().mtxfleet("settings", "show"))[0]
+        self.assertIn(f'"{copy.address}/32"', listed)
+        self.assertIn(f'"{original.address}/32"', listed)
 
 
 class PinnedSource(NetworkCase):

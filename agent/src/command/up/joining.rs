@@ -14,10 +14,10 @@ use mtxfleet_wire::{BalancerView, FleetView, ForgetCommand, Forgotten, Liveness,
 use serde::{Deserialize, Serialize};
 
 use super::layout::Layout;
-use super::machine::Machine;
+use super::machine::{Machine, NodePorts};
 use super::plan::Plan;
 use super::profile::Profile;
-use super::{balancer_file, nodes};
+use super::{balancer_file, new_address, nodes};
 use crate::command::api::{AgentAccess, Api, live_members};
 use crate::command::apply::pinned_streams;
 use crate::command::init::initial_settings::InitialSettings;
@@ -337,7 +337,8 @@ impl Invitation {
 /// all have the permissions of its address. Returns whether the nodes must apply a change.
 pub(super) async fn trust_balancer(plan: &Plan, api: &Api) -> anyhow::Result<bool> {
     let own = plan.machine.source_addresses()?;
-    let former = plan.former_address.as_ref().and_then(|it| it.parse().ok());
+    let port = NodePorts::for_role(Role::Ingestion).agent;
+    let former = new_address::vacated(plan.former_address.as_deref(), port).await;
     // The agent may just have listed the new address, but it does not remove the former one.
     if let Some(access) = nodes::load(&plan.layout)?.access
         && Network::subtract(&own, &access.balancers).is_empty()

@@ -3,7 +3,9 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use mediamtx_config::Network;
+use tokio::net::TcpStream;
+use tokio::time::{Instant, sleep, timeout};
 use toml_edit::visit_mut::VisitMut;
 use toml_edit::{DocumentMut, Formatted};
 
@@ -17,6 +19,7 @@ use crate::command::init::host::{self, url_host};
 /// How long DHCP may take after a boot.
 const ADDRESS_TIMEOUT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The keys of `agent.toml` that can name this machine. Others, such as a password or a network of
 /// clients, may merely look like its address.
@@ -55,6 +58,16 @@ pub(super) async fn find(layout: &Layout) -> anyhow::Result<Option<String>> {
         sleep(POLL_INTERVAL).await;
     }
     Ok(None)
+}
+
+/// Returns the machine's former address, unless an agent still listens there at `agent_port`. This
+/// machine may be a copy of one that still runs, whose balancer must stay in `access.balancers`.
+pub(super) async fn vacated(former: Option<&str>, agent_port: u16) -> Option<Network> {
+    let former: IpAddr = former?.parse().ok()?;
+    let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect((former, agent_port))).await;
+    // A machine that has both addresses would reach its own agent.
+    let is_taken = matches!(connected, Ok(Ok(_))) && !host::has_address(former);
+    (!is_taken).then(|| former.into())
 }
 
 pub(super) fn apply(plan: &Plan, former: &str) -> anyhow::Result<()> {
