@@ -275,7 +275,8 @@ impl Machine {
         }
     }
 
-    /// Warns if `name` has returned to service alone, while other parts of its machine are drained.
+    /// Warns if other parts of the machine are still drained after `name` has returned to service.
+    /// A failed lookup is ignored, because the command itself has succeeded.
     pub(super) async fn warn_of_drained_parts(api: &Api, name: Option<&NodeId>, is_balancer: bool) {
         let Ok(machine) = Self::known(api, name).await else {
             return;
@@ -285,7 +286,7 @@ impl Machine {
             .filter(|node| node.state != NodeState::Active)
             .map(|node| format!("node {}", node.id))
             .collect();
-        // The agents hear of a balancer's return a moment later.
+        // The agents may still list a balancer as drained just after it has returned to service.
         if !is_balancer
             && machine
                 .balancer

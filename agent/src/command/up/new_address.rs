@@ -65,7 +65,7 @@ pub(super) async fn find(layout: &Layout) -> anyhow::Result<Option<String>> {
 pub(super) async fn vacated(former: Option<&str>, agent_port: u16) -> Option<Network> {
     let former: IpAddr = former?.parse().ok()?;
     let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect((former, agent_port))).await;
-    // A machine that has both addresses would reach its own agent.
+    // If this machine still has the former address, it has only reached its own agent.
     let is_taken = matches!(connected, Ok(Ok(_))) && !host::has_address(former);
     (!is_taken).then(|| former.into())
 }
