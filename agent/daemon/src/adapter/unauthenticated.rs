@@ -30,6 +30,7 @@ pub fn watch(
     tokio::spawn(async move {
         // For each stream, the publisher's address and when it was last seen.
         let mut cameras = BTreeMap::<String, (String, Instant)>::new();
+        let mut earlier = Vec::new();
         while !found.is_closed() {
             tokio::time::sleep(POLL_INTERVAL).await;
             if authenticator.allows_anonymous() {
@@ -39,7 +40,9 @@ pub fn watch(
             }
 
             // If MediaMTX is down, no client is connected.
-            let all = list(&mediamtx, &authenticator).await.unwrap_or_default();
+            let listed = list(&mediamtx, &authenticator).await.unwrap_or_default();
+            let all = without_just_revoked(&listed, &earlier);
+            earlier = listed;
             let now = Instant::now();
             let publishes = all.iter().filter(|client| client.publishes);
             cameras.extend(
@@ -85,4 +88,37 @@ pub fn watch(
     });
 
     Box::new(move || seen.borrow().clone())
+}
+
+/// The fleet disconnects a user within seconds of its removal. A client with a user name therefore
+/// counts only if the `earlier` poll has listed it too.
+fn without_just_revoked(
+    listed: &[UnauthenticatedClientView],
+    earlier: &[UnauthenticatedClientView],
+) -> Vec<UnauthenticatedClientView> {
+    listed
+        .iter()
+        .filter(|client| client.user.is_empty() || earlier.contains(client))
+        .cloned()
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn camera_with_a_user_is_reported_only_if_it_stays() {
+        let [anonymous, named] = ["", "gate"].map(|user| UnauthenticatedClientView {
+            stream: "cam1".to_owned(),
+            publishes: true,
+            protocol: "rtsp".to_owned(),
+            address: "10.0.0.9:5000".to_owned(),
+            user: user.to_owned(),
+        });
+        let both = [anonymous.clone(), named];
+
+        assert_eq!(without_just_revoked(&both, &[]), [anonymous]);
+        assert_eq!(without_just_revoked(&both, &both), both);
+    }
 }
