@@ -258,7 +258,9 @@ impl Invitation {
             .collect();
         ensure!(
             self.keys.text("cluster.key") == Some(&own),
-            "this machine belongs to another fleet; to move it, {} and run this command again",
+            "this machine has another cluster key than the invitation. If you have rotated the \
+             key, make a new invitation with `mtxfleet invite`. To move the machine to another \
+             fleet, {} and run this command again",
             if layout.has_services {
                 "run `apt purge mtxfleet`, install the package,"
             } else {
