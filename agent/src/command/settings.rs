@@ -130,7 +130,10 @@ async fn edit(api: &Api, file: Option<PathBuf>, force: bool, why: String) -> any
         let new = file.resolve(&current, base.as_deref(), force)?;
         note_kept_access(&text, &new);
         super::client_addresses::note_first_balancers(&text, &new);
-        return submit(api, &text, new_request(from, new, why, Vec::new())).await;
+        let removals = file::describe_removals(&current, &new);
+        submit(api, &text, new_request(from, new, why, Vec::new())).await?;
+        eprint!("{}", removals.unwrap_or_default());
+        return Ok(());
     }
 
     ensure!(

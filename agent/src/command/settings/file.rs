@@ -6,6 +6,8 @@ use similar::TextDiff;
 
 use super::secrets;
 use crate::command::exit::Exit;
+use crate::command::import::changes_table;
+use crate::command::restore::differences;
 
 const VERSION_PREFIX: &str = "# mtxfleet settings version: ";
 
@@ -31,6 +33,19 @@ pub(super) fn render(settings: &SettingsView, with_secrets: bool) -> String {
             secrets::hide(&text)
         }
     )
+}
+
+/// Lists what `new` removes, because a file that was cut short can still be valid.
+pub(super) fn describe_removals(current: &SettingsView, new: &str) -> Option<String> {
+    let mut removals = differences(&current.text.parse().ok()?, &new.parse().ok()?);
+    removals.retain(|change| change.verb == "remove");
+    (!removals.is_empty()).then(|| {
+        format!(
+            "{}To undo this, run `mtxfleet settings restore {}`.\n",
+            changes_table(&removals, true),
+            version_of(current)
+        )
+    })
 }
 
 pub(super) struct SettingsFile {
@@ -187,6 +202,17 @@ mod tests {
             assert!(resolve(false).is_err(), "{input}");
             assert_eq!(resolve(true).unwrap(), input);
         }
+    }
+
+    #[test]
+    fn file_that_was_cut_short_is_told_what_it_removes() {
+        let both = [ANNA, BOB].concat();
+        let text = describe_removals(&settings("1-a", &both), ANNA).unwrap();
+        assert!(
+            text.contains("bob") && !text.contains("anna") && text.contains("restore 1-a"),
+            "{text}"
+        );
+        assert_eq!(describe_removals(&settings("1-a", ANNA), &both), None);
     }
 
     #[test]
