@@ -251,6 +251,8 @@ class Up(unittest.TestCase):
         second.run(f"mtxfleet up --address {FLOATING}", within=120)
         viewer = self.watch("floating", url(FLOATING))
         for machine in fleet:
+            self.assertIn("systemctl stop mtxfleet-address", machine.run("! mtxfleet up --router-id 77 2>&1"))
+        for machine in fleet:
             self.wait_in_service(fleet)
             machine.run("systemctl restart mtxfleet-address", within=120)
         self.assertEqual(self.gaps(viewer), [])

@@ -77,6 +77,7 @@ pub(super) async fn plan(
         owner,
         routers,
         is_ours: fleet.holds(address).await,
+        standbys: fleet.standbys(address, &machine.name).await,
     };
 
     // An ID that was assigned to this machine stays with it, but a default one follows the address.

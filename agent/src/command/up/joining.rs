@@ -124,6 +124,19 @@ impl Contacts {
         self.balancers().await.iter().any(|it| it.holds(address))
     }
 
+    /// Returns the machines other than `own` whose keepalived was running at their last report.
+    pub(super) async fn standbys(&self, address: IpAddr, own: &NodeId) -> Vec<String> {
+        let statuses = self.balancers().await.into_iter().map(|it| it.status);
+        statuses
+            .filter(|it| it.balancer != own.as_str())
+            .filter(|it| {
+                it.floating
+                    .is_some_and(|floating| floating.address == address && !floating.is_stopped)
+            })
+            .map(|it| it.balancer)
+            .collect()
+    }
+
     /// Returns the floating addresses of the machines other than `own`, each with one of its users.
     pub(super) async fn other_addresses(&self, own: &NodeId) -> BTreeMap<IpAddr, String> {
         let statuses = self.balancers().await.into_iter().map(|it| it.status);

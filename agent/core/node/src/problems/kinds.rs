@@ -134,7 +134,8 @@ kinds! {
     /// Diagnosis: Check the firewall rules, and that all machines have the same router ID.
     /// $ nft list ruleset
     /// $ grep virtual_router_id /etc/mtxfleet-lb/keepalived.conf
-    /// Fix: [Allow VRRP](floating-address.md#firewalls) on every machine.
+    /// Fix: [Allow VRRP](floating-address.md#firewalls) on every machine. If one has another router
+    /// ID, run `mtxfleet up --router-id` there with the ID of the others.
     ADDRESS_CONFLICT = "address_conflict", Critical, 8,
         "Several machines have the floating address, probably because a firewall drops VRRP.",
         "on each machine: ufw allow in to 224.0.0.18, for VRRP over IPv4 (ff02::12 over IPv6)";

@@ -17,6 +17,8 @@ pub(super) struct Survey {
     pub routers: BTreeSet<Router>,
     /// Whether a machine of this fleet has the address.
     pub is_ours: bool,
+    /// The other machines of this fleet that would take the address. They send no VRRP packets.
+    pub standbys: Vec<String>,
 }
 
 impl Survey {
@@ -36,7 +38,12 @@ impl Survey {
             .clone()
             .or(holders.first().map(|it| it.sender.to_string()));
         match (owner, holders.first()) {
-            (None, _) => {}
+            (None, _) => ensure!(
+                self.standbys.is_empty() || given.is_none() || given == inherited,
+                "nothing was changed, because machines with different router IDs all take {address}. First run \
+                 `systemctl stop mtxfleet-address` on {}, and then this command on every machine, starting with this one",
+                self.standbys.join(", ")
+            ),
             (Some(owner), _) if !self.is_ours => bail!(
                 "another host ({owner}) uses {address}, so nothing was changed; choose a free \
                  address, or use --join if that host belongs to your fleet"
@@ -102,6 +109,20 @@ mod tests {
             owner: is_used.then(|| "02:00".to_owned()),
             routers: routers.iter().cloned().collect(),
             is_ours,
+            standbys: Vec::new(),
+        }
+    }
+
+    #[test]
+    fn holder_changes_its_id_only_while_no_standby_runs() {
+        let mut seen = survey(&[], false, true);
+        assert_eq!(seen.choose_router_id(Some(8), Some(7)).unwrap(), 8);
+
+        seen.standbys.push("m2".to_owned());
+        let error = seen.choose_router_id(Some(8), Some(7)).unwrap_err();
+        assert!(error.to_string().contains("on m2"), "{error}");
+        for unchanged in [None, Some(7)] {
+            assert_eq!(seen.choose_router_id(unchanged, Some(7)).unwrap(), 7);
         }
     }
 
