@@ -162,10 +162,21 @@ pub(super) async fn update_restored(
     }
     replace_balancers(restored, &balancers, &surviving)?;
 
-    if balancers_in(restored).map(Network::merge) != balancers_in(current).map(Network::merge) {
+    if !keep_if_same(restored, current) {
         eprintln!("note: {ADVICE}");
     }
     Ok(())
+}
+
+/// Keeps the `current` list if the restored one has the same addresses, and returns whether it has.
+/// MediaMTX needs a drain for any change of that list, even of its order.
+fn keep_if_same(restored: &mut DocumentMut, current: &DocumentMut) -> bool {
+    let listed = balancers_in(current).map(Network::merge);
+    let is_same = balancers_in(restored).map(Network::merge) == listed;
+    if is_same && listed.is_some() {
+        restored["access"]["balancers"] = current["access"]["balancers"].clone();
+    }
+    is_same
 }
 
 /// Lists `balancers` in restored settings, and removes every other host unless it is in `surviving`.
@@ -252,6 +263,21 @@ mod tests {
 
     fn networks(list: &str) -> Vec<Network> {
         list.split(' ').map(|it| it.parse().unwrap()).collect()
+    }
+
+    #[test]
+    fn restore_keeps_the_order_of_the_same_balancers() {
+        let current = "access.balancers = ['10.0.0.2/32', '10.0.0.1']"
+            .parse()
+            .unwrap();
+        for (list, is_same, expected) in [
+            ("'10.0.0.1', '10.0.0.2'", true, "10.0.0.2 10.0.0.1"),
+            ("'10.0.0.1'", false, "10.0.0.1"),
+        ] {
+            let mut restored = format!("[access]\nbalancers = [{list}]").parse().unwrap();
+            assert_eq!(keep_if_same(&mut restored, &current), is_same);
+            assert_eq!(balancers_in(&restored).unwrap(), networks(expected));
+        }
     }
 
     #[test]
