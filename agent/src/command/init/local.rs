@@ -105,7 +105,14 @@ fn access_by(config: &Path) -> (String, Option<String>) {
 
     // If the directory is not accessible, assume that the file exists.
     if let Some(errors) = errors.filter(|_| config.try_exists().unwrap_or(true)) {
-        eprintln!("note: {errors}\ntrying the agent at {agent}");
+        let is_denied = std::fs::File::open(config)
+            .is_err_and(|error| error.kind() == std::io::ErrorKind::PermissionDenied);
+        let advice = if is_denied {
+            "; run this command as root"
+        } else {
+            ""
+        };
+        eprintln!("note: {errors}{advice}\ntrying the agent at {agent}");
     }
     (agent, token)
 }
