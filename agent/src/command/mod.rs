@@ -23,6 +23,7 @@ pub mod forget;
 mod health;
 pub mod helm_hook;
 pub mod hooks;
+mod host_bits;
 pub mod import;
 pub mod init;
 pub mod input;

@@ -74,8 +74,11 @@ pub async fn submit(
     // that this command uses.
     let warning = older_nodes_warning(api, current, &request.text).await;
     let made = api.update_settings(request).await?;
-    if let Some(warning) = warning.filter(|_| made.is_some()) {
-        eprintln!("warning: {warning}");
+    if made.is_some() {
+        let networks = super::host_bits::warnings(current, &request.text);
+        for warning in warning.into_iter().chain(networks) {
+            eprintln!("warning: {warning}");
+        }
     }
     if made.is_some() && revokes_worker_token(current, &request.text) {
         eprintln!(
