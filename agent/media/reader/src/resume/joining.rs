@@ -194,27 +194,29 @@ impl<T> Splice<T> {
     }
 
     /// A fallback for [`Self::live_offset`] that needs less evidence and prevents duplicate frames.
+    /// In a simple scene only keyframes are unique, so the search goes back through the tail.
     fn repeats(&self) -> Option<i64> {
-        let live = self.waiting().nth(self.last_repeated()?)?;
+        let last = (0..self.tail.len()).find_map(|behind| {
+            let (unmatched, at) = self.extend_by_content(behind, self.repeated(behind)?);
+            (unmatched == 0).then_some(at)
+        })?;
+        let live = self.waiting().nth(last)?;
         Some(self.tail.back()?.time - (live.time + self.shift))
     }
 
-    /// Finds the last delivered frame among the held ones by content alone. Its content must be
-    /// unique, and all held frames before it must be repeats too.
-    fn last_repeated(&self) -> Option<usize> {
-        let last = self.tail.back()?;
-        let at = self.waiting().position(|live| live.hash == last.hash)?;
+    /// Finds a delivered frame, which `behind` others followed, among the held ones by content
+    /// alone. Its content must be unique, and all held frames before it must be repeats too.
+    fn repeated(&self, behind: usize) -> Option<usize> {
+        let known = self.tail.iter().nth_back(behind)?;
+        let at = self.waiting().position(|live| live.hash == known.hash)?;
 
         let times = |hashes: &mut dyn Iterator<Item = u64>| {
-            hashes.filter(|hash| *hash == last.hash).count()
+            hashes.filter(|hash| *hash == known.hash).count()
         };
         let came_once = times(&mut self.hashes.iter().copied()) == 1
             && times(&mut self.waiting().map(|live| live.hash)) == 1;
-        let all_came = self
-            .waiting()
-            .take(at)
-            .all(|live| self.hashes.contains(&live.hash));
-        (came_once && all_came).then_some(at)
+        let mut earlier = self.waiting().take(at);
+        (came_once && earlier.all(|live| self.hashes.contains(&live.hash))).then_some(at)
     }
 
     /// Finds a timestamp offset between recorded and live frames even though it contradicts their
@@ -295,7 +297,7 @@ impl<T> Splice<T> {
         let may_be_repeated = |at: &usize| meeting.is_none_or(|(_, first_new)| *at < first_new);
         let last_given = last_given
             .map(|(behind, at)| self.extend_by_content(behind, at))
-            .or_else(|| Some((0, self.last_repeated().filter(may_be_repeated)?)));
+            .or_else(|| Some((0, self.repeated(0).filter(may_be_repeated)?)));
         let untouched = filling.frames == 0 && meeting.is_none_or(|(at, _)| at == 0);
         let met_first = meeting
             .and_then(|(at, _)| filling.ahead.get(at))

@@ -873,6 +873,37 @@ fn early_capture_times_do_not_delay_or_reorder_live_frames() {
 }
 
 #[test]
+fn abandoned_replay_repeats_nothing_if_only_keyframes_are_unique() {
+    let hash = |n: u64| hash(if n.is_multiple_of(10) { n } else { n % 10 });
+    let live = |n, offset| Live {
+        hash: hash(n),
+        ..live(n, offset)
+    };
+    let mut splice = Line::new(0, 90_000);
+    (0..100).for_each(|n| splice.live(live(n, 0)));
+    splice.lost_legs();
+    let filling = splice.need().expect("a recording is wanted").filling;
+    splice.begin(Entry {
+        filling,
+        offset: APART,
+        by_clock: true,
+        after_hole: true,
+        clock_ahead: 0,
+    });
+    for n in 120..144 {
+        splice.recorded(Recorded {
+            hash: hash(n),
+            ..recorded(n)
+        });
+    }
+
+    (130..180).for_each(|n| splice.live(live(n, 100_000)));
+    splice.abandon();
+    let expected = [frames(0..100), vec![None], frames(120..180)].concat();
+    assert_eq!(drained(&mut splice), expected);
+}
+
+#[test]
 fn abandoned_replay_does_not_repeat_overlapping_frames() {
     let mut splice = after(100);
     splice.lost_legs();
