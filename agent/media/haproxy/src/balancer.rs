@@ -300,11 +300,12 @@ impl Balancer {
         let is_our_fleet = response.as_ref().is_ok_and(|view| {
             self.known
                 .fleet
-                .accepts_response_from(self.agents.last(), &view.cluster)
+                .accepts_response_from(self.agents.last(), view)
         });
         if let (Ok(view), true) = (&response, is_our_fleet) {
             self.known.fleet.merge(now, view);
         }
+        self.agents.remove_displaced(&mut self.known.fleet);
 
         let renewal = self.poll_certificates();
         if let Some(Running {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use mediamtx_config::haproxy::LiveServer;
 use mtxfleet_proxy::fixtures::{member, view};
 use mtxfleet_proxy::fleet::{Fleet, node_of, server_name};
-use mtxfleet_wire::{Liveness, MemberView, Mono, NodeId, NodeState, ServerHealth};
+use mtxfleet_wire::{FleetView, Liveness, MemberView, Mono, NodeId, NodeState, ServerHealth};
 
 use crate::live::{Server, must_reload, servers, state_file};
 use crate::reconcile::Reconciler;
@@ -338,9 +338,13 @@ fn balancer_switches_to_the_fleet_of_its_configured_agents() {
         ("http://10.0.0.1:8780", true),
         ("http://10.0.0.2:8780", false),
     ];
+    let [ours, another] = ["ours", "another"].map(|name| FleetView {
+        cluster: name.to_owned(),
+        ..view(Vec::new())
+    });
     let mut fleet = World::with(&[(1, Active), (2, Active)]).fleet;
-    assert!(fleet.accepts_response_from(named, "ours"));
-    assert!(!fleet.accepts_response_from(learnt, "another"));
+    assert!(fleet.accepts_response_from(named, &ours));
+    assert!(!fleet.accepts_response_from(learnt, &another));
     assert_eq!(
         fleet.nodes.len(),
         1,
@@ -349,15 +353,15 @@ fn balancer_switches_to_the_fleet_of_its_configured_agents() {
 
     for _ in 0..50 {
         assert!(
-            !fleet.accepts_response_from(named, "another"),
+            !fleet.accepts_response_from(named, &another),
             "the agent's name resolves to both fleets for a while"
         );
-        assert!(fleet.accepts_response_from(named, "ours"));
+        assert!(fleet.accepts_response_from(named, &ours));
     }
 
     let known = serde_json::to_string(&fleet).unwrap();
     assert!(
-        (0..20).any(|_| fleet.accepts_response_from(named, "another")) && fleet.nodes.is_empty()
+        (0..20).any(|_| fleet.accepts_response_from(named, &another)) && fleet.nodes.is_empty()
     );
 
     for agents in 1..4 {
@@ -365,11 +369,11 @@ fn balancer_switches_to_the_fleet_of_its_configured_agents() {
             .unwrap()
             .after_start(agents);
         assert!(
-            again.accepts_response_from(learnt, "ours"),
+            again.accepts_response_from(learnt, &ours),
             "a discovered agent may respond first"
         );
         assert_eq!(
-            (1..).find(|_| again.accepts_response_from(named, "another")),
+            (1..).find(|_| again.accepts_response_from(named, &another)),
             Some(agents),
             "all configured agents must agree"
         );

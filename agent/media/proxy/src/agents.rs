@@ -37,6 +37,8 @@ pub struct Agents {
     unresponsive: BTreeSet<String>,
     /// Resolved addresses of nodes that advertise a host name.
     addresses: HashMap<String, SocketAddr>,
+    /// Requests to the addresses of dead agents. Each returns the URL and the response.
+    probes: JoinSet<Option<(String, FleetView)>>,
 }
 
 pub fn client() -> reqwest::ClientBuilder {
@@ -62,6 +64,7 @@ impl Agents {
             poll_count: 0,
             unresponsive: BTreeSet::new(),
             addresses: HashMap::new(),
+            probes: JoinSet::new(),
         })
     }
 
@@ -76,6 +79,26 @@ impl Agents {
             self.unresponsive.insert(self.last.clone());
         }
         view
+    }
+
+    /// Removes the dead nodes whose address another fleet has taken. That fleet's servers pass the
+    /// health checks, so they would get clients. Call this after each poll. It does not wait.
+    pub fn remove_displaced(&mut self, known: &mut Fleet) {
+        while let Some(probed) = self.probes.try_join_next() {
+            if let Ok(Some((agent, view))) = probed {
+                known.remove_if_foreign(&agent, &view);
+            }
+        }
+        if !self.probes.is_empty() {
+            return;
+        }
+
+        for node in known.nodes.values().filter(|node| !node.has_agent()) {
+            let agent = node.agent.clone();
+            let request = self.client.get(format!("{agent}/v1/fleet")).send();
+            self.probes
+                .spawn(async move { Some((agent, request.await.ok()?.json().await.ok()?)) });
+        }
     }
 
     /// Returns the URL of the most recently polled agent, and whether that agent was named on the
@@ -192,7 +215,7 @@ mod tests {
     use std::sync::Arc;
 
     use mtxfleet_wire::{Liveness, Mono, NodeState};
-    use tokio::io::AsyncReadExt as _;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::{TcpListener, TcpSocket, TcpStream};
     use tokio::sync::Barrier;
 
@@ -228,6 +251,69 @@ mod tests {
                 expects_token,
                 "{request}"
             );
+        }
+    }
+
+    /// A view in which `dist-2` has the agent at `url`, and each node has the certificate of `keys`.
+    fn view_with_keys(keys: [&str; 2], second: Liveness, url: &str) -> FleetView {
+        let mut members = [(1, Liveness::Alive), (2, second)]
+            .map(|(number, liveness)| member(number, liveness, NodeState::Active));
+        for (member, key) in members.iter_mut().zip(keys) {
+            member.facts.as_mut().unwrap().tls.agent = Some(key.to_owned());
+        }
+        members[1].facts.as_mut().unwrap().http = url.to_owned();
+        view(members.into())
+    }
+
+    #[test]
+    fn discovered_agent_needs_a_known_key() {
+        let url = "http://dist-2";
+        let mut known = Fleet::default();
+        known.merge(
+            Mono::default(),
+            &view_with_keys(["a", "a"], Liveness::Alive, url),
+        );
+        for (keys, is_ours) in [(["a", "rotated"], true), (["b", "b"], false)] {
+            let view = view_with_keys(keys, Liveness::Alive, url);
+            assert_eq!(known.accepts_response_from((url, false), &view), is_ours);
+        }
+        assert_eq!(known.nodes.len(), 1);
+    }
+
+    #[tokio::test]
+    async fn dead_node_stays_removed_while_another_fleet_has_its_address() {
+        _ = rustls::crypto::ring::default_provider().install_default();
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        let foreign = view_with_keys(["b", "b"], Liveness::Alive, &url);
+        let body = serde_json::to_string(&foreign).unwrap();
+        let response = format!(
+            "HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}",
+            body.len()
+        );
+        tokio::spawn(async move {
+            while let Ok((mut socket, _)) = listener.accept().await {
+                _ = socket.read(&mut [0; 4096]).await;
+                _ = socket.write_all(response.as_bytes()).await;
+            }
+        });
+
+        let ours = |liveness| view_with_keys(["a", "a"], liveness, &url);
+        let mut known = Fleet::default();
+        known.merge(Mono::default(), &ours(Liveness::Dead));
+        assert_eq!(known.nodes.len(), 2);
+        let mut agents = Agents::new(&[], None).unwrap();
+        let removed = async {
+            while known.nodes.len() == 2 {
+                agents.remove_displaced(&mut known);
+                tokio::time::sleep(TIMEOUT / 100).await;
+            }
+        };
+        timeout(30 * TIMEOUT, removed).await.unwrap();
+
+        for (liveness, count) in [(Liveness::Dead, 1), (Liveness::Alive, 2)] {
+            known.merge(Mono::default(), &ours(liveness));
+            assert_eq!(known.nodes.len(), count);
         }
     }
 

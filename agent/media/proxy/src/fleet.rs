@@ -1,7 +1,7 @@
 //! The balancer's view of the fleet's nodes, merged from the responses of the agents that it polls.
 //! The view is saved to disk so that it survives a restart.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
@@ -184,6 +184,9 @@ pub struct Fleet {
     #[serde(skip)]
     polls_until_switch: u32,
     pub nodes: BTreeMap<NodeId, Member>,
+    /// The dead nodes at whose address an agent of another fleet has answered.
+    #[serde(skip)]
+    displaced: BTreeSet<NodeId>,
     /// The time of the last successful poll.
     #[serde(skip)]
     last_response: Option<Mono>,
@@ -251,17 +254,21 @@ impl Fleet {
         }
     }
 
-    /// Returns whether to accept a response from `agent`, which belongs to the fleet named
-    /// `cluster`.
+    /// Returns whether to accept the response `view` from `agent`.
     ///
     /// Only the agents named on the command line (the seeds) can make the balancer switch fleets.
     /// Any other agent that belongs to a different fleet is removed.
-    pub fn accepts_response_from(&mut self, (agent, is_seed): (&str, bool), cluster: &str) -> bool {
-        if !self.cluster.is_empty() && self.cluster != cluster {
-            if !is_seed {
-                self.nodes.retain(|_, node| node.agent != agent);
-                return false;
-            }
+    pub fn accepts_response_from(
+        &mut self,
+        (agent, is_seed): (&str, bool),
+        view: &FleetView,
+    ) -> bool {
+        if !is_seed && self.remove_if_foreign(agent, view) {
+            return false;
+        }
+
+        let cluster = &view.cluster;
+        if self.has_other_name(view) {
             if self.polls_until_switch > 0 {
                 self.polls_until_switch -= 1;
                 return false;
@@ -275,6 +282,37 @@ impl Fleet {
             self.polls_until_switch = SWITCH_FLEET_AFTER_POLLS;
         }
         true
+    }
+
+    /// Removes the nodes of `agent` if its response is from another fleet, and returns whether it is.
+    pub(crate) fn remove_if_foreign(&mut self, agent: &str, view: &FleetView) -> bool {
+        let is_foreign = self.has_other_name(view) || self.has_other_key(view);
+        if is_foreign {
+            for (id, _) in self.nodes.extract_if(.., |_, node| node.agent == agent) {
+                tracing::warn!(node = %id, agent, "another fleet answers at this node's address");
+                self.displaced.insert(id);
+            }
+        }
+        is_foreign
+    }
+
+    fn has_other_name(&self, view: &FleetView) -> bool {
+        !self.cluster.is_empty() && self.cluster != view.cluster
+    }
+
+    /// Most fleets have the default name, but the agents' certificates derive from the cluster key.
+    /// One common certificate is enough, because the key is rotated node by node.
+    fn has_other_key(&self, view: &FleetView) -> bool {
+        let ours = self
+            .nodes
+            .values()
+            .filter_map(|it| it.offers.agent.as_ref());
+        let theirs = view
+            .members
+            .iter()
+            .filter_map(|it| it.facts.as_ref()?.tls.agent.as_ref());
+        let (ours, theirs) = (BTreeSet::from_iter(ours), BTreeSet::from_iter(theirs));
+        !ours.is_empty() && !theirs.is_empty() && ours.is_disjoint(&theirs)
     }
 
     /// Returns the fleet's name, which is empty until an agent responds.
@@ -309,11 +347,18 @@ impl Fleet {
                         ..node
                     };
                 }
-                (Some(node), None) => _ = self.nodes.insert(member.node.clone(), node),
+                (Some(node), None)
+                    if node.has_agent() || !self.displaced.contains(&member.node) =>
+                {
+                    self.nodes.insert(member.node.clone(), node);
+                }
                 (_, Some(known)) => known.polls_since_listed = 0,
-                (None, None) => {}
+                (_, None) => {}
             }
         }
+        self.displaced.retain(|id| {
+            !self.nodes.contains_key(id) && view.members.iter().any(|it| it.node == *id)
+        });
 
         // A new machine may reuse the address of a dead one.
         let taken: Vec<_> = self

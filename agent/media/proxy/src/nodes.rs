@@ -135,13 +135,14 @@ impl Nodes {
 
             let (view, responses) = tokio::join!(agents.poll(&fleet), self.check_agents());
             if let Ok(view) = view
-                && fleet.accepts_response_from(agents.last(), &view.cluster)
+                && fleet.accepts_response_from(agents.last(), &view)
             {
                 fleet.merge(Mono(began.elapsed()), &view);
                 fleet.forget(|_| false);
                 self.with_viewer_rules
                     .send_replace(super::owners::with_viewer_rules(&view));
             }
+            agents.remove_displaced(&mut fleet);
 
             states.extend(responses.clone());
             states.retain(|node, _| fleet.nodes.contains_key(node));
