@@ -397,6 +397,14 @@ class Up(unittest.TestCase):
         # The host does not see the machine's mounts.
         self.assertEqual(list((machine.root / directory[1:]).rglob("*.mp4")), [])
 
+    def test_recording_directory_that_no_service_can_read_is_reported(self):
+        machine = self.boot(1, OLD_SERVER)
+        machine.run("mtxfleet up /etc/mediamtx/mediamtx.yml --yes", within=120)
+        machine.run("systemctl stop mtxfleet mediamtx && cp -a /var/lib/mediamtx/recordings /home/video")
+        machine.run("""sed -i 's|^recording_dir.*|recording_dir = "/home/video"|' /etc/mtxfleet/agent.toml""")
+        machine.run("systemctl start mediamtx mtxfleet", within=120)
+        wait_for("the report", lambda: machine.tries("mtxfleet status | grep 'stream_not_recorded: yard'"), 180)
+
     def test_recordings_on_a_separate_home_play_after_the_advised_mount(self):
         machine, start = self.boot(1, OLD_SERVER), int(time.time()) - 3600
         segments.write(machine.root / "opt/old/yard", segments.encode(), start, range(1))

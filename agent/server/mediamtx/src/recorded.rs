@@ -1,4 +1,5 @@
-//! Helpers for recording files: reading a segment's header, and asking MediaMTX to delete segments.
+//! Helpers for recording files: reading a segment's header, and asking MediaMTX to find or delete
+//! segments.
 
 use std::fs::File;
 use std::io::{self, Read as _};
@@ -28,6 +29,17 @@ pub fn head(path: &Path) -> io::Result<Option<(Head, Vec<u8>)>> {
 }
 
 impl MediaMtx {
+    /// Whether MediaMTX says that it finds no segment of the stream. This is false if it does not
+    /// answer.
+    pub async fn lacks_recordings(&self, stream: &StreamName) -> bool {
+        let path = format!("/v3/recordings/get/{stream}");
+        let Ok(Some(answer)) = self.request(Method::GET, path, "").await else {
+            return false;
+        };
+        serde_json::from_str::<serde_json::Value>(&answer)
+            .is_ok_and(|recording| recording["segments"].as_array().is_some_and(Vec::is_empty))
+    }
+
     /// Deletes a segment. `file` is its file name, in the format that rendered configurations use.
     ///
     /// # Errors

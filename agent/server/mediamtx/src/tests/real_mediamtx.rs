@@ -658,8 +658,10 @@ async fn recording_is_deleted_by_name_and_retention_marks_it_deletable() {
         let file = directory.path().join("site/cam1").join(name);
         std::fs::create_dir_all(file.parent().unwrap()).unwrap();
         std::fs::write(&file, "frames").unwrap();
+        assert!(!mediamtx.lacks_recordings(&cam1).await);
         mediamtx.delete_recorded(&cam1, name).await.unwrap();
         assert!(!file.exists());
+        assert!(mediamtx.lacks_recordings(&cam1).await);
     }
 }
 

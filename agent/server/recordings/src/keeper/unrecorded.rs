@@ -1,6 +1,7 @@
 //! Notices live streams that MediaMTX is not recording.
 
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use mtxfleet_mediamtx::recording_rules::Rules;
@@ -65,8 +66,14 @@ impl Running {
             .filter(|(_, since)| since.elapsed() >= LIVE_WINDOW)
             .map(|(stream, _)| stream);
         self.unrecorded = settled
-            .filter(|stream| matches!(is_unrecorded(stream), Ok(true)))
+            .filter(|stream| is_unrecorded(stream).unwrap_or_else(|_| self.server_lacks(stream)))
             .cloned()
             .collect();
+    }
+
+    /// MediaMTX may be able to use a directory that the agent cannot read, so it has to be asked.
+    fn server_lacks(&self, stream: &StreamName) -> bool {
+        let (mediamtx, stream) = (Arc::clone(&self.keeper.mediamtx), stream.clone());
+        self.call(async move { mediamtx.lacks_recordings(&stream).await }) == Some(true)
     }
 }
