@@ -168,8 +168,8 @@ pub(super) async fn update_restored(
     Ok(())
 }
 
-/// Keeps the `current` list if the restored one has the same addresses, and returns whether it has.
-/// MediaMTX needs a drain for any change of that list, even of its order.
+/// Returns whether both settings list the same balancers. If so, it copies the `current` list into
+/// `restored`, because even a different order would require a drain of every node.
 fn keep_if_same(restored: &mut DocumentMut, current: &DocumentMut) -> bool {
     let listed = balancers_in(current).map(Network::merge);
     let is_same = balancers_in(restored).map(Network::merge) == listed;

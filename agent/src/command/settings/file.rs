@@ -35,7 +35,7 @@ pub(super) fn render(settings: &SettingsView, with_secrets: bool) -> String {
     )
 }
 
-/// Lists what `new` removes, because a file that was cut short can still be valid.
+/// Lists what `new` removes, because a truncated file can still be valid.
 pub(super) fn describe_removals(current: &SettingsView, new: &str) -> Option<String> {
     let mut removals = differences(&current.text.parse().ok()?, &new.parse().ok()?);
     removals.retain(|change| change.verb == "remove");
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn file_that_was_cut_short_is_told_what_it_removes() {
+    fn removals_of_a_truncated_file_are_listed() {
         let both = [ANNA, BOB].concat();
         let text = describe_removals(&settings("1-a", &both), ANNA).unwrap();
         assert!(

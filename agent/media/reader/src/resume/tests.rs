@@ -68,6 +68,18 @@ fn enter(splice: &mut Line, after_hole: bool) {
     });
 }
 
+/// Starts a recording that begins after a hole, so that only clocks can place it.
+fn enter_by_clock(splice: &mut Line) {
+    let filling = splice.need().expect("a recording is wanted").filling;
+    splice.begin(Entry {
+        filling,
+        offset: APART,
+        by_clock: true,
+        after_hole: true,
+        clock_ahead: 0,
+    });
+}
+
 /// Feeds these frames from a recording. Each frame lasts until the next.
 fn take(splice: &mut Line, frames: impl IntoIterator<Item = u64>, after_hole: bool) {
     enter(splice, after_hole);
@@ -856,14 +868,7 @@ fn early_capture_times_do_not_delay_or_reorder_live_frames() {
     };
     (190..200).for_each(|n| splice.live(early(n)));
 
-    let filling = splice.need().expect("a recording is wanted").filling;
-    splice.begin(Entry {
-        filling,
-        offset: APART,
-        by_clock: true,
-        after_hole: true,
-        clock_ahead: 0,
-    });
+    enter_by_clock(&mut splice);
     (125..195).for_each(|n| splice.recorded(recorded(n)));
     assert_eq!(
         drained(&mut splice),
@@ -882,14 +887,7 @@ fn abandoned_replay_repeats_nothing_if_only_keyframes_are_unique() {
     let mut splice = Line::new(0, 90_000);
     (0..100).for_each(|n| splice.live(live(n, 0)));
     splice.lost_legs();
-    let filling = splice.need().expect("a recording is wanted").filling;
-    splice.begin(Entry {
-        filling,
-        offset: APART,
-        by_clock: true,
-        after_hole: true,
-        clock_ahead: 0,
-    });
+    enter_by_clock(&mut splice);
     for n in 120..144 {
         splice.recorded(Recorded {
             hash: hash(n),
@@ -907,14 +905,7 @@ fn abandoned_replay_repeats_nothing_if_only_keyframes_are_unique() {
 fn abandoned_replay_does_not_repeat_overlapping_frames() {
     let mut splice = after(100);
     splice.lost_legs();
-    let filling = splice.need().expect("a recording is wanted").filling;
-    splice.begin(Entry {
-        filling,
-        offset: APART,
-        by_clock: true,
-        after_hole: true,
-        clock_ahead: 0,
-    });
+    enter_by_clock(&mut splice);
     (105..113).for_each(|n| splice.recorded(recorded(n)));
 
     // The live frames have their own timeline and overlap the recording by two frames.
