@@ -52,6 +52,10 @@ sed -E -e 's/^(User|StateDirectory)=mtxfleet$/&-lb/' \
     packaging/systemd/mtxfleet-drain-before@.service | install -m 644 /dev/stdin "$units/$handover"
 install -d -m 755 "$units/systemd-networkd.service.wants"
 ln -s "../$handover" "$units/systemd-networkd.service.wants"
+# The fleet's network may be a VPN, which must stay up until the drain before a shutdown has finished.
+for vpn in wg-quick@ openvpn@ openvpn-client@ openvpn-server@ strongswan strongswan-starter ipsec tailscaled zerotier-one; do
+    install -D -m 644 packaging/debian/vpn.conf "$units/$vpn.service.d/mtxfleet.conf"
+done
 # For balancers set up by older releases, which keep their files in /etc/mtxfleet and run as the agent's user.
 sed -e 's|/etc/mtxfleet-lb|/etc/mtxfleet|; s/^User=.*/User=mtxfleet/; /^# Exposed to the network/d; s/mtxfleet-lb/mtxfleet-balancer/' \
     packaging/systemd/mtxfleet-lb.service >"$units/mtxfleet-balancer.service"

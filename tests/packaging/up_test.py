@@ -257,20 +257,27 @@ class Up(unittest.TestCase):
             machine.run("systemctl restart mtxfleet-address", within=120)
         self.assertEqual(self.gaps(viewer), [])
 
-    def test_all_machines_restart_mediamtx_at_once(self):
+    def test_all_machines_restart_units_at_once(self):
         first, *others = fleet = [self.boot(1, OLD_SERVER), self.boot(2), self.boot(3)]
         first.run(f"mtxfleet up /etc/mediamtx/mediamtx.yml --address {FLOATING} --yes", within=120)
         for machine in others:
             machine.run("mtxfleet up --join -", first.run("mtxfleet invite"), within=120)
         viewer = self.watch("floating", url(FLOATING))
 
-        for _ in range(3):
+        for units in 3 * ("mediamtx mediamtx@distribution", "mtxfleet-address"):
             self.wait_in_service(fleet)
             with ThreadPoolExecutor() as pool:
-                list(pool.map(lambda it: it.run("systemctl restart mediamtx mediamtx@distribution", within=120), fleet))
-        self.assertEqual(self.gaps(viewer), [])
+                list(pool.map(lambda it, units=units: it.run(f"systemctl restart {units}", within=120), fleet))
+            self.assertEqual(self.gaps(viewer), [], units)
         for machine in fleet:
             self.assertNotIn("not drained", machine.run("journalctl --unit mtxfleet-drain-before@mediamtx"))
+
+    def test_vpn_stops_after_the_drain(self):
+        machine = self.boot(1, OLD_SERVER)
+        machine.run("mtxfleet up /etc/mediamtx/mediamtx.yml --yes", within=120)
+        machine.put("/etc/systemd/system/wg-quick@.service", "[Service]\nExecStart=sleep infinity\n")
+        machine.run("systemctl daemon-reload && systemctl start wg-quick@wg0")
+        self.assertIn("wg-quick@wg0.service", machine.run("systemctl show --property After mtxfleet-drain-at-shutdown"))
 
     def test_new_binary_and_old_server_are_noticed(self):
         machine = self.boot(1, OLD_SERVER)
@@ -402,6 +409,7 @@ class Up(unittest.TestCase):
         machine.run("mtxfleet up /etc/mediamtx/mediamtx.yml --yes", within=120)
         machine.run("systemctl stop mtxfleet mediamtx && cp -a /var/lib/mediamtx/recordings /home/video")
         machine.run("""sed -i 's|^recording_dir.*|recording_dir = "/home/video"|' /etc/mtxfleet/agent.toml""")
+        self.assertIn("cannot keep recordings in /home", machine.run("mtxfleet check-config /etc/mtxfleet/agent.toml"))
         machine.run("systemctl start mediamtx mtxfleet", within=120)
         wait_for("the report", lambda: machine.tries("mtxfleet status | grep 'stream_not_recorded: yard'"), 180)
 

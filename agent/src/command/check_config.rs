@@ -6,9 +6,11 @@ use std::path::PathBuf;
 use anyhow::Context as _;
 use mtxfleet_config::{Config, Inventory, InventorySource};
 use mtxfleet_config_reader::file::read_toml;
+use mtxfleet_daemon::account;
 use mtxfleet_daemon::adapter::server_file::{compose, paths};
 use mtxfleet_wire::Role;
 
+use super::init::host::{has_units, is_writable_in_units};
 use super::output::print_text;
 
 const CLIENT_HOOKS: &str = "ingestion nodes run the hooks of a balancer's RTSP viewers; if runOnRead or \
@@ -22,7 +24,7 @@ pub struct CheckConfig {
 
 impl CheckConfig {
     pub fn run(self) -> anyhow::Result<()> {
-        mtxfleet_daemon::account::become_owner_of(&self.file)?;
+        account::become_owner_of(&self.file)?;
         let config = Config::load(&self.file)?;
         if let Some((_, files)) = config.http.tls.clone() {
             files.acceptor().context("http.tls_listen")?;
@@ -61,7 +63,18 @@ impl CheckConfig {
             }
         }
 
-        for warning in config.warnings() {
+        let is_packaged =
+            has_units() && std::path::absolute(&self.file)?.starts_with(account::CONFIG_DIR);
+        let recording_dir = config.mediamtx.recording_dir.as_deref();
+        let unusable = recording_dir.filter(|dir| is_packaged && !is_writable_in_units(dir));
+        let unusable = unusable.map(|dir| {
+            format!(
+                "the package's services cannot keep recordings in {}; set mediamtx.recording_dir \
+                 to a directory outside /home, /root, /tmp, /var/tmp, /etc and /usr",
+                dir.display()
+            )
+        });
+        for warning in config.warnings().chain(unusable) {
             print_text(format!("note: {warning}\n"))?;
         }
         print_text(format!("{} {}\n", self.file.display(), conclusion(&config)))

@@ -96,8 +96,18 @@ impl Options {
         Ok(Self(options))
     }
 
-    /// Fails if the balancer would not start with these options, such as after a typo.
-    pub(super) fn check(&self) -> anyhow::Result<()> {
+    /// Fails if the balancer would not start with these options from `file`.
+    pub(super) fn check(&self, file: &Path) -> anyhow::Result<()> {
+        self.check_syntax()?;
+        let Some(name) = self.get("--certificate") else {
+            return Ok(());
+        };
+        let certificate = file.with_file_name("").join(name);
+        mtxfleet_proxy::certificate::check(&certificate.to_string_lossy())
+            .with_context(|| format!("correct {name} first"))
+    }
+
+    fn check_syntax(&self) -> anyhow::Result<()> {
         let command = Balancer::augment_args(clap::Command::new("balancer").no_binary_name(true));
         // Another line of the file may set MTXFLEET_AGENTS.
         let command = command.mut_arg("agents", |agents| agents.required(false));
@@ -279,15 +289,17 @@ mod tests {
     fn mistyped_option_is_refused() {
         let machine = Machine::new("m1".parse().unwrap(), "127.0.0.1".to_owned());
         let valid = Options::of_machine(&machine);
-        valid.check().unwrap();
+        let file = Path::new(FILE);
+        valid.check(file).unwrap();
         for (name, value, expected) in [
             ("--rtsps-bnid", "0.0.0.0:322", "'--rtsps-bind'"),
             ("--hls-bind", "0.0.0.0;8888", "invalid value"),
             ("--rtsps-bind", "0.0.0.0:322", "--certificate"),
+            ("--certificate", "missing.pem", "correct missing.pem first"),
         ] {
             let mut options = valid.clone();
             options.set(name, value);
-            let error = options.check().unwrap_err().to_string();
+            let error = options.check(file).unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");
         }
     }

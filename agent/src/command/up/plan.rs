@@ -130,7 +130,7 @@ impl Plan {
         let haproxy = program::find("haproxy")
             .context("HAProxy is not installed; run `apt install haproxy`")?;
         if !is_new && balancer_file::path(&layout).exists() {
-            balancer_file::read(&layout)?.check()?;
+            balancer_file::read(&layout)?.check(&balancer_file::path(&layout))?;
         }
         if layout.has_services && is_new {
             services::check_unused(&layout, previous.as_ref()).await?;

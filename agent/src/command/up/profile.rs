@@ -109,14 +109,9 @@ impl Profile {
 
     fn add_balancer(&mut self, file: &Path, machine: &Machine) -> anyhow::Result<()> {
         let options = Options::parse(&read_file(file)?)?;
-        options.check()?;
+        options.check(file)?;
         if let Some(name) = options.get("--certificate") {
             let read = |name: &str| read_file(&file.with_file_name("").join(name));
-            // A machine that is set up with an unusable certificate would not start.
-            mtxfleet_proxy::certificate::check(
-                &file.with_file_name("").join(name).to_string_lossy(),
-            )
-            .with_context(|| format!("correct {name} first"))?;
             let chain = read(name)?;
             self.certificate = Some(match chain.contains("PRIVATE KEY") {
                 true => chain,

@@ -408,7 +408,8 @@ kinds! {
     /// $ journalctl --unit mediamtx --grep recorder
     /// Fix: Correct the permissions of the recording directory, or change the codec that the log
     /// names. With GStreamer, send AAC through `rtpmp4gpay`. If the log names no error, check that
-    /// the camera sends video, with regular IDR frames.
+    /// the camera sends video, with regular IDR frames, and that the directory is not in `/tmp` or
+    /// `/var/tmp`.
     STREAM_NOT_RECORDED = "stream_not_recorded", Warning, 0,
         "MediaMTX is not recording a live stream.",
         "on the node that has NAME: journalctl --unit mediamtx --grep recorder";

@@ -183,12 +183,14 @@ impl Receiver {
             sleep(LAST_CHOICE_DELAY).await;
         }
         self.check_ready().await?;
-        let mover = self.shared.mover().await?;
+        self.shared.mover().await?;
         link.send_reply(&Ok(&self.name)).await?;
 
         link.receive().await?;
         let _receiving = self.shared.receiving.lock().await;
         self.check_ready().await?;
+        // The socket mover may have restarted while the clients prepared.
+        let mover = self.shared.mover().await?;
         let dir = &self.health.drain.dir;
         self.shared
             .update_holder(dir, |holder| holder.is_receiving = true);

@@ -59,12 +59,16 @@ impl Relocation {
         drain.stage.send_replace(Stage::Relocating);
         let started = Instant::now();
         let mut result = self.try_to_send(drain, connections, started).await;
+        let mut has_retried = false;
         // Another receiver can still be tried if no client has been paused.
-        if result.is_err()
+        while result.is_err()
             && *drain.stage.borrow() == Stage::Relocating
-            && DrainFile::read(&drain.dir).is_some()
+            && DrainFile::read(&drain.dir)
+                .is_some_and(|file| !has_retried || started.elapsed() < retry_time(&file))
         {
+            sleep(POLL_INTERVAL).await;
             result = self.try_to_send(drain, connections, started).await;
+            has_retried = true;
         }
 
         let report = result.unwrap_or_else(|error| failed(&error));
@@ -300,6 +304,13 @@ impl Relocation {
             ..describe(&clients, &moved)
         })
     }
+}
+
+/// How long to keep looking for a receiver. A configuration tool may restart keepalived on all
+/// machines at once, and the other balancers refuse until theirs is back.
+fn retry_time(file: &DrainFile) -> Duration {
+    let limit = file.within.filter(|_| file.only_address);
+    limit.unwrap_or_default() / 2
 }
 
 /// On success, the receiver is responsible for the connections.

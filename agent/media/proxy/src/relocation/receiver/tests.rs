@@ -176,3 +176,13 @@ async fn failed_sender_leaves_the_receiver_at_its_usual_priority() -> io::Result
     assert!(!handover.is_preferred());
     Ok(())
 }
+
+#[tokio::test]
+async fn receiver_whose_socket_mover_has_stopped_refuses_before_any_client_is_paused()
+-> io::Result<()> {
+    let mut handover = Handover::start().await?;
+    std::fs::remove_file(&handover.receiver.shared.settings.mover)?;
+    handover.commit().await.unwrap_err();
+    assert!(!handover.is_preferred());
+    Ok(())
+}
