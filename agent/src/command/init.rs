@@ -223,6 +223,9 @@ impl Init {
 
         if let Some(Ok(settings)) = restored.as_ref().map(|backup| backup.settings.parse()) {
             super::client_addresses::warn_about_restored(&settings);
+            if let Some(warning) = super::restore::storage_warning(&Default::default(), &settings) {
+                eprintln!("{warning}");
+            }
         }
         let first = match &restored {
             Some(backup) => Some(InitialSettings::restored(

@@ -204,13 +204,18 @@ fn deletion_warnings(current: &DocumentMut, restored: &DocumentMut) -> Vec<Strin
         old.removal_warning(&new)
             .map(|text| format!("WARNING: {text}")),
     );
-    if changes_early_deletion(current, restored) {
-        warnings.push(
-            "WARNING: the backup sets storage.delete_oldest. A node whose disk is nearly full deletes \
-             its oldest recordings immediately.".to_owned(),
-        );
-    }
+    warnings.extend(storage_warning(current, restored).map(str::to_owned));
     warnings
+}
+
+pub(super) fn storage_warning(
+    current: &DocumentMut,
+    restored: &DocumentMut,
+) -> Option<&'static str> {
+    changes_early_deletion(current, restored).then_some(
+        "WARNING: the backup sets storage.delete_oldest. A node whose disk is nearly full deletes \
+         its oldest recordings immediately.",
+    )
 }
 
 /// Lists the cameras, users and other keys that differ. Values are left out, because many are

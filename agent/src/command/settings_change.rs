@@ -208,6 +208,18 @@ fn describe_rollout(fleet: &FleetView, mut pending: Vec<String>, missing: Vec<St
         sentences.push(format!("Not yet in effect on {}.", pending.join(", ")));
     }
 
+    let unsaved: Vec<&str> = live_members(fleet)
+        .filter(|member| member.settings.as_ref().is_some_and(|it| it.unsaved))
+        .map(|member| member.node.as_str())
+        .collect();
+    if !unsaved.is_empty() {
+        sentences.push(format!(
+            "WARNING: a restart can undo the change, because it could not be saved on {}. Check \
+             the free disk space there.",
+            unsaved.join(", ")
+        ));
+    }
+
     sentences.join(" ")
 }
 
@@ -413,6 +425,15 @@ pub(super) mod tests {
         assert!(!revokes_worker_token(&old, &both));
         assert!(!revokes_worker_token(&both, &new));
         assert!(!revokes_worker_token("", &new));
+    }
+
+    #[test]
+    fn node_that_cannot_save_the_change_is_named() {
+        let mut fleet = example::full_snapshot().fleet;
+        fleet.members[0].settings.get_or_insert_default().unsaved = true;
+        let text = describe_rollout(&fleet, Vec::new(), Vec::new());
+        let expected = format!("could not be saved on {}.", fleet.members[0].node);
+        assert!(text.contains(&expected), "{text}");
     }
 
     #[tokio::test]

@@ -110,8 +110,8 @@ pub struct Up {
     /// Where to download MediaMTX if it is missing. A mirror must have the same layout.
     #[arg(long, value_name = "URL", env = "MTXFLEET_MEDIAMTX_RELEASES", default_value = download::RELEASES)]
     mediamtx_releases: String,
-    /// Do not ask before downloading MediaMTX, replacing a server or a floating address, or
-    /// interrupting a pinned source.
+    /// Do not ask before downloading MediaMTX, replacing a server or a floating address,
+    /// interrupting a pinned source, or restoring settings that can delete existing recordings.
     #[arg(long)]
     yes: bool,
 }

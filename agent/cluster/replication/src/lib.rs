@@ -98,6 +98,8 @@ pub struct SettingsReplicator {
     pub waits: bool,
     /// When the settings last failed to load together with this node's own file.
     pub refused: Option<Instant>,
+    /// Has a problem while the settings are not on the disk.
+    pub unsaved: watch::Sender<Vec<ProblemReport>>,
     pub merger: Merger,
     pub pace: Pace,
 }
@@ -185,6 +187,11 @@ impl SettingsReplicator {
                 .is_some_and(|refused| refused.elapsed() >= RELOAD_RETRY_INTERVAL)
             {
                 self.reload().await;
+                self.report().await;
+            }
+
+            // A failed write is retried in the background.
+            if !self.unsaved.borrow().is_empty() && !self.file.is_unsaved() {
                 self.report().await;
             }
 
@@ -498,9 +505,14 @@ impl SettingsReplicator {
         let report = report(&self.saved, &self.cluster);
         let unwritten = *self.unwritten.borrow_and_update();
         self.waits = report.waits || self.waits && unwritten;
+        let unsaved = self.file.is_unsaved();
+        let node = self.snapshots.borrow().fleet.seen_by.clone();
+        let problem = unsaved.then(|| kinds::SETTINGS_NOT_SAVED.found(node, ""));
+        self.unsaved.send_replace(Vec::from_iter(problem));
         let report = SettingsReport {
             refused: self.refused.is_some(),
             unwritten,
+            unsaved,
             waits: self.waits,
             ..report
         };

@@ -32,6 +32,7 @@ fn keeper(folder: &std::path::Path, state: &StateDir, cluster: Cluster) -> Setti
         unwritten: watch::channel(false).1,
         waits: false,
         refused: None,
+        unsaved: watch::Sender::default(),
         pace: Default::default(),
         merger: Merger::default(),
     }
@@ -184,6 +185,24 @@ async fn closed_node_stays_closed_when_its_settings_are_damaged_or_lost() {
     node.change(closed::NO_USERS).await;
     std::fs::remove_file(settings).expect("removed");
     assert!(!node.is_open());
+}
+
+#[tokio::test]
+async fn change_that_cannot_be_saved_takes_effect_and_is_reported() {
+    let mut node = TestNode::new(false);
+    let (events, mut received) = mpsc::channel(1);
+    node.keeper.node = events;
+    let temporary = node.folder.path().join(disk::FILE).with_extension("new");
+    std::fs::create_dir(&temporary).expect("made");
+    node.change(closed::NO_USERS).await;
+    assert!(node.keeper.saved.text().is_some_and(closed::is_closed));
+    assert!(matches!(received.try_recv(), Ok(Event::Settings(report)) if report.unsaved));
+    assert_eq!(node.keeper.unsaved.borrow().len(), 1);
+
+    std::fs::remove_dir(&temporary).expect("removed");
+    node.change("log.level = \"warn\"").await;
+    assert!(matches!(received.try_recv(), Ok(Event::Settings(report)) if !report.unsaved));
+    assert!(node.keeper.unsaved.borrow().is_empty());
 }
 
 #[tokio::test]

@@ -26,6 +26,9 @@ pub struct SettingsReport {
     /// MediaMTX.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub unwritten: bool,
+    /// Whether the agent has not been able to write the current fleet settings to its disk.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub unsaved: bool,
     /// Whether the node rejects all clients until it has received the fleet settings and applied
     /// them to MediaMTX.
     #[serde(skip_serializing_if = "std::ops::Not::not")]

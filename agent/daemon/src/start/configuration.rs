@@ -143,6 +143,8 @@ impl Configuration {
         let refused =
             watch::Sender::new(config_problems(&config.node.id, &config.own.differing, &[]));
         wiring.add_problem_source(refused.subscribe());
+        let unsaved = watch::Sender::default();
+        wiring.add_problem_source(unsaved.subscribe());
         wiring
             .finders
             .push(mtxfleet_replication::finder(self.history.subscribe()));
@@ -219,6 +221,7 @@ impl Configuration {
             restored,
             waits,
             unwritten: wiring.unwritten.subscribe(),
+            unsaved,
             cluster: self.cluster,
             file: self.file,
             saved: self.saved,

@@ -8,7 +8,7 @@ mod unrecorded;
 
 use std::collections::BTreeMap;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::time::Duration;
@@ -205,15 +205,13 @@ impl Running {
         result.recv().ok()
     }
 
-    fn free(&self) -> u64 {
-        free_space(self.keeper.disk.root()).unwrap_or(u64::MAX)
+    fn shortage(&self) -> u64 {
+        self.shortage_in(self.keeper.disk.root())
     }
 
-    fn shortage(&self) -> u64 {
-        self.keeper
-            .min_free
-            .saturating_mul(2)
-            .saturating_sub(self.free())
+    fn shortage_in(&self, directory: &Path) -> u64 {
+        let wanted = self.keeper.min_free.saturating_mul(2);
+        free_space(directory).map_or(0, |free| wanted.saturating_sub(free))
     }
 
     fn delete_files(&mut self) {
@@ -268,7 +266,7 @@ impl Running {
             state,
             ..
         } = &self.keeper;
-        let free = self.free();
+        let free = free_space(self.keeper.disk.root()).unwrap_or(u64::MAX);
         let is_full = free < min_free / if state.borrow().is_full { 2 } else { 4 };
         state.send_replace(DiskState {
             is_readable: self.streams.is_ok(),
@@ -331,5 +329,9 @@ impl Server for Running {
         archive
             .and_then(|archive| self.call(async move { archive.has_files(&paths).await }))
             .unwrap_or_default()
+    }
+
+    fn lacks_space(&self, stream: &StreamName) -> bool {
+        self.shortage_in(&self.keeper.disk.root().join(stream.as_str())) > 0
     }
 }

@@ -24,7 +24,7 @@ use crate::command::init::initial_settings::InitialSettings;
 use crate::command::init::settings::InitKeys;
 use crate::command::init::{self, host, parse_input};
 use crate::command::settings_change::{change, document};
-use crate::command::{client_addresses, forget, input};
+use crate::command::{client_addresses, forget, input, restore};
 use crate::terminal::output::print_text;
 
 /// Starts the line of an invitation that only `mtxfleet up` reads. It is a comment, because
@@ -225,10 +225,13 @@ impl Invitation {
         })
     }
 
-    /// Returns the settings with which this machine starts a restored fleet.
+    /// Returns the settings with which this machine starts a restored fleet. Asks first if they can
+    /// delete what is in `recordings` without a grace period.
     pub(super) fn restored_settings(
         &self,
         machine: &Machine,
+        recordings: &Path,
+        yes: bool,
     ) -> anyhow::Result<Option<InitialSettings>> {
         let Some(backup) = &self.restored else {
             return Ok(None);
@@ -237,6 +240,19 @@ impl Invitation {
             .parse()
             .ok()
             .context("the backup is damaged; use another copy")?;
+        if let Some(warning) = restore::storage_warning(&Default::default(), &settings) {
+            eprintln!("{warning}");
+            if recordings
+                .read_dir()
+                .is_ok_and(|mut it| it.next().is_some())
+            {
+                eprintln!(
+                    "That includes the recordings that are in {}.",
+                    recordings.display()
+                );
+                input::confirm("Restore the fleet?", yes)?;
+            }
+        }
         client_addresses::replace_balancers(
             &mut settings,
             &machine.source_addresses()?,
@@ -485,5 +501,24 @@ mod tests {
                 .settings
                 .contains("viewer")
         );
+    }
+
+    #[test]
+    fn backup_that_can_delete_existing_recordings_needs_confirmation() {
+        let file =
+            Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/data/released/up/backup.json");
+        let mut invitation = Invitation::from_backup(&file).unwrap();
+        invitation.restored.as_mut().unwrap().settings = "storage.delete_oldest = true".to_owned();
+        let machine = Machine::new("m1".parse().unwrap(), "127.0.0.1".to_owned());
+        let recordings = tempfile::tempdir().unwrap();
+        let restore = |yes| invitation.restored_settings(&machine, recordings.path(), yes);
+
+        assert!(restore(false).is_ok());
+        std::fs::create_dir(recordings.path().join("yard")).unwrap();
+        assert!(restore(true).is_ok());
+        // On a terminal, this would wait for an answer.
+        if !std::io::IsTerminal::is_terminal(&std::io::stdin()) {
+            assert!(restore(false).is_err());
+        }
     }
 }

@@ -146,7 +146,9 @@ impl Plan {
         }
 
         let initial = match &invitation {
-            Some(invitation) => invitation.restored_settings(&machine)?,
+            Some(invitation) => {
+                invitation.restored_settings(&machine, &layout.recordings, flags.yes)?
+            }
             None => is_new
                 .then(|| migration::initial_settings(&machine, migration.as_ref(), &layout))
                 .transpose()?,

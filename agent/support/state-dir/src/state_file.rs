@@ -40,8 +40,15 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 pub struct StateFile<T> {
     path: PathBuf,
     writer: mpsc::Sender<Job<T>>,
+    progress: Arc<Progress>,
+}
+
+#[derive(Debug, Default)]
+struct Progress {
     /// True while the writer is stuck on a write that has already timed out.
-    behind: Arc<AtomicBool>,
+    behind: AtomicBool,
+    /// True while the file lacks the newest state.
+    unsaved: AtomicBool,
 }
 
 #[derive(Debug)]
@@ -80,17 +87,17 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> StateFile<T> {
         };
         let path = dir.path.join(name);
         let (writer, jobs) = mpsc::channel();
-        let behind = Arc::<AtomicBool>::default();
+        let progress = Arc::<Progress>::default();
         let to = path.clone();
-        let late = Arc::clone(&behind);
+        let shared = Arc::clone(&progress);
         let thread = std::thread::Builder::new().name("state file".to_owned());
         thread
-            .spawn(move || write_all(&to, &jobs, &late))
+            .spawn(move || write_all(&to, &jobs, &shared))
             .map_err(failed)?;
         Ok(Self {
             path,
             writer,
-            behind,
+            progress,
         })
     }
 
@@ -128,18 +135,25 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> StateFile<T> {
         let ended = || io::Error::other("the state file's writer thread has stopped");
         let late = || io::Error::new(io::ErrorKind::TimedOut, "the write to disk timed out");
         let (done, written) = oneshot::channel();
+        self.progress.unsaved.store(true, Ordering::Relaxed);
         self.writer.send(Job { saved, done }).map_err(|_| ended())?;
 
-        if self.behind.load(Ordering::Relaxed) {
+        if self.progress.behind.load(Ordering::Relaxed) {
             return Err(late());
         }
         match tokio::time::timeout(SAVE_TIMEOUT, written).await {
             Ok(result) => result.map_err(|_| ended())?,
             Err(_) => {
-                self.behind.store(true, Ordering::Relaxed);
+                self.progress.behind.store(true, Ordering::Relaxed);
                 Err(late())
             }
         }
+    }
+
+    /// Whether the last [`Self::save`] has not reached the disk yet.
+    #[must_use]
+    pub fn is_unsaved(&self) -> bool {
+        self.progress.unsaved.load(Ordering::Relaxed)
     }
 }
 
@@ -189,7 +203,7 @@ pub fn next_generation(dir: &StateDir, now: UnixMillis) -> UnixMillis {
 }
 
 /// The writer thread. It runs until the [`StateFile`] is dropped.
-fn write_all<T: Serialize>(path: &Path, jobs: &mpsc::Receiver<Job<T>>, behind: &AtomicBool) {
+fn write_all<T: Serialize>(path: &Path, jobs: &mpsc::Receiver<Job<T>>, progress: &Progress) {
     let mut unwritten: Option<Option<T>> = None;
     loop {
         let job = match unwritten {
@@ -203,11 +217,15 @@ fn write_all<T: Serialize>(path: &Path, jobs: &mpsc::Receiver<Job<T>>, behind: &
                 let job = jobs.try_iter().last().unwrap_or(job);
                 let result = put(path, job.saved.as_ref());
                 unwritten = result.is_err().then_some(job.saved);
-                behind.store(false, Ordering::Relaxed);
+                progress.unsaved.store(result.is_err(), Ordering::Relaxed);
+                progress.behind.store(false, Ordering::Relaxed);
                 let _ = job.done.send(result);
             }
             Err(RecvTimeoutError::Timeout) => {
-                unwritten = unwritten.filter(|saved| put(path, saved.as_ref()).is_err())
+                unwritten = unwritten.filter(|saved| put(path, saved.as_ref()).is_err());
+                progress
+                    .unsaved
+                    .store(unwritten.is_some(), Ordering::Relaxed);
             }
             Err(RecvTimeoutError::Disconnected) => return,
         }
@@ -314,10 +332,11 @@ mod tests {
         file.save(Some(a_drain()))
             .await
             .expect_err("a directory blocks the temporary file");
+        assert!(file.is_unsaved());
         std::fs::remove_dir(&in_the_way).expect("removed");
 
         let written = async {
-            while file.load().expect("readable").is_none() {
+            while file.is_unsaved() || file.load().expect("readable").is_none() {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };

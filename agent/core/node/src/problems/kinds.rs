@@ -763,6 +763,16 @@ kinds! {
     SETTINGS_MISSING = "settings_missing", Critical, 5,
         "The fleet has no settings, so its users and cameras are missing.",
         "mtxfleet restore FILE, with the latest backup";
+    /// The agent uses the current fleet settings, but cannot write them to `node.state_dir`.
+    /// Impact: If no running node has the recent changes when this agent restarts, they are lost.
+    /// Removed users then return, and an earlier retention applies without a grace period.
+    /// Diagnosis: The disk is usually full or read-only.
+    /// $ df -h /var/lib/mtxfleet
+    /// Fix: Free some space before you restart the agent or the machine. The agent retries every
+    /// second.
+    SETTINGS_NOT_SAVED = "settings_not_saved", Critical, 5,
+        "A node cannot save the fleet settings, so a restart can undo recent changes.",
+        "on NAME: df -h /var/lib/mtxfleet, then free space before you restart anything";
     /// The agent cannot update the encrypted copy of the fleet settings in Redis or in the archive.
     /// Impact: If every machine were lost now, recent changes to the settings would be lost too.
     /// Diagnosis: The health summary names the store and shows the error.

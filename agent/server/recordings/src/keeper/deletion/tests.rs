@@ -14,6 +14,8 @@ use crate::retention::ledger::{Hold, Origin, Setting};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 const FRAMES_PER_HOUR: u32 = 90_000;
+/// A stream whose directory has this file is on another disk, which has space.
+const OWN_DISK: &str = "own-disk";
 
 impl Server for Fixture {
     fn delete(&self, stream: &StreamName, name: &Name) -> Result<(), String> {
@@ -25,6 +27,15 @@ impl Server for Fixture {
             .iter()
             .map(|path| path.parent().unwrap().ends_with("b"))
             .collect()
+    }
+
+    fn lacks_space(&self, stream: &StreamName) -> bool {
+        !self
+            .disk
+            .root()
+            .join(stream.as_str())
+            .join(OWN_DISK)
+            .exists()
     }
 }
 
@@ -123,6 +134,16 @@ fn space_is_freed_from_archived_files_first_and_only_if_allowed() {
     assert_eq!(freed(9 * HOUR, true, 5), [5, 2]);
     assert_eq!(freed(9 * HOUR, true, 99), [2, 2]);
     assert_eq!(freed(ARCHIVE_BUFFER, false, 8), [4, 0]);
+}
+
+#[test]
+fn stream_on_a_disk_that_has_space_loses_nothing() {
+    let left = remaining(&entry(9 * HOUR), |deletion, size| {
+        fs::write(deletion.disk.root().join("a").join(OWN_DISK), "").unwrap();
+        deletion.conditions.storage.deletes_oldest = true;
+        deletion.free_space(99 * size);
+    });
+    assert_eq!(left.map(|files| files.len()), [6, 2]);
 }
 
 #[test]
