@@ -245,6 +245,31 @@ class OtherSources(Fleet):
         self.assertIn("is publishing", (machine.files / "mediamtx.log").read_text())
         self.assertIn("writeQueueSize: 8192", (machine.files / "mediamtx.yml").read_text())
 
+    def test_offline_video_gives_way_to_a_camera_on_another_node(self):
+        log = self.directory / "hooks"
+        path = {"alwaysAvailable": True, "alwaysAvailableTracks": [{"codec": "H264"}], "record": True}
+        host, other = self.fleet(paths={"door": {**path, "runOnOnline": f"sh -c 'echo online >>{log}'"}})
+        first = self.machines[0]
+
+        def is_recording_offline_video():
+            def size():
+                return sum(file.stat().st_size for file in first.files.glob("recordings/door/*"))
+
+            before = size()
+            time.sleep(3)
+            return size() > before
+
+        wait_for("the offline video", is_recording_offline_video)
+        self.spawn(*FFMPEG, "-rtsp_transport", "tcp", "-i", f"rtsp://{host}:8554/door", "-f", "null", "-")
+        wait_for("the viewer", lambda: api(host, "rtspsessions/list")[1]["items"])
+        camera = self.publish(f"rtsp://{other}:18554/door")
+        wait_for("the offline video to stop", lambda: not is_recording_offline_video())
+        self.assertEqual(log.read_text(), "online\n")
+        self.assert_every_frame(self.watch(f"rtsp://{host}:8554/door"))
+
+        camera.kill()
+        wait_for("the offline video to return", is_recording_offline_video)
+
     def test_a_drain_names_a_pinned_source(self):
         (host, _) = self.fleet(paths={"local": {"source": f"udp+mpegts://{self.network}.1:5004"}, "held": {}})
         first = self.machines[0]

@@ -1,5 +1,7 @@
 //! Writes the paths of the fleet settings into a document, and converts between YAML and JSON.
 
+use std::collections::BTreeSet;
+
 use serde_json::Value;
 
 use super::Document;
@@ -10,6 +12,7 @@ use crate::yaml::{Map, Yaml};
 pub const FLEET_PATH_MARK: &str = "mtxfleet path";
 /// MediaMTX stores this setting, and uses it only for Raspberry Pi cameras.
 const MARK_KEY: &str = "rpiCameraTextOverlay";
+const ALWAYS_AVAILABLE: &str = "alwaysAvailable";
 
 type Object = serde_json::Map<String, Value>;
 
@@ -40,6 +43,27 @@ impl Document {
             .entries()
             .filter(|(name, path)| is_marked(new.map(name)) && old.get(name) != Some(path));
         changed.map(|(name, _)| name.to_owned()).collect()
+    }
+
+    /// Returns the names of the fleet's paths that have `alwaysAvailable` set to `is_on`.
+    pub fn placeholders(&self, is_on: bool) -> BTreeSet<String> {
+        let paths = self.settings.map("paths");
+        let matching = paths.entries().filter(|(name, _)| {
+            let path = paths.map(name);
+            is_marked(path)
+                && path
+                    .get(ALWAYS_AVAILABLE)
+                    .is_some_and(|it| it.to_json() == is_on)
+        });
+        matching.map(|(name, _)| name.to_owned()).collect()
+    }
+
+    pub fn stop_placeholder(&mut self, name: &str) {
+        let mut paths = self.settings.map("paths").clone();
+        let mut path = paths.map(name).clone();
+        path.set(ALWAYS_AVAILABLE, Yaml::Bool(false));
+        paths.set(name, Yaml::Map(path));
+        self.settings.set("paths", Yaml::Map(paths));
     }
 
     /// Whether the paths that this document shares with the valid `old` are still valid. In MediaMTX,

@@ -15,6 +15,7 @@ use super::wiring::Wiring;
 use crate::adapter::new_cameras::NewCameras;
 use crate::adapter::server_file::ServerFileWriter;
 use crate::adapter::server_file::paths::for_camera;
+use crate::adapter::server_file::placeholders::Placeholders;
 use crate::adapter::server_upgrade::UpgradeWatcher;
 use crate::adapter::system::MachineSampler;
 use crate::adapter::{certificates, inventory, server_version};
@@ -74,6 +75,7 @@ impl Server {
             writer.upgrade = (!watcher.restart_command.is_empty()).then(|| watcher.start());
             writer.disk = (pulls_here && config.mediamtx.recording_dir.is_some())
                 .then(|| wiring.disk_state.subscribe());
+            writer.placeholders = Some(Placeholders::new(wiring.snapshot.subscribe()));
             tokio::spawn(writer.run(wiring.unwritten.clone()));
         }
 

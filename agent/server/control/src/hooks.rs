@@ -13,7 +13,7 @@ use mtxfleet_config_reader::ClusterKey;
 use mtxfleet_node::inventory::path_name;
 use mtxfleet_paths::hooks::STREAM_STARTS;
 use mtxfleet_paths::{Fields, Paths, is_set};
-use mtxfleet_wire::{Role, StreamName, fnv1a, rendezvous_score};
+use mtxfleet_wire::{Role, StreamName, StreamReport, fnv1a, rendezvous_score};
 use serde::{Deserialize, Serialize};
 
 use crate::Control;
@@ -67,11 +67,16 @@ pub(crate) async fn of_stream(State(control): Shared, request: Parts) -> Result<
 
     let now = control.parts.host.now();
     let mut others = control.live(Some(Role::Ingestion));
+    // The offline video of an `alwaysAvailable` path makes it available, but not online.
+    let needs_camera = ["runOnOnline", "runOnOffline"].contains(&key);
+    let has_stream =
+        |report: &StreamReport| report.name == stream && (report.owned || !needs_camera);
     others.retain(|member| {
         member.node != now.node.node
-            && now.streams.iter().any(|(node, reports)| {
-                *node == member.node && reports.iter().any(|report| report.name == stream)
-            })
+            && now
+                .streams
+                .iter()
+                .any(|(node, reports)| *node == member.node && reports.iter().any(has_stream))
     });
 
     // A distribution node's own hooks are about its copy of the stream.

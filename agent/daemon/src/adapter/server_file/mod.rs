@@ -11,6 +11,7 @@
 
 mod compose;
 pub mod paths;
+pub mod placeholders;
 mod rejected;
 
 use std::collections::BTreeSet;
@@ -84,6 +85,7 @@ pub struct ServerFileWriter {
     pub disk: Option<watch::Receiver<DiskState>>,
     /// Whether a new binary is installed, if the agent can restart MediaMTX.
     pub upgrade: Option<watch::Receiver<Upgrade>>,
+    pub placeholders: Option<placeholders::Placeholders>,
 }
 
 /// The outcome of one sync.
@@ -138,6 +140,7 @@ impl ServerFileWriter {
             has_users: false,
             disk: None,
             upgrade: None,
+            placeholders: None,
         }
     }
 
@@ -290,7 +293,7 @@ impl ServerFileWriter {
         };
         let (
             Composed {
-                document,
+                mut document,
                 warnings,
                 own,
             },
@@ -303,6 +306,9 @@ impl ServerFileWriter {
         self.own_settings = Some(hash.unwrap_or_default());
         let empty = Document::default();
         let before = old.as_ref().unwrap_or(&empty);
+        if let Some(placeholders) = &mut self.placeholders {
+            placeholders.adapt(&mut document, before);
+        }
         loop {
             let mut usable = document.clone();
             self.warnings
