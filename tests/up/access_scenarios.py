@@ -73,6 +73,16 @@ class Scenarios(Site):
         self.assertIn(f"{FRONT}/32", self.machine.mtxfleet("settings", "show"))
         self.assertFalse(Probe(OUTSIDER, FRONT, 8890).srt("read"))
 
+    def test_new_password_that_replaces_two_is_announced(self):
+        users = [account("site", ("read",)), {**account("site", ("publish",)), "pass": "other"}]
+        users.append({**account("anna", ("read", "api")), "pass": "plain"})
+        self.migrate(self.write(api=True, authInternalUsers=users, paths=self.paths()))
+        self.assertIn("replaces 2 passwords", self.machine.mtxfleet("user", "password", "site"))
+        self.assertNotIn("replaces", self.machine.mtxfleet("user", "password", "site"))
+        output = self.machine.mtxfleet("user", "password", "anna")
+        self.assertIn("control API", output)
+        self.assertNotIn("replaces", output)
+
     def test_users(self):
         users = [account("anna", ("read", "api")), account("bert", ("read",))]
         self.migrate(self.write(api=True, authInternalUsers=users, paths=self.paths()))

@@ -144,6 +144,8 @@ impl AuthService {
         } = keys(config, None);
         self.authenticator
             .set_balancer_tokens([workers, operators].concat());
+        self.authenticator
+            .set_api_users(config.applications.api_access.users.clone());
         Ok(())
     }
 

@@ -234,12 +234,14 @@ async fn rotate_password(access: &AgentAccess, name: &str, keep: &str) -> anyhow
             !user.contains_key("until") || text(user, "password") == text(&newest, "password")
         };
         let mut new = Vec::new();
+        let mut replaced = BTreeSet::new();
 
         for old in users
             .iter_mut()
             .filter(|user| is_named(user, name) && is_replaced(user))
         {
             new.push(old.clone());
+            replaced.extend(text(old, "password").map(str::to_owned));
             if text(old, "until")
                 .and_then(rfc3339::parse)
                 .is_none_or(|expiry| expiry > end)
@@ -261,14 +263,19 @@ async fn rotate_password(access: &AgentAccess, name: &str, keep: &str) -> anyhow
             streams,
             has_api,
             text(&newest, "until").and_then(rfc3339::parse),
+            merge_warning(name, &replaced),
         ))
     };
 
     let began = Instant::now();
-    let (([publishes, watches], has_api, expiry), rollout) =
+    let (([publishes, watches], has_api, expiry, warning), rollout) =
         change(&api, &format!("password of {name} changed"), renew).await?;
     let mut text = format!("{name} has a new password. It is shown only once:\n");
     text += &connection_details(&api, name, &secret, &publishes, &watches).await;
+    if has_api {
+        text += "It also gives access to the control API.\n";
+    }
+    text.extend(warning);
     if let Some(expiry) = expiry {
         text += &format!(
             "The user's own time limit, {}, also applies to the new password.\n",
@@ -291,6 +298,17 @@ async fn rotate_password(access: &AgentAccess, name: &str, keep: &str) -> anyhow
     // The password is printed first, so that it is not lost if the wait is interrupted.
     print_text(format!("{text}{rollout}\n"))?;
     print_text(format!("{}\n", Ended::wait(&api, began, Some(name)).await))
+}
+
+/// A migrated user can have several passwords, each with its own permissions.
+fn merge_warning(name: &str, replaced: &BTreeSet<String>) -> Option<String> {
+    (replaced.len() > 1).then(|| {
+        format!(
+            "warning: the new password replaces {} passwords of {name}, and has the permissions of \
+             all of them. Check `mtxfleet user list` before you pass it on.\n",
+            replaced.len()
+        )
+    })
 }
 
 /// `mtxfleet hash-password` reads a password and prints the hash to use in `[[access.user]]`.

@@ -1,5 +1,6 @@
 //! Decides on the clients of the authentication server, and those with a JSON Web Token.
 
+use std::collections::BTreeSet;
 use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 
@@ -10,7 +11,7 @@ use reqwest::header::CONTENT_TYPE;
 use reqwest::{StatusCode, redirect};
 use url::Url;
 
-use crate::{AuthRequest, Authenticator, password};
+use crate::{ApiUser, AuthRequest, Authenticator, password};
 
 impl Authenticator {
     /// Sets the tokens with which balancers sign the addresses of SRT clients.
@@ -19,6 +20,14 @@ impl Authenticator {
             .balancer_tokens
             .write()
             .unwrap_or_else(PoisonError::into_inner) = tokens;
+    }
+
+    /// Sets the users of the control API, whose passwords the authentication server must not get.
+    pub fn set_api_users(&self, users: Vec<ApiUser>) {
+        *self
+            .api_users
+            .write()
+            .unwrap_or_else(PoisonError::into_inner) = users;
     }
 
     pub(super) async fn is_external_user(&self, request: &AuthRequest, is_local: bool) -> bool {
@@ -55,27 +64,59 @@ impl Authenticator {
         Some(())
     }
 
-    /// Whether the request has a password that is valid in the fleet, even if not for this stream
-    /// or action.
+    /// Whether the request has a password or a token of the fleet, even if that has expired or is
+    /// not valid for this stream or action.
     pub(super) async fn has_fleet_password(&self, request: &AuthRequest, is_local: bool) -> bool {
         let rules = self.rules();
         let is_internal = |member: &Credentials| {
             password::constant_time_eq(member.password.as_bytes(), request.password.as_bytes())
         };
-        if request.password.starts_with(GRANT_PREFIX) || rules.fleet.iter().any(is_internal) {
+        if request.password.starts_with(GRANT_PREFIX)
+            || rules.fleet.iter().any(is_internal)
+            || self.has_fleet_token(request)
+        {
             return true;
         }
 
-        let entries = rules
-            .users
-            .iter()
-            .filter(|entry| entry.name == request.user);
-        let hashes = entries.filter_map(|entry| entry.password.clone()).collect();
         !self
             .verifier_for(is_local)
-            .matching(hashes, &request.password)
+            .matching(self.password_hashes(&request.user), &request.password)
             .await
             .is_empty()
+    }
+
+    fn has_fleet_token(&self, request: &AuthRequest) -> bool {
+        let tokens = self
+            .balancer_tokens
+            .read()
+            .unwrap_or_else(PoisonError::into_inner);
+        let sent = [&request.password, &request.token];
+        sent.into_iter()
+            .filter(|sent| !sent.is_empty())
+            .any(|sent| {
+                tokens
+                    .iter()
+                    .any(|token| password::constant_time_eq(token.as_bytes(), sent.as_bytes()))
+            })
+    }
+
+    fn password_hashes(&self, user: &str) -> Vec<String> {
+        let rules = self.rules();
+        let api_users = self
+            .api_users
+            .read()
+            .unwrap_or_else(PoisonError::into_inner);
+        let valid = rules
+            .users
+            .iter()
+            .filter_map(|entry| Some((&entry.name, entry.password.as_ref()?)));
+        let hashes: BTreeSet<&String> = valid
+            .chain(rules.expired_logins.iter().map(|(name, hash)| (name, hash)))
+            .chain(api_users.iter().map(|entry| (&entry.name, &entry.password)))
+            .filter(|(name, hash)| *name == user && !hash.is_empty())
+            .map(|(_, hash)| hash)
+            .collect();
+        hashes.into_iter().cloned().collect()
     }
 
     pub(super) async fn has_token(&self, request: &AuthRequest) -> bool {

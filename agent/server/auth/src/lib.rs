@@ -76,6 +76,7 @@ pub struct Authenticator {
     rules: RwLock<Arc<Rules>>,
     grant_keys: RwLock<Vec<ClusterKey>>,
     balancer_tokens: RwLock<Vec<String>>,
+    api_users: RwLock<Vec<ApiUser>>,
     client: reqwest::Client,
     /// The client for fetching the JSON Web Key Set. Unlike `client`, it honours proxy settings.
     jwks: reqwest::Client,
@@ -95,6 +96,7 @@ struct Rules {
     balancers: Vec<Network>,
     external_networks: ExternalNetworks,
     expired_users: Vec<String>,
+    expired_logins: Vec<(String, String)>,
     /// The URL at which MediaMTX reaches this authenticator, if external authentication is
     /// configured.
     own_url: Option<String>,
@@ -132,6 +134,7 @@ impl Authenticator {
             rules: RwLock::default(),
             grant_keys: RwLock::default(),
             balancer_tokens: RwLock::default(),
+            api_users: RwLock::default(),
             client,
             jwks: builder().build()?,
             verifier: Verifier::new(spare_cores.clamp(1, MAX_CONCURRENT_CHECKS)),
@@ -172,6 +175,7 @@ impl Authenticator {
             balancers: access.balancers.clone(),
             external_networks: access.external_networks.clone(),
             expired_users: access.expired_users.clone(),
+            expired_logins: access.expired_logins.clone(),
             own_url: access
                 .needs_http_auth()
                 .then(|| format!("http://{}/", access.auth_listen)),

@@ -37,6 +37,8 @@ pub struct Access {
     pub next_expiry: Option<UnixMillis>,
     /// The users whose entries have all expired. They lose the control API too.
     pub expired_users: Vec<String>,
+    /// The name and the password hash of each entry that has expired.
+    pub expired_logins: Vec<(String, String)>,
     /// True if the node has not received the fleet settings yet. It admits no client until it has
     /// them.
     pub is_provisional: bool,
@@ -68,6 +70,7 @@ impl Access {
             origins: None,
             next_expiry: None,
             expired_users: Vec::new(),
+            expired_logins: Vec::new(),
             external_networks: ExternalNetworks::default(),
             is_provisional,
         }
@@ -268,9 +271,13 @@ pub fn access(section: &Section<'_>, is_strict: bool) -> Option<Access> {
         .into_iter()
         .partition(|(_, until)| until.is_none_or(|until| until > now));
     let mut users: Vec<User> = valid.into_iter().map(|(user, _)| user).collect();
-    let expired_users = expired
+    let expired_logins: Vec<_> = expired
         .into_iter()
-        .map(|(entry, _)| entry.user)
+        .map(|(entry, _)| (entry.user, entry.password))
+        .collect();
+    let expired_users = expired_logins
+        .iter()
+        .map(|(name, _)| name.clone())
         .filter(|name| users.iter().all(|entry| entry.user != *name))
         .collect();
     if open == Some(true) {
@@ -302,6 +309,7 @@ pub fn access(section: &Section<'_>, is_strict: bool) -> Option<Access> {
         origins,
         next_expiry,
         expired_users,
+        expired_logins,
         external_networks: ExternalNetworks::default(),
         is_provisional: false,
     })

@@ -158,7 +158,23 @@ async fn only_a_listed_balancer_can_state_a_client_address() {
 #[tokio::test]
 async fn server_never_sees_a_password_of_the_fleet() {
     let (authenticator, received) = delegating().await;
-    for (user, password) in [("anna", "s3cret"), ("fleet", FLEET)] {
+    let hash = |text| crate::password::hash(text).unwrap();
+    authenticator.set_balancer_tokens(vec!["operator-token".to_owned()]);
+    authenticator.set_api_users(vec![crate::ApiUser {
+        name: "backend".to_owned(),
+        password: hash("of-the-api"),
+        networks: Vec::new(),
+    }]);
+    Arc::get_mut(&mut authenticator.rules.write().unwrap())
+        .unwrap()
+        .expired_logins = vec![("guest".to_owned(), hash("expired"))];
+    for (user, password) in [
+        ("anna", "s3cret"),
+        ("fleet", FLEET),
+        ("backend", "of-the-api"),
+        ("guest", "expired"),
+        ("anyone", "operator-token"),
+    ] {
         assert!(
             !authenticator
                 .allows(&auth_request("publish", "cam2", "", user, password))
