@@ -220,7 +220,7 @@ async fn stopped_balancer_is_reported_and_exits_once_drained_and_dead_one_is_rep
     let (mut dead, _) = start_balancer("lb-2", &cluster, &[]).await?;
     let camera = QuirkyCamera::start(stopped.ingest, "cam1", Quirk::None).await?;
     stopped.supervisor().stop();
-    status_shows(&cluster, "mtxfleet drain lb-1").await?;
+    status_shows(&cluster, "balancer_stopped: lb-1").await?;
     ensure!(camera.disconnects() == 0);
 
     must(&cluster, &["drain", "lb-1", "--wait"]).await?;
