@@ -1,7 +1,7 @@
 //! Tests that a clip contains every frame once, although its camera moved to another node in the
 //! middle of it.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Result, ensure};
@@ -15,6 +15,7 @@ use mtxfleet_tests::cluster::{self, TestCluster, drain, programs};
 use mtxfleet_tests::compare::vcl_hashes_annex_b;
 use mtxfleet_tests::notes;
 use mtxfleet_tests::plain_reader::VideoCodec;
+use mtxfleet_tests::quirky_camera::{Quirk, QuirkyCamera, numbered};
 use mtxfleet_wire::{DrainOutcome, NodeId, UnixMillis};
 
 use crate::fleet::shared::resume::real;
@@ -90,6 +91,51 @@ async fn owner(cluster: &TestCluster, stream: &str) -> Result<NodeId> {
     .await
 }
 
+/// Downloads a clip from the HTTP API and with `mtxfleet clip`, and returns the two files.
+async fn download(cluster: &TestCluster, stream: &str, start: &str, seconds: u64) -> [PathBuf; 2] {
+    // A distribution node has no recordings of its own.
+    let agent = cluster.nodes[2].agent.url();
+    let [fragmented, indexed] =
+        ["http", "clip"].map(|how| cluster.directory().join(format!("{stream}-{how}.mp4")));
+    let request = client().get(format!(
+        "{agent}/v1/playback/{stream}?start={start}&duration={seconds}"
+    ));
+    let response = request
+        .bearer_auth(&cluster.token)
+        .send()
+        .await
+        .expect("a response");
+    assert!(
+        response.status().is_success() && !response.headers().contains_key("mtxfleet-gaps"),
+        "{response:?}"
+    );
+
+    std::fs::write(
+        &fragmented,
+        response.bytes().await.expect("a complete body"),
+    )
+    .expect("written");
+
+    let duration = format!("{seconds}s");
+    let file = indexed.display().to_string();
+    let args = [
+        "clip",
+        stream,
+        "--start",
+        start,
+        "--duration",
+        &duration,
+        "--output",
+        &file,
+        "--agent",
+        &agent,
+    ];
+
+    let (succeeded, output) = mtxfleet(&cluster.token, &args).await.expect("it runs");
+    assert!(succeeded && !output.contains("Not recorded"), "{output}");
+    [fragmented, indexed]
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clip_across_a_drain_has_every_frame_once() {
     let _turn = cluster::turn().await;
@@ -161,49 +207,11 @@ async fn clip_across_a_drain_has_every_frame_once() {
     let seconds = now().since(start).as_secs();
     tokio::time::sleep(MARGIN).await;
 
-    // A distribution node has no recordings of its own.
     let agent = cluster.nodes[2].agent.url();
     let start = start.to_rfc3339();
     for (stream, camera) in cameras {
         let sent: Vec<u64> = camera.so_far().iter().map(|frame| frame.hash).collect();
-        let [fragmented, indexed] =
-            ["http", "clip"].map(|how| cluster.directory().join(format!("{stream}-{how}.mp4")));
-        let request = client().get(format!(
-            "{agent}/v1/playback/{stream}?start={start}&duration={seconds}"
-        ));
-        let response = request
-            .bearer_auth(&cluster.token)
-            .send()
-            .await
-            .expect("a response");
-        assert!(
-            response.status().is_success() && !response.headers().contains_key("mtxfleet-gaps"),
-            "{response:?}"
-        );
-
-        std::fs::write(
-            &fragmented,
-            response.bytes().await.expect("a complete body"),
-        )
-        .expect("written");
-
-        let duration = format!("{seconds}s");
-        let file = indexed.display().to_string();
-        let args = [
-            "clip",
-            stream,
-            "--start",
-            &start,
-            "--duration",
-            &duration,
-            "--output",
-            &file,
-            "--agent",
-            &agent,
-        ];
-
-        let (succeeded, output) = mtxfleet(&cluster.token, &args).await.expect("it runs");
-        assert!(succeeded && !output.contains("Not recorded"), "{output}");
+        let [fragmented, indexed] = download(&cluster, stream, &start, seconds).await;
         for file in [&fragmented, &indexed] {
             let frames = frames_in(file).await.expect("ffmpeg reads the file");
             // The last frames in display order may follow the end in decode order.
@@ -245,6 +253,50 @@ async fn clip_across_a_drain_has_every_frame_once() {
                 .iter()
                 .all(|part| listed.contains(part)),
             "{listed}"
+        );
+    }
+
+    notes::ran(what);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn clip_just_after_a_drain_has_every_frame_since_its_keyframe() {
+    let _turn = cluster::turn().await;
+    let what = "a clip of a camera with rare keyframes, just after a drain";
+    let Some(server) = real(what).await else {
+        return;
+    };
+
+    let builder = TestCluster::builder().ingestion(2).distribution(1);
+    let cluster = builder.redis(None).server(server).start().await;
+    let cluster = cluster.expect("the fleet starts");
+    let nodes = [0, 1].map(|number| cluster.nodes[number].id.clone());
+    let balancer = FleetBalancer::start("lb-1", &cluster, &nodes)
+        .await
+        .expect("it starts");
+
+    // The second keyframe is due after the end of the test, so the balancer must repeat the first.
+    let camera = QuirkyCamera::start(balancer.ingest, "rare", Quirk::Gop(2_500))
+        .await
+        .expect("it publishes");
+    tokio::time::sleep(2 * MARGIN).await;
+    let old = owner(&cluster, "rare").await.expect("it has settled");
+    let old = &cluster.node(&old).expect("it exists").agent;
+    let drained = drain::run(old, "test", 2 * TIMEOUT, |_| {}).await;
+    assert_eq!(drained.expect("it ends").outcome, DrainOutcome::Completed);
+
+    let start = now().to_rfc3339();
+    let sent_before = camera.sent.frames().len();
+    tokio::time::sleep(MARGIN).await;
+
+    let files = download(&cluster, "rare", &start, 2).await;
+    let sent = Vec::from_iter(camera.sent.frames().iter().map(|frame| frame.hash));
+    for file in files {
+        let frames = numbered(&file).expect("it is readable");
+        assert!(
+            frames.len() > sent_before && sent.starts_with(&frames),
+            "{file:?} has {} frames, and {sent_before} were sent before its start",
+            frames.len()
         );
     }
 

@@ -75,6 +75,10 @@ impl Clip {
             )));
         }
 
+        if let Some(pieces) = download::lead_in(&api, stream, &range).await {
+            timeline.pieces = pieces;
+        }
+
         let mut download = Download::new(&self, range.clone())?;
         let outcome = tokio::select! {
             outcome = download.run(&api, stream, &timeline.pieces) => outcome,

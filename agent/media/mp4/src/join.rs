@@ -69,6 +69,7 @@ pub struct Joiner {
     /// next recording continues the output.
     history: VecDeque<u64>,
     piece: Piece,
+    keyframes: usize,
     /// Whether a track that the output lacks is an error. Otherwise it is left out.
     needs_all_tracks: bool,
 }
@@ -148,6 +149,11 @@ impl Joiner {
     /// Returns the output's tracks, once it has a sample.
     pub const fn init(&self) -> Option<&Init> {
         self.init.as_ref()
+    }
+
+    /// Returns the number of keyframes in the output so far.
+    pub const fn keyframes(&self) -> usize {
+        self.keyframes
     }
 
     /// Returns the time at which the output's video ends so far, or its audio if it has no video.
@@ -305,6 +311,7 @@ impl Joiner {
                 if end.is_none() && !sample.keyframe {
                     return false;
                 }
+                self.keyframes += usize::from(sample.keyframe);
                 self.history.push_back(track.hash(sample));
             } else if end
                 .is_some_and(|end| sample.dts.saturating_add(i64::from(sample.duration / 2)) < end)
@@ -337,20 +344,27 @@ impl Joiner {
         let shift_after = |count: usize| end - track.nanos(frames[count - 1].end());
         let clock_error = |count: &usize| (shift_after(*count) - by_clock).abs();
 
-        for damaged in 0..=DAMAGED_FRAMES.min(self.history.len().saturating_sub(1)) {
+        // The first frame may be an old keyframe that a balancer has repeated to start the
+        // recording. It then has no counterpart at that point of the output.
+        let most_damaged = DAMAGED_FRAMES.min(self.history.len().saturating_sub(1));
+        let attempts = (0..=most_damaged).flat_map(|damaged| [(0, damaged), (1, damaged)]);
+        for (ignored, damaged) in attempts {
             let known = || self.history.iter().rev().skip(damaged).take(MATCH_FRAMES);
+            let overlap = |count: &usize| &hashes[ignored..count - damaged];
             let matches = |count: &usize| {
                 known()
-                    .zip(hashes[..count - damaged].iter().rev())
+                    .zip(overlap(count).iter().rev())
                     .all(|(a, b)| a == b)
             };
-            let candidates = (damaged + 1..=frames.len()).filter(matches);
+            let candidates = (ignored + damaged + 1..=frames.len()).filter(matches);
             let plausible = candidates.filter(|count| {
-                let overlap = &hashes[..count - damaged];
-                let is_certain = overlap.len() >= MATCH_FRAMES
-                    || overlap.iter().any(|hash| self.has_written_once(*hash));
+                let is_certain = overlap(count).len() >= MATCH_FRAMES
+                    || overlap(count)
+                        .iter()
+                        .any(|hash| self.has_written_once(*hash));
                 let skew = if is_certain { OVERLAP } else { Duration::ZERO };
-                clock_error(count) <= skew.as_nanos() as i128 + NANOS
+                (is_certain || ignored == 0)
+                    && clock_error(count) <= skew.as_nanos() as i128 + NANOS
             });
             if let Some(count) = plausible.min_by_key(clock_error) {
                 return Some((count, shift_after(count)));

@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
+use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -18,6 +19,7 @@ use mtxfleet_mp4::join::{Joiner, OVERLAP};
 use mtxfleet_sys::clock::Clock;
 use mtxfleet_wire::{RecordedSpan, StreamName, UnixMillis};
 
+use crate::lead_in::LeadIn;
 use crate::playback::nothing_found;
 use crate::query::PlaybackRange;
 use crate::timeline::{GAPS_HEADER, Piece, START_HEADER, Timeline, UNANSWERED_HEADER};
@@ -59,13 +61,16 @@ impl Recordings {
     ) -> Result<Playback, Error> {
         let range = wanted.times().ok_or_else(|| Error::not_recorded(stream))?;
         let listed_at = Clock::wall();
-        let listed = self
-            .list(fleet, stream, &ListQuery::between(&range))
-            .await?;
+        let query = ListQuery::between(&range);
+        let (listed, lead_in) = tokio::join!(
+            self.list(fleet, stream, &query),
+            self.lead_in(fleet, stream, &range)
+        );
+        let listed = listed?;
         let mut timeline = Timeline::covering(&listed.spans, range.clone());
         timeline.ignore_unwritten(listed_at);
 
-        let mut pieces = VecDeque::from(timeline.pieces);
+        let mut pieces = VecDeque::from(lead_in.unwrap_or(timeline.pieces));
         let (current, (mut media, start)) = loop {
             let first = pieces.pop_front().ok_or_else(|| nothing_found(&listed))?;
             match self
@@ -111,6 +116,28 @@ impl Recordings {
         ];
         headers.retain(|(_, value)| !value.is_empty());
         Ok(Playback::Media(media, headers))
+    }
+
+    /// Returns the pieces of a clip that must begin in the recording before a move.
+    async fn lead_in(
+        &self,
+        fleet: &Fleet,
+        stream: &StreamName,
+        clip: &Range<UnixMillis>,
+    ) -> Option<Vec<Piece>> {
+        let query = ListQuery::between(&LeadIn::period(clip));
+        let listed = self.list(fleet, stream, &query).await.ok()?;
+        let mut lead_in = LeadIn::find(&listed.spans, clip)?;
+
+        let probe = &lead_in.probe;
+        let opening = self.open(fleet, stream, probe, probe.time.end, Duration::ZERO);
+        let (mut media, _) = opening.await.ok()??;
+        while let Some(chunk) = media.next().await {
+            if !lead_in.is_needed_after(&chunk.ok()?) {
+                return None;
+            }
+        }
+        Some(lead_in.pieces)
     }
 
     /// Closes the gaps at which no frame is missing. After a crash, the next node first receives

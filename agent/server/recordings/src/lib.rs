@@ -20,6 +20,7 @@ mod disk;
 mod fleet;
 mod holders;
 mod keeper;
+pub mod lead_in;
 mod listing;
 mod playback;
 mod playback_server;

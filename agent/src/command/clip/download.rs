@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use mtxfleet_mp4::join::{JoinError, Joiner, OVERLAP};
 use mtxfleet_mp4::progressive::FileWriter;
+use mtxfleet_recordings::lead_in::LeadIn;
 use mtxfleet_recordings::timeline::Piece;
 use mtxfleet_wire::{StreamName, UnixMillis, file_size};
 use tokio::time::Instant;
@@ -16,6 +17,7 @@ use tokio::time::Instant;
 use super::{Clip, later};
 use crate::command::api::Api;
 use crate::command::local_time::length;
+use crate::command::recordings;
 
 /// The longest time range of one request to the agent. Together with the overlap between requests,
 /// it must stay within the API's limit of one hour.
@@ -125,19 +127,7 @@ impl<'a> Download<'a> {
             self.range.end,
             if continues { OVERLAP } else { Duration::ZERO },
         );
-        let query = [
-            ("node", piece.source.to_string()),
-            ("start", range.start.to_rfc3339()),
-            (
-                "duration",
-                range.end.since(range.start).as_secs_f64().to_string(),
-            ),
-            ("overlap", continues.to_string()),
-        ];
-        let mut response = match api
-            .download_if_found(&format!("/v1/playback/{stream}"), &query)
-            .await
-        {
+        let mut response = match open(api, stream, piece, &range, continues).await {
             Ok(Some(response)) => response,
             Ok(None) if piece.may_be_empty() => return Ok(()),
             Ok(None) => {
@@ -244,6 +234,46 @@ impl<'a> Download<'a> {
             file_size(self.part.file.length())
         );
     }
+}
+
+/// Returns the pieces of a clip that must begin in the recording before a move.
+pub(super) async fn lead_in(
+    api: &Api,
+    stream: &StreamName,
+    clip: &Range<UnixMillis>,
+) -> Option<Vec<Piece>> {
+    let period = LeadIn::period(clip);
+    let listed = recordings::list(api, stream, Some(period.start), Some(period.end)).await;
+    let mut lead_in = LeadIn::find(&listed.ok()?.spans, clip)?;
+
+    let probe = &lead_in.probe;
+    let mut response = open(api, stream, probe, &probe.time, false).await.ok()??;
+    while let Some(chunk) = response.chunk().await.ok()? {
+        if !lead_in.is_needed_after(&chunk) {
+            return None;
+        }
+    }
+    Some(lead_in.pieces)
+}
+
+async fn open(
+    api: &Api,
+    stream: &StreamName,
+    piece: &Piece,
+    range: &Range<UnixMillis>,
+    continues: bool,
+) -> anyhow::Result<Option<reqwest::Response>> {
+    let query = [
+        ("node", piece.source.to_string()),
+        ("start", range.start.to_rfc3339()),
+        (
+            "duration",
+            range.end.since(range.start).as_secs_f64().to_string(),
+        ),
+        ("overlap", continues.to_string()),
+    ];
+    api.download_if_found(&format!("/v1/playback/{stream}"), &query)
+        .await
 }
 
 impl Part {

@@ -69,6 +69,15 @@ fn overlapping_pieces_give_every_frame_once_whatever_the_clocks_say() {
 }
 
 #[test]
+fn repeated_keyframe_does_not_hide_a_short_overlap() {
+    for shared in 1..12 {
+        let later = [vec![0], frames(24 - shared..60)].concat();
+        let output = joined(&[(frames(0..24), 0), (later, u64::from(23 - shared) * 40)]);
+        assert_eq!(numbers(&output), frames(0..60), "{shared} shared frames");
+    }
+}
+
+#[test]
 fn last_piece_is_cut_when_both_clocks_have_reached_the_end() {
     for (clock_error, count) in [(2_000, 600), (0, 600), (-2_000, 650)] {
         let mut joiner = Joiner::default();
