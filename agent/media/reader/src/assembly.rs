@@ -121,6 +121,8 @@ pub(crate) struct Assembly {
     tried: Duration,
     /// The total number of frames missed during outages and not recovered from a recording.
     missed_frames: u64,
+    /// The value of `missed_frames` when the current handover or outage began.
+    missed_before: u64,
     recordings: bool,
     /// Records delivered frames for checkpoints.
     ledger: Option<Arc<Ledger>>,
@@ -191,6 +193,7 @@ impl Assembly {
             unserved: Duration::ZERO,
             tried: Duration::ZERO,
             missed_frames: 0,
+            missed_before: 0,
             recordings,
             ledger,
             resumed_at: None,
@@ -308,6 +311,7 @@ impl Assembly {
 
     pub(crate) fn begin_measuring_pause(&mut self, now: Duration) {
         self.unproven_before = self.unproven;
+        self.missed_before = self.missed_frames;
         self.unserved = Duration::ZERO;
         self.tried = now;
         self.pace.begin();
@@ -347,8 +351,25 @@ impl Assembly {
             .checked_div(interval.as_micros())
             .unwrap_or(0);
         if self.unproven > self.unproven_before && missing <= MAX_CRASH_GAP + self.unserved {
-            self.missed_frames += frames as u64;
+            // `report_gap` may already have counted some of these frames.
+            self.missed_frames = self.missed_frames.max(self.missed_before + frames as u64);
         }
+        self.unserved = Duration::ZERO;
+    }
+
+    /// Tells the application about a gap. If no sequence numbers measure the gap, as after a crash
+    /// of the node that pulled the camera, this estimates the missed frames from its length.
+    fn report_gap(&mut self, gap: frame::Discontinuity) {
+        if gap.kind == DiscontinuityKind::Lost
+            && gap.lost_packets.is_none()
+            && let Some(lasted) = gap.lasted(self.watched_rate())
+            && lasted <= MAX_CRASH_GAP + self.unserved
+            && !self.interval().is_zero()
+        {
+            let intervals = lasted.div_duration_f64(self.interval()).round() as u64;
+            self.missed_frames += intervals.saturating_sub(1);
+        }
+        self.out.push_back(Item::Discontinuity(gap));
     }
 
     fn watched_rate(&self) -> u32 {
@@ -424,7 +445,7 @@ impl Assembly {
                             if self.is_spliced {
                                 self.splice.gap(gap);
                             } else {
-                                self.out.push_back(Item::Discontinuity(gap));
+                                self.report_gap(gap);
                             }
                         }
                         Some(gap) if self.is_camera_gap(&gap, unit.leg) => {
@@ -623,7 +644,7 @@ impl Assembly {
                     ..frame
                 },
                 Out::Gap(gap) => {
-                    self.out.push_back(Item::Discontinuity(gap));
+                    self.report_gap(gap);
                     continue;
                 }
             };

@@ -131,6 +131,31 @@ fn short_gap_from_a_change_of_owner_is_filled_from_the_recording() {
 }
 
 #[test]
+fn unfilled_gap_from_a_change_of_owner_counts_as_missed_unless_the_camera_was_off() {
+    for (recordings, resumed, missed) in [(true, 75, 50), (false, 75, 50), (true, 1_025, 0)] {
+        let (two, _) = two_legs();
+        let mut assembly =
+            Assembly::new(Instant::now(), two.tracks.clone(), false, recordings, None);
+        let leg = assembly.open_leg(ms(0), &[]);
+        push_frames(&mut assembly, leg, 0..25);
+
+        for n in 0..25_u16 {
+            let sequence = 25 + OWNER_CHANGE_SKIP as u16 + n;
+            let frame = resumed + n;
+            let payload = Bytes::from(vec![0x65, 0x88, frame as u8, 1]);
+            let packet = RtpPacket::new(sequence, u32::from(frame) * 3_600, true, payload);
+            let item = LegItem::Rtp { track: 0, packet };
+            assembly.push(ms(40 * u64::from(frame)), leg, item);
+        }
+        assembly.tick(ms(40 * u64::from(resumed) + 4_000));
+        assembly.abandon();
+
+        let counted = assembly.counters();
+        assert_eq!((counted.frames, counted.missed_frames), (50, missed));
+    }
+}
+
+#[test]
 fn gap_is_not_lost_while_a_recording_may_fill_it() {
     let (two, _) = two_legs();
     let mut assembly = Assembly::new(Instant::now(), two.tracks.clone(), false, true, None);
