@@ -539,8 +539,9 @@ kinds! {
     NODE_UNREACHABLE = "node_unreachable", Warning, 25,
         "Some nodes cannot reach a node's RTSP port.",
         "on NAME: nft list ruleset, to check the firewall rules";
-    /// Impact: The fleet does not launch, drain or replace nodes of this role automatically.
-    /// Running nodes continue to serve video.
+    /// Impact: The fleet does not drain or replace nodes of this role automatically. It can still
+    /// [launch nodes during a Redis outage](../ref/registry.md#during-a-redis-outage). Running
+    /// nodes continue to serve video.
     /// Diagnosis: The usual cause is that [Redis is unavailable](#redis_away), because the
     /// orchestrator election needs Redis.
     /// $ mtxfleet decisions
