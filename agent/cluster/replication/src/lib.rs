@@ -101,6 +101,8 @@ pub struct SettingsReplicator {
     /// Has a problem while the settings are not on the disk.
     pub unsaved: watch::Sender<Vec<ProblemReport>>,
     pub merger: Merger,
+    /// Whether the settings in effect include a merge that is not in the history yet.
+    pub is_previewing: bool,
     pub pace: Pace,
 }
 
@@ -379,14 +381,24 @@ impl SettingsReplicator {
     async fn merged(&mut self, history: &History) -> Option<History> {
         let merged = self.merger.merge_due(history)?;
         let newest = merged.newest()?;
-        if newest.text.len() > MAX_TEXT_BYTES
-            || !self.new_errors(newest.text.clone()).await.is_empty()
-        {
+        if !self.is_valid(&newest.text).await {
             tracing::warn!("concurrent changes to the fleet settings are not valid together");
             return None;
         }
         tracing::info!(version = %newest.id, "{}", newest.why);
         Some(merged)
+    }
+
+    async fn is_valid(&self, text: &str) -> bool {
+        text.len() <= MAX_TEXT_BYTES && self.new_errors(text.to_owned()).await.is_empty()
+    }
+
+    /// Returns the settings as they will be after the merges that are still waiting. Without those
+    /// merges, a removed user would be admitted again, or recordings would be deleted.
+    async fn preview(&self) -> Option<Saved> {
+        let merged = self.merger.preview(&self.saved.history)?;
+        let is_valid = self.is_valid(&merged.newest()?.text).await;
+        is_valid.then(|| Saved::new(merged, false, &self.cluster.key))
     }
 
     /// Whether this node admits no client because it does not know the fleet settings.
@@ -452,6 +464,7 @@ impl SettingsReplicator {
             return;
         }
         if before.as_deref() != self.saved.text()
+            || self.is_previewing
             || self.refused.is_some()
             || self.pace.due().is_some()
         {
@@ -489,8 +502,10 @@ impl SettingsReplicator {
             .await;
         }
 
+        let preview = self.preview().await;
+        self.is_previewing = preview.is_some();
         self.text.send_replace(effective_text(
-            &self.saved,
+            preview.as_ref().unwrap_or(&self.saved),
             &self.cluster,
             &self.declared.borrow(),
         ));

@@ -19,7 +19,7 @@ const AUTHOR_RETRY_TIME: Duration = Duration::from_secs(12);
 
 /// The versions that this agent has seen lose, each with the time at which to merge it. One that
 /// lost earlier is not merged, because its changes may have been unwanted for months.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct Merger(BTreeMap<SettingsId, Instant>);
 
 impl Merger {
@@ -40,16 +40,23 @@ impl Merger {
 
     /// Returns the history with the merges that are due, if there are any.
     pub(crate) fn merge_due(&mut self, history: &History) -> Option<History> {
+        self.merge_until(history, Instant::now())
+    }
+
+    /// Returns the history as it will be after the merges that are still waiting, if there are any.
+    pub(crate) fn preview(&self, history: &History) -> Option<History> {
+        self.clone()
+            .merge_until(history, Instant::now() + AUTHOR_RETRY_TIME)
+    }
+
+    fn merge_until(&mut self, history: &History, until: Instant) -> Option<History> {
         if self.0.is_empty() {
             return None;
         }
         let mut merged = history.clone();
         for lost in history.lost().map(Arc::clone) {
             // The rest of the branch may still be on its way.
-            if self
-                .0
-                .get(&lost.id)
-                .is_some_and(|due| *due <= Instant::now())
+            if self.0.get(&lost.id).is_some_and(|due| *due <= until)
                 && merged.merge_of(&lost.id).is_none()
                 && let Some(branch) = merged.branch(&lost)
             {

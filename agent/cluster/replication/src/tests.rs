@@ -35,6 +35,7 @@ fn keeper(folder: &std::path::Path, state: &StateDir, cluster: Cluster) -> Setti
         unsaved: watch::Sender::default(),
         pace: Default::default(),
         merger: Merger::default(),
+        is_previewing: false,
     }
 }
 
@@ -203,6 +204,29 @@ async fn change_that_cannot_be_saved_takes_effect_and_is_reported() {
     node.change("log.level = \"warn\"").await;
     assert!(matches!(received.try_recv(), Ok(Event::Settings(report)) if !report.unsaved));
     assert!(node.keeper.unsaved.borrow().is_empty());
+}
+
+#[tokio::test]
+async fn recent_change_stays_in_effect_while_its_merge_waits() {
+    let [mut here, mut there] = [TestNode::new(false), TestNode::new(false)];
+    let versions = |node: &TestNode| Vec::from_iter(node.keeper.saved.history.versions().cloned());
+    let text = |deletes: bool, level: &str| {
+        format!("[storage]\ndelete_oldest = {deletes}\n[log]\nlevel = \"{level}\"\n")
+    };
+    here.change(&text(true, "info")).await;
+    there.keeper.take("here", versions(&here)).await;
+
+    here.change(&text(false, "info")).await;
+    there.change(&text(true, "warn")).await;
+    there.change(&text(true, "error")).await;
+    here.keeper.take("there", versions(&there)).await;
+
+    assert_eq!(here.keeper.saved.text(), Some(text(true, "error").as_str()));
+    let in_effect = here.keeper.text.borrow().clone().expect("settings");
+    assert!(
+        in_effect.contains("delete_oldest = false") && in_effect.contains("error"),
+        "{in_effect}"
+    );
 }
 
 #[tokio::test]

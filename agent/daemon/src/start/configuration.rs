@@ -217,6 +217,7 @@ impl Configuration {
         let keeper = SettingsReplicator {
             pace: Default::default(),
             merger: Default::default(),
+            is_previewing: false,
             declared,
             restored,
             waits,
