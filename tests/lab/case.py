@@ -29,11 +29,11 @@ class Case(unittest.TestCase):
         self.numbers = itertools.count(1)
         self.video = self.directory / "video.mp4"
 
-    def spawn(self, *command, **options):
+    def spawn(self, *command, stdin=subprocess.DEVNULL, **options):
         log = self.directory / f"{Path(command[0]).name}-{next(self.numbers)}.log"
         with log.open("wb") as output:
             process = subprocess.Popen(
-                command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, cwd=self.directory, **options
+                command, stdin=stdin, stdout=output, stderr=output, cwd=self.directory, **options
             )
         self.addCleanup(process.wait, 30)
         self.addCleanup(process.kill)

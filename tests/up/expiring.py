@@ -1,5 +1,6 @@
 """A shorter retention waits for the operator, its history stays with the disk, and a lost disk is reported."""
 
+import os
 import re
 import shutil
 import time
@@ -36,6 +37,17 @@ class Expiring(Case):
         )
         machine.join(inviter)
 
+    def expire_at_a_terminal(self, machine, meanwhile):
+        keyboard, terminal = os.openpty()
+        self.addCleanup(os.close, keyboard)
+        self.addCleanup(os.close, terminal)
+        command = self.spawn(machine.program, "expire", stdin=terminal, env=machine.environment)
+        wait_for("the question", lambda: "[y/N]" in command.output())
+        meanwhile()
+        os.write(keyboard, b"y\n")
+        command.wait(60)
+        return command.output()
+
     def test_from_a_typo_to_the_loss_of_the_disk(self):
         first, second = Foreground(self, 1).up(), Foreground(self, 2)
         second.files.mkdir(mode=0o755)
@@ -56,6 +68,8 @@ class Expiring(Case):
 
         self.rebuild(second, first, kept=["recordings"])
         wait_for("the warning alone", lambda: "retention_shortened" in (text := health(first)) and "_lost" not in text)
+        output = self.expire_at_a_terminal(first, meanwhile=lambda: self.set_retention(first, "1h"))
+        self.assertIn("nothing was deleted", output)
         self.assertIn("in 1 file will", self.set_retention(first, "7d"))
         self.assertIn("pass --yes", first.mtxfleet("expire", status=3))
         self.assertEqual([file.exists() for file in files[1:]], [True] * 3)

@@ -32,6 +32,7 @@ struct Answers {
 impl Expire {
     pub async fn run(self) -> anyhow::Result<()> {
         let api = Api::new(&self.access)?;
+        let listed_with = api.settings(None).await?.text;
         let mut answers = ask(&api, true).await?;
         if answers.deletions.is_empty() && answers.failures.is_empty() {
             print_text("No recordings are waiting for the end of a grace period.\n")?;
@@ -41,6 +42,11 @@ impl Expire {
 
         if !self.dry_run && (self.yes || !answers.deletions.is_empty()) {
             input::confirm("End the grace period now? This cannot be undone.", self.yes)?;
+            ensure!(
+                api.settings(None).await?.text == listed_with,
+                "the fleet settings have changed meanwhile, so nothing was deleted; run the command \
+                 again to see what it would delete now"
+            );
             answers = ask(&api, false).await?;
             print_text(answers.deletions)?;
             if answers.failures.is_empty() {
