@@ -87,6 +87,9 @@ const RPI_CAMERA_CHANGED_IN_PLACE: [&str; 18] = [
     "Shutter", "Metering", "Gain", "EV", "FPS", "TextOverlayEnable", "TextOverlay", "IDRPeriod", "Bitrate",
 ];
 
+/// The comment that records a pause, which may change none of the file's own settings.
+const PAUSED: &str = "# Recording is paused, because the disk is full.";
+
 #[derive(Debug, Clone, Default)]
 pub struct Document {
     heading: &'static str,
@@ -113,6 +116,7 @@ impl Document {
     pub fn parse(text: &str) -> Result<Self, String> {
         Ok(Self {
             expiry: Expiry::parse(text),
+            is_paused: text.lines().any(|line| line == PAUSED),
             ..Self::new("", yaml::parse(text)?)
         })
     }
@@ -184,9 +188,11 @@ impl Document {
         Ok(())
     }
 
-    /// Whether both documents have the same settings, ignoring comments.
+    /// Whether both documents have the same settings, retentions and pause.
     pub fn has_settings_of(&self, other: &Self) -> bool {
-        self.settings == other.settings && self.expiry == other.expiry
+        self.settings == other.settings
+            && self.expiry == other.expiry
+            && self.is_paused == other.is_paused
     }
 
     /// Returns the paths whose setting `key` starts with `mark`, in the form that
@@ -312,6 +318,9 @@ impl Document {
 impl std::fmt::Display for Document {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}{}", self.heading, self.settings.document())?;
+        if self.is_paused {
+            writeln!(f, "{PAUSED}")?;
+        }
         self.expiry
             .as_ref()
             .map_or(Ok(()), |expiry| write!(f, "{expiry}"))

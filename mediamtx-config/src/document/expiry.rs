@@ -174,6 +174,19 @@ mod tests {
 
     const DAY: Duration = Duration::from_secs(86_400);
 
+    #[test]
+    fn pause_is_kept_in_the_file_even_if_only_pulled_cameras_record() {
+        let running = Document::parse("pathDefaults:\n  record: false\npaths: {}\n").unwrap();
+        let mut paused = running.clone();
+        paused.pause_recording();
+        let mut paused = Document::parse(&paused.to_string()).unwrap();
+        assert!(!paused.has_settings_of(&running));
+
+        let camera = ("gate".to_owned(), r#"{"record": true}"#.to_owned());
+        paused.add_paths([camera]).unwrap();
+        assert_eq!(paused.settings.map("paths").map("gate").get("record"), None);
+    }
+
     /// Returns the file as the agent reads it back.
     fn written(default: &str, paths: &str, old: Option<&Document>) -> Document {
         let text = format!("pathDefaults: {{recordDeleteAfter: {default}}}\npaths: {{{paths}}}\n");

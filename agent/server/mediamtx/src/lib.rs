@@ -121,6 +121,8 @@ pub struct MediaMtx {
     pub file_status: watch::Sender<FileStatus>,
     /// The retentions that the configuration file leaves to the agent.
     pub expiry: watch::Sender<Option<mediamtx_config::Expiry>>,
+    /// Whether recording is paused, so that the paths of new cameras must not record either.
+    pub is_paused: std::sync::atomic::AtomicBool,
     /// Whether the last attempt to update the configuration file has failed.
     pub is_file_outdated: std::sync::atomic::AtomicBool,
     /// Asks the writer of the configuration file for an update. It drops each request when done.
@@ -189,6 +191,7 @@ impl MediaMtx {
 
             file_status: watch::Sender::default(),
             expiry: watch::Sender::default(),
+            is_paused: false.into(),
             is_file_outdated: false.into(),
             file_updates: std::sync::OnceLock::new(),
             dropped_paths: watch::Sender::default(),

@@ -14,6 +14,7 @@
 //! MediaMTX itself connects to the cameras, and retries each unreachable one every 5 s.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
@@ -370,6 +371,9 @@ impl MediaMtx {
         present: &Marks,
     ) -> Result<String, ServerProblem> {
         let mut settings = camera.path_settings(&mark_of(camera));
+        if self.is_paused.load(Ordering::Relaxed) && settings.get("record").is_some() {
+            settings["record"] = false.into();
+        }
         let name = override_path(camera.name.as_str());
         if present.contains_key(&name)
             && let Some(path) = self

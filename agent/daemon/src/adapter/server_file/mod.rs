@@ -17,6 +17,7 @@ mod rejected;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -240,7 +241,7 @@ impl ServerFileWriter {
         let outcome = self.sync_all().await;
         self.mediamtx
             .is_file_outdated
-            .store(outcome.is_err(), std::sync::atomic::Ordering::Relaxed);
+            .store(outcome.is_err(), Ordering::Relaxed);
         let has_users = |kept: &SyncOutcome| *kept != SyncOutcome::AwaitingCameras;
         self.has_users = match &outcome {
             Ok(kept) => has_users(kept),
@@ -258,6 +259,8 @@ impl ServerFileWriter {
             .expiry
             .send_replace(old.as_ref().and_then(Document::expiry).cloned());
         let disk = self.disk.as_ref().map(|disk| *disk.borrow());
+        let is_paused = disk.is_some_and(|disk| disk.is_full);
+        self.mediamtx.is_paused.store(is_paused, Ordering::Relaxed);
         let reserved = self
             .pulls
             .as_ref()
