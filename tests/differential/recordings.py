@@ -10,6 +10,7 @@ from tests.lab import segments
 from tests.lab.segments import FRAMES, SECONDS, stamp
 
 DAY = 86400
+ARCHIVE_NOTE = "An archive lists only 30 days, unless you pass --start.\n"
 RECORDER, OTHER = NODES[:2]
 
 
@@ -57,7 +58,7 @@ async def scenario(servers: Servers):
     assert status == 0 and f"{first[70].name} on {RECORDER} is damaged" in output
     files = [decoded(servers.directory / name) for name in ("gate.mp4", "gate-2.mp4", "gate-3.mp4")]
     assert files == [(129 * FRAMES, 1), (2 * FRAMES, 1), (FRAMES, 2)], files
-    assert command(servers, "recordings", "yard") == (0, "yard has no recordings.\n")
+    assert command(servers, "recordings", "yard") == (0, "yard has no recordings.\n" + ARCHIVE_NOTE)
 
     # After its restart, only the other agent's disk knows of the recorder.
     stop(servers, f"{RECORDER}-agent")
@@ -66,7 +67,7 @@ async def scenario(servers: Servers):
     for status, output in command(servers, *clip), command(servers, "recordings", "gate"):
         assert status == 6 and RECORDER in output and "no recordings" not in output
     assert command(servers, "forget", RECORDER)[0] == 0
-    assert command(servers, "recordings", "gate") == (0, "gate has no recordings.\n")
+    assert command(servers, "recordings", "gate") == (0, "gate has no recordings.\n" + ARCHIVE_NOTE)
 
 
 with_fleet("7d", scenario)

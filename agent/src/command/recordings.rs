@@ -4,6 +4,7 @@
 use std::ops::Range;
 
 use anyhow::ensure;
+use mtxfleet_archive::Archive;
 use mtxfleet_recordings::timeline::Timeline;
 use mtxfleet_sys::clock::Clock;
 use mtxfleet_wire::{RecordingsView, StreamName, UnixMillis};
@@ -125,6 +126,17 @@ fn describe(
     let range = start.unwrap_or(first)..end.map_or(last, |end| end.min(local.now.max(last)));
     let Timeline { pieces, gaps } = Timeline::covering(&view.spans, range.clone());
 
+    let may_be_archived = pieces.is_empty()
+        || view
+            .spans
+            .iter()
+            .any(|span| span.node.as_str() == Archive::NAME);
+    let limit = if start.is_none() && may_be_archived {
+        "An archive lists only 30 days, unless you pass --start.\n"
+    } else {
+        ""
+    };
+
     if pieces.is_empty() {
         let when = if start.or(end).is_some() {
             " in this period"
@@ -137,7 +149,7 @@ fn describe(
         } else {
             format!("It is unknown whether {stream} was recorded{when}.\n")
         };
-        return verdict + &warnings(view);
+        return verdict + limit + &warnings(view);
     }
 
     let mut rows: Vec<(&Range<UnixMillis>, &str)> = pieces
@@ -176,7 +188,7 @@ fn describe(
 
     let zone = local.zone_at(range.end);
     format!(
-        "{table}\n{recorded} recorded, {missing}. Times are local ({zone}).\n{warnings}",
+        "{table}\n{recorded} recorded, {missing}. Times are local ({zone}).\n{limit}{warnings}",
         table = table.table,
         warnings = warnings(view)
     )
