@@ -527,7 +527,8 @@ kinds! {
     /// $ mtxfleet streams
     /// Fix: Give every ingestion node a route to the camera, and allow it in the firewalls. If the
     /// camera accepts only one connection, set `single_connection` for it. If it rejects the
-    /// password, see [camera_password_pending](#camera_password_pending).
+    /// password, see [camera_password_pending](#camera_password_pending). If it sends no media,
+    /// shorten its keyframe interval and turn off intra refresh.
     CAMERA_CANNOT_MOVE = "camera_cannot_move", Warning, 5,
         "A node cannot pull a camera that works on another node.",
         "mtxfleet streams, after correcting the camera's password or that node's route or firewall";
