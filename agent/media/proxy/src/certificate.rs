@@ -35,7 +35,8 @@ pub fn read(file: &Path) -> io::Result<String> {
             &"the file contains no complete certificate",
         ));
     }
-    Ok(certificates.concat())
+    // Machines compare a checksum of the result, which must not depend on the line endings.
+    Ok(certificates.concat().replace('\r', ""))
 }
 
 /// Checks that the file has a certificate with a matching key.
@@ -67,6 +68,7 @@ mod tests {
             "{whole}"
         );
         assert_ne!(read(&format!("{one}{key}")).unwrap(), whole);
+        assert_eq!(read(&one.replace('\n', "\r\n")), read(&one));
         assert!(
             read(&format!("{key}{BEGIN}\non"))
                 .unwrap_err()
