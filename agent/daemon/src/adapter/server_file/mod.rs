@@ -183,9 +183,14 @@ impl ServerFileWriter {
                 (None, Vec::new())
             }
             Ok(SyncOutcome::Deferred(disruptive)) => {
+                let risk = if disruptive.iter().any(|key| key.ends_with("TrustedProxies")) {
+                    "; if you removed a balancer, any host at its address is still trusted"
+                } else {
+                    ""
+                };
                 let why = format!(
                     "some MediaMTX settings are not applied yet, because changing them would \
-                     disconnect clients; run `mtxfleet apply` to drain the node and apply these \
+                     disconnect clients{risk}; run `mtxfleet apply` to drain the node and apply these \
                      settings: {keys}",
                     keys = join_truncated(&disruptive, ", ")
                 );
