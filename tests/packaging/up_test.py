@@ -118,7 +118,7 @@ class Up(unittest.TestCase):
             )
 
     def holder(self, fleet):
-        (machine,) = (machine for machine in fleet if FLOATING in machine.run("ip address show eth0"))
+        (machine,) = (machine for machine in fleet if FLOATING in machine.run("ip address"))
         return machine
 
     def test_three_commands_and_three_reboots(self):
@@ -201,6 +201,29 @@ class Up(unittest.TestCase):
         network.configure(first.link.namespace, "address flush dev eth0", "address add 10.77.0.51/24 dev eth0")
         first.boot()
         self.wait_in_service(fleet)
+        self.assertEqual(self.gaps(viewer), [])
+
+    def test_machine_with_a_new_interface_takes_the_floating_address(self):
+        first, second = fleet = [self.boot(1, OLD_SERVER), self.boot(2)]
+        first.run(f"mtxfleet up /etc/mediamtx/mediamtx.yml --address {FLOATING} --yes", within=120)
+        second.run("mtxfleet up --join -", first.run("mtxfleet invite"), within=120)
+        viewer = self.watch("floating", url(FLOATING))
+
+        second.turn_off()
+        network.configure(
+            second.link.namespace,
+            "address flush dev eth0",
+            "link add br0 up type bridge",
+            "link set eth0 master br0",
+            f"address add {second.address}/24 dev br0",
+        )
+        second.boot()
+        wait_for("the new file", lambda: second.tries("grep 'interface br0' /etc/mtxfleet-lb/keepalived.conf"))
+        wait_for("the adaptation to end", lambda: second.tries("systemctl is-active mtxfleet-new-address") is None)
+        self.wait_in_service(fleet)
+
+        first.run("mtxfleet drain --machine", within=120)
+        self.assertIs(self.holder(fleet), second)
         self.assertEqual(self.gaps(viewer), [])
 
     def test_upgrade_keeps_services_whose_files_are_mistyped(self):

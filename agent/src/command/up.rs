@@ -84,7 +84,7 @@ pub struct Up {
     /// VRRP router ID of the floating address, from 1 to 255 [default: one that is not in use].
     #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u8).range(1..))]
     router_id: Option<u8>,
-    /// Do nothing unless the machine has a new address in its former subnet. This runs at boot.
+    /// Do nothing unless the machine has a new address or interface in its former subnet. This runs at boot.
     #[arg(long, exclusive = true)]
     if_moved: bool,
     /// Run until Ctrl-C instead of enabling services. This is the default without the package,

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use mtxfleet_proxy::control_files::DRAINED_FILE;
-use mtxfleet_sys::network::share_subnet;
+use mtxfleet_sys::network::{is_on_link, share_subnet};
 use mtxfleet_sys::program;
 use mtxfleet_wire::{Role, fnv1a};
 use rustix::thread::{CapabilitySet, capabilities};
@@ -19,6 +19,7 @@ use self::link::Link;
 use self::survey::Survey;
 use super::Up;
 use super::joining::Contacts;
+use super::layout::Layout;
 use super::machine::{Machine, NodePorts};
 use super::plan::Plan;
 use crate::command::init::host;
@@ -157,6 +158,18 @@ pub(super) async fn write_config(plan: &Plan) -> anyhow::Result<()> {
         },
     );
     super::nodes::write_file(&plan.layout.balancer_config.join(CONFIG_FILE), &text)
+}
+
+/// Whether the network of the floating address has left the interface that keepalived uses, for
+/// example for a bridge. keepalived then keeps running, but never takes the address.
+pub(super) async fn has_new_interface(layout: &Layout, address: IpAddr) -> bool {
+    let file = layout.balancer_config.join(CONFIG_FILE);
+    let text = std::fs::read_to_string(file).unwrap_or_default();
+    let mut lines = text.lines();
+    let Some(old) = lines.find_map(|line| line.trim().strip_prefix("interface ")) else {
+        return false;
+    };
+    !is_on_link(old, address) && Link::find(address).await.is_ok_and(|new| new.ifname != old)
 }
 
 /// Fails until some machine serves RTSP at the floating address, provided that this one could.

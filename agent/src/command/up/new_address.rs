@@ -13,7 +13,7 @@ use super::layout::Layout;
 use super::machine::Machine;
 use super::nodes::edit_toml;
 use super::plan::Plan;
-use super::{ROLES, balancer_file, container};
+use super::{ROLES, balancer_file, container, floating};
 use crate::command::init::host::{self, url_host};
 
 /// How long DHCP may take after a boot.
@@ -37,15 +37,25 @@ struct Move<'a> {
     current: &'a str,
 }
 
-/// Returns the address that has replaced the machine's own. One in another subnet does not count,
-/// because it could open the internal ports to other clients.
+/// Returns the address to advertise, if the machine has a new address or a new interface.
 pub(super) async fn find(layout: &Layout) -> anyhow::Result<Option<String>> {
     let Some(machine) = Machine::load(&layout.config)? else {
         return Ok(None);
     };
-    let Ok(former) = machine.advertise.parse::<IpAddr>() else {
-        return Ok(None);
+    if let Some(new) = replacement(&machine).await {
+        return Ok(Some(new.to_string()));
+    }
+    let has_new_interface = match machine.address {
+        Some(address) => floating::has_new_interface(layout, address).await,
+        None => false,
     };
+    Ok(has_new_interface.then_some(machine.advertise))
+}
+
+/// Returns the address that has replaced the machine's own. One in another subnet does not count,
+/// because it could open the internal ports to other clients.
+async fn replacement(machine: &Machine) -> Option<IpAddr> {
+    let former: IpAddr = machine.advertise.parse().ok()?;
     let deadline = Instant::now() + ADDRESS_TIMEOUT;
     let mut last = None;
     while !host::has_address(former) && Instant::now() < deadline {
@@ -53,11 +63,11 @@ pub(super) async fn find(layout: &Layout) -> anyhow::Result<Option<String>> {
             .find(|(ip, subnet)| subnet.contains(former) && Some(*ip) != machine.address)
             .map(|(ip, _)| ip);
         if new.is_some() && std::mem::replace(&mut last, new) == new {
-            return Ok(new.map(|ip| ip.to_string()));
+            return new;
         }
         sleep(POLL_INTERVAL).await;
     }
-    Ok(None)
+    None
 }
 
 /// Returns the machine's former address, unless an agent still listens there at `agent_port`. This

@@ -28,13 +28,23 @@ pub fn interface_with(address: IpAddr) -> Option<String> {
 /// Whether one of this machine's subnets contains both addresses.
 pub fn share_subnet(first: IpAddr, second: IpAddr) -> bool {
     let all = if_addrs::get_if_addrs().unwrap_or_default();
-    all.iter().any(|it| {
-        [first, second].iter().all(|ip| match (&it.addr, *ip) {
-            (IfAddr::V4(own), IpAddr::V4(ip)) => ip & own.netmask == own.ip & own.netmask,
-            (IfAddr::V6(own), IpAddr::V6(ip)) => ip & own.netmask == own.ip & own.netmask,
-            _ => false,
-        })
-    })
+    all.iter()
+        .any(|it| subnet_contains(&it.addr, first) && subnet_contains(&it.addr, second))
+}
+
+/// Whether one of the subnets of `interface` contains `address`.
+pub fn is_on_link(interface: &str, address: IpAddr) -> bool {
+    let all = if_addrs::get_if_addrs().unwrap_or_default();
+    all.iter()
+        .any(|it| it.name == interface && subnet_contains(&it.addr, address))
+}
+
+fn subnet_contains(own: &IfAddr, address: IpAddr) -> bool {
+    match (own, address) {
+        (IfAddr::V4(own), IpAddr::V4(ip)) => ip & own.netmask == own.ip & own.netmask,
+        (IfAddr::V6(own), IpAddr::V6(ip)) => ip & own.netmask == own.ip & own.netmask,
+        _ => false,
+    }
 }
 
 /// Returns the number of packets that an interface has received.
