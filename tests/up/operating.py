@@ -78,7 +78,7 @@ class Operating(Case):
         wait_for("live video", lambda: camera.current_number() - viewer.number < camera.rate)
         self.assertEqual({name: count for name, count in harm([camera], [viewer]).items() if count}, {})
         # If the node misses a health check, the viewer leaves it before the drain, which then measures nothing.
-        self.assertNotRegex(summary, "had to reconnect|disconnected|Readers lost")
+        self.assertNotRegex(summary, "had to|disconnected|Readers lost")
 
         warning = first.mtxfleet("camera", "add", "lte", self.camera())
         first.mtxfleet(*re.search(r"a client is publishing lte.*`mtxfleet (settings .*)`", warning)[1].split())

@@ -388,8 +388,8 @@ fn camera_line(camera: &CameraOutcome) -> String {
                     let not_sent = counted(not_sent, "frame");
                     let missed = counted(missed, "frame");
                     format!(
-                        "; the camera did not send {not_sent} while disconnected, and AI \
-                         workers missed {missed} before resuming"
+                        "; the camera did not send {not_sent} while disconnected, and \
+                         readers missed {missed} before resuming"
                     )
                 }
                 _ => String::new(),
@@ -400,7 +400,7 @@ fn camera_line(camera: &CameraOutcome) -> String {
         (CameraEnd::NotSeenElsewhere, _) => {
             format!("  {stream} was disconnected and has not reconnected to another node\n")
         }
-        (CameraEnd::Here, _) => format!("  {stream} was not moved to another node\n"),
+        (CameraEnd::Here, _) => format!("  {stream} was still on this node when the drain ended\n"),
     }
 }
 

@@ -365,7 +365,7 @@ fn convert(account: &Account<'_>, skipped: &mut Vec<String>) -> Result<Option<Us
         _ if permissions.iter().all(Vec::is_empty) && user == "any" => return Ok(None),
         _ if permissions.iter().all(Vec::is_empty) => {
             return skip(format!(
-                "User {user} is not imported, because the user has no access to streams."
+                "An entry of user {user} is not imported, because it gives no access to streams."
             ));
         }
         Some(_) if user == "any" => {

@@ -22,9 +22,10 @@ pub fn viewers_behind(balancer: &str, stream: &StreamName, balancers: &[Balancer
 pub fn clients(record: &DrainRecord, balancers: &[BalancerRecord]) -> String {
     let (workers_moved, viewers_moved) =
         count_legs(record, balancers, |end| matches!(end, LegEnd::Moved(_)));
-    let (workers_cut, viewers_cut) = count_legs(record, balancers, |end| {
-        matches!(end, LegEnd::Disconnected | LegEnd::CameraLeft)
-    });
+    let (workers_cut, viewers_cut) =
+        count_legs(record, balancers, |end| *end == LegEnd::Disconnected);
+    let (workers_waiting, viewers_waiting) =
+        count_legs(record, balancers, |end| *end == LegEnd::CameraLeft);
     let cameras = |end: fn(&CameraEnd) -> bool| {
         record
             .cameras
@@ -60,7 +61,13 @@ pub fn clients(record: &DrainRecord, balancers: &[BalancerRecord]) -> String {
         .map(|(count, _)| u64::from(*count))
         .sum::<u64>()
         == 1;
-    let any_disconnected = reconnected > 0 || disconnected.iter().any(|(count, _)| *count > 0);
+    // These readers stay connected while their camera is away.
+    let waiting = [(viewers_waiting, "viewer"), (workers_waiting, "worker")];
+    let any_disconnected = reconnected > 0
+        || disconnected
+            .iter()
+            .chain(&waiting)
+            .any(|(count, _)| *count > 0);
     // Relays follow a camera on their own, and report nothing to the drain.
     let has_reader =
         |camera: &CameraOutcome| record.legs.iter().any(|leg| leg.stream == camera.stream);
@@ -72,6 +79,7 @@ pub fn clients(record: &DrainRecord, balancers: &[BalancerRecord]) -> String {
     let sentences = [
         sentence(&moved, "moved"),
         sentence(&[(reconnected, "camera")], "had to reconnect"),
+        sentence(&waiting, "had to wait for a camera"),
         sentence(
             &[(record.viewers_left, "viewer")],
             "left before the deadline",
@@ -244,6 +252,16 @@ mod tests {
         assert_eq!(
             summary(&both, 0, 3),
             "3 viewers and 1 worker moved. No frames were lost."
+        );
+    }
+
+    #[test]
+    fn viewers_of_a_reconnecting_camera_are_not_reported_as_disconnected() {
+        let mut leg = moved(BALANCER, None);
+        leg["how"] = json!(LegEnd::CameraLeft);
+        assert_eq!(
+            summary(&[leg], 0, 2),
+            "2 viewers had to wait for a camera. Losses are unknown for 1 connection."
         );
     }
 
