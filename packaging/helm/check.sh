@@ -112,6 +112,9 @@ fi
 if render --set 'autoscaling.enabled=true,settings.extra=[distribution]' >/dev/null 2>&1; then
     fail "settings.extra can repeat a section of the scaling policies"
 fi
+if render --set 'settings.extra=[access]' >/dev/null 2>&1; then
+    fail "settings.extra can repeat the section [access]"
+fi
 render --set existingSecret=own-keys,settings.existingSecret=own-settings >"$work/manifests"
 for name in own-keys own-settings; do
     grep -q "secretName: $name" "$work/manifests" || fail "the Secret $name is not mounted"

@@ -86,6 +86,9 @@ redis://{{ include "mtxfleet.name" . }}-redis.{{ .Release.Namespace }}.svc.{{ .V
 {{- include "mtxfleet.tomlKeys" (get $.Values.autoscaling $role) }}
 {{- end }}
 {{- end }}
+{{- if regexMatch `(?m)^\s*\[\s*access\s*\]` $settings.extra }}
+{{- fail "settings.extra sets [access], which the chart also sets; move those keys to settings.access" }}
+{{- end }}
 
 [access]
 {{- include "mtxfleet.tomlKeys" $settings.access }}
