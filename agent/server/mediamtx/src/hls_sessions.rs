@@ -19,20 +19,17 @@ const MAX_AGE: Duration = Duration::from_secs(3);
 pub(super) struct HlsSessions {
     /// The last list, and when it was read.
     pub last: Option<(Mono, Vec<SessionSample>)>,
-    /// The paths that had no stream in the last poll. One that stays so is offline, not starting.
-    unavailable: BTreeSet<String>,
+    /// The paths of the last poll, each with whether it had a stream.
+    paths: BTreeSet<(String, bool)>,
 }
 
 impl HlsSessions {
     /// Returns the last list if one of `paths` is starting, and `None` if a new list must be read.
     pub(super) fn reuse(&mut self, paths: &[PathSample], now: Mono) -> Option<Vec<SessionSample>> {
-        let unavailable: BTreeSet<String> = paths
-            .iter()
-            .filter(|path| !path.available)
-            .map(|path| path.name.clone())
-            .collect();
-        let is_starting = !unavailable.is_subset(&self.unavailable);
-        self.unavailable = unavailable;
+        let paths = BTreeSet::from_iter(paths.iter().map(|it| (it.name.clone(), it.available)));
+        // An idle on-demand path stays listed, so only its availability shows that it starts again.
+        let is_starting = !paths.is_subset(&self.paths);
+        self.paths = paths;
 
         let (read_at, sessions) = self.last.as_ref()?;
         (is_starting && now.since(*read_at) < MAX_AGE).then(|| sessions.clone())

@@ -658,6 +658,8 @@ async fn hls_sessions_are_not_listed_while_a_stream_starts() {
         ("yard", false, 2, true),
         ("roof", false, 3, false),
         ("door", false, 5, true),
+        ("door", true, 6, false),
+        ("door", true, 7, true),
     ] {
         server.next(list(&format!(
             r#"{{"name":"{name}","available":{available},"inboundBytes":0,"outboundBytes":0}}"#
