@@ -61,7 +61,7 @@ pub fn clients(record: &DrainRecord, balancers: &[BalancerRecord]) -> String {
         .map(|(count, _)| u64::from(*count))
         .sum::<u64>()
         == 1;
-    // These readers stay connected while their camera is away.
+    // These readers stay connected while their camera reconnects.
     let waiting = [(viewers_waiting, "viewer"), (workers_waiting, "worker")];
     let any_disconnected = reconnected > 0
         || disconnected
