@@ -221,7 +221,7 @@ fn silent_path_reports(
         _ => "see the log of that node's mediamtx container for the reason".to_owned(),
     };
     let why = format!(
-        "defined in mediamtx.yml on {node}; {reason}",
+        "pulled by MediaMTX itself on {node}; {reason}",
         node = view.settings.id
     );
 
@@ -400,7 +400,7 @@ mod tests {
 
         let dead = |unit| {
             format!(
-                "dead (defined in mediamtx.yml on me; run `journalctl -u {unit}` on that node \
+                "dead (pulled by MediaMTX itself on me; run `journalctl -u {unit}` on that node \
                  for the reason)"
             )
         };
