@@ -36,11 +36,16 @@ pub fn recording(bytes: &[u8]) {
     let _ = segment::Index::read(&file[..]);
     let _ = segment::Index::near(&mut disk, head, UnixMillis(0), UnixMillis(0));
     let _ = segment::whole(&mut disk, 0);
-    let _ = segment::end(&mut disk, head);
-    let mut cut = segment::Cut::new(UnixMillis(1_000), UnixMillis(u64::MAX));
-    let _ = file
-        .chunks(1000)
-        .try_for_each(|piece| cut.push(piece).map(drop));
+    if let Ok(Some(mut opened)) = segment::SegmentFile::open(disk, Some(UnixMillis(0))) {
+        let _ = opened.unbroken_end();
+    }
+    for missing_start in [None, Some(UnixMillis(0))] {
+        let mut cut = segment::Cut::new(UnixMillis(1_000), UnixMillis(u64::MAX));
+        cut.next_segment(missing_start);
+        let _ = file
+            .chunks(1000)
+            .try_for_each(|piece| cut.push(piece).map(drop));
+    }
 }
 
 /// Parses Redis records, events and worker reports.

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use mtxfleet_wire::UnixMillis;
 
-use crate::boxes::{boxes, write_box};
 use crate::demux::{Demuxer, MediaSample};
+use crate::fmp4::with_metadata;
 use crate::fragmented::FragmentWriter;
 use crate::segment::Cut;
 
@@ -17,26 +17,7 @@ pub const TWO_SECONDS: &[u8] = include_bytes!("../tests/data/two-seconds.mp4");
 /// belongs to. `dts` is the segment's start in nanoseconds since the start of that recording, and
 /// `ntp` is the same instant in nanoseconds since the Unix epoch.
 pub fn as_segment(file: &[u8], run: u8, number: u64, dts: i64, ntp: i64) -> Vec<u8> {
-    let fields = [
-        &[0; 4][..],
-        &[run; 16],
-        &number.to_be_bytes(),
-        &dts.to_be_bytes(),
-        &ntp.to_be_bytes(),
-    ]
-    .concat();
-    let mut out = Vec::new();
-    let mut user_data = Vec::new();
-    write_box(&mut user_data, b"mtxi", &fields);
-
-    for (kind, body) in boxes(file) {
-        let mut body = body.to_vec();
-        if kind == b"moov" {
-            write_box(&mut body, b"udta", &user_data);
-        }
-        write_box(&mut out, kind, &body);
-    }
-    out
+    with_metadata(file, [run; 16], number, dts, ntp)
 }
 
 /// Returns a file with one video frame and one audio frame for each number, at 25 fps from time 0.
@@ -126,7 +107,7 @@ pub fn cut(segments: &[Vec<u8>], from: u64, to: u64, piece: usize) -> Vec<u8> {
     let mut cut = Cut::new(UnixMillis(from), UnixMillis(to));
     let mut out = Vec::new();
     for segment in segments {
-        cut.next_segment();
+        cut.next_segment(None);
         for piece in segment.chunks(piece) {
             out.extend(cut.push(piece).expect("a segment").concat());
         }

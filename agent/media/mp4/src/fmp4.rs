@@ -13,7 +13,7 @@ use mp4_atom::{Atom as _, Codec as SampleEntry, Moof, Traf, Trak, TrunEntry};
 use mtxfleet_stitch::Codec;
 use mtxfleet_wire::UnixMillis;
 
-use crate::boxes::{NON_SYNC, boxes};
+use crate::boxes::{NON_SYNC, boxes, write_box};
 use crate::demux::{Demuxer, RawFragment};
 
 /// The maximum number of samples examined per track and fragment. A one-second fragment has a few
@@ -87,6 +87,36 @@ impl Segment {
             ntp: body.get_i64(),
         })
     }
+}
+
+/// Returns `file` with an `mtxi` box, which has the fields of a [`Segment`].
+pub(crate) fn with_metadata(
+    file: &[u8],
+    run: [u8; 16],
+    number: u64,
+    dts: i64,
+    ntp: i64,
+) -> Vec<u8> {
+    let fields = [
+        &[0; 4][..],
+        &run,
+        &number.to_be_bytes(),
+        &dts.to_be_bytes(),
+        &ntp.to_be_bytes(),
+    ]
+    .concat();
+    let mut user_data = Vec::new();
+    write_box(&mut user_data, b"mtxi", &fields);
+
+    let mut out = Vec::new();
+    for (kind, body) in boxes(file) {
+        let mut body = body.to_vec();
+        if kind == b"moov" {
+            write_box(&mut body, b"udta", &user_data);
+        }
+        write_box(&mut out, kind, &body);
+    }
+    out
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -169,16 +199,6 @@ impl Parser {
     pub fn next_begin(&self) -> Option<UnixMillis> {
         self.times(self.demuxer.pending_moof()?.traf.first()?)
             .map(|times| UnixMillis(millis(times.start)))
-    }
-
-    /// Returns the latest end time among the tracks of the fragment whose `moof` has been parsed
-    /// but whose `mdat` has not.
-    pub fn next_end(&self) -> Option<UnixMillis> {
-        let tracks = self.demuxer.pending_moof()?.traf.iter();
-        tracks
-            .filter_map(|track| self.times(track))
-            .map(|times| UnixMillis(millis(times.end)))
-            .max()
     }
 
     /// Returns the time range of a fragment of this segment, and whether it has a keyframe.

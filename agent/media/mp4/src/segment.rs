@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use crate::fmp4::{Parser, Sample};
 pub use cut::Cut;
 pub use excerpt::Excerpt;
-pub use file::{SegmentFile, Tail};
+pub use file::{SegmentFile, Tail, UNNUMBERED};
 
 /// An upper bound on the size of a file's header, which is everything before the first fragment.
 pub const MAX_HEAD_BYTES: usize = 64 << 10;
@@ -45,7 +45,7 @@ pub struct Head {
 impl Head {
     /// Whether the file states its own position. Old versions of MediaMTX wrote files that do not.
     pub fn is_numbered(&self) -> bool {
-        !self.run.starts_with(file::UNNUMBERED)
+        !self.run.starts_with(UNNUMBERED)
     }
 
     /// Parses the first [`MAX_HEAD_BYTES`] bytes of a file. Returns `None` if the file is empty or
@@ -124,26 +124,6 @@ fn parts(file: &mut (impl Read + Seek), from: u64) -> io::Result<Vec<Part>> {
 /// Fails if the file cannot be read.
 pub fn whole(file: &mut (impl Read + Seek), from: u64) -> io::Result<u64> {
     Ok(parts(file, from)?.last().map_or(from, |last| last.end))
-}
-
-/// Returns the end time of the file's last complete fragment over all tracks, by the node's clock.
-/// `head` is the file's header.
-///
-/// # Errors
-/// Fails if the file cannot be read or has no complete fragment.
-pub fn end(file: &mut (impl Read + Seek), head: &[u8]) -> io::Result<UnixMillis> {
-    let parts = parts(file, head.len() as u64)?;
-    let last = parts.last().ok_or(io::ErrorKind::InvalidData)?;
-    let mut parser = Parser::default();
-    let mut description = Vec::new();
-    file.seek(SeekFrom::Start(last.begin))?;
-    file.take(last.data - last.begin)
-        .read_to_end(&mut description)?;
-
-    let read = parser.push(head).and_then(|()| parser.push(&description));
-    read.ok()
-        .and_then(|()| parser.next_end())
-        .ok_or_else(|| io::ErrorKind::InvalidData.into())
 }
 
 /// The frames of a segment's first H.264 or H.265 track, in file order.

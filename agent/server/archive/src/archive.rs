@@ -278,6 +278,7 @@ impl Archive {
         let mut spans: Vec<Segment> = Vec::new();
         for segment in listed.found {
             match spans.last_mut() {
+                _ if segment.begin == segment.end => {}
                 Some(last) if segment.end <= last.end => {}
                 Some(last) if segment.continues(last) => {
                     last.end = segment.end;

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use hyper::Method;
 use mtxfleet_mp4::segment::{Head, MAX_HEAD_BYTES};
-use mtxfleet_wire::StreamName;
+use mtxfleet_wire::{StreamName, UnixMillis};
 
 use super::{MediaMtx, ServerProblem};
 
@@ -26,6 +26,19 @@ pub fn head(path: &Path) -> io::Result<Option<(Head, Vec<u8>)>> {
         }
     }
     Ok(None)
+}
+
+/// Returns the time in a file name such as `2026-01-31_14-30-00-000000.mp4`, taken as UTC.
+pub fn time_in_name(name: &str) -> Option<UnixMillis> {
+    let part = |from, to| name.get(from..to);
+    mtxfleet_sys::rfc3339::parse(&format!(
+        "{}T{}:{}:{}.{}Z",
+        part(0, 10)?,
+        part(11, 13)?,
+        part(14, 16)?,
+        part(17, 19)?,
+        part(20, 23)?
+    ))
 }
 
 impl MediaMtx {

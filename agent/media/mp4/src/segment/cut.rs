@@ -7,8 +7,8 @@ use std::io;
 use bytes::{Bytes, BytesMut};
 use mtxfleet_wire::UnixMillis;
 
-use super::end_of;
-use crate::fmp4::Parser;
+use super::{MAX_HEAD_BYTES, end_of};
+use crate::fmp4::{Parser, with_metadata};
 
 const SECOND: i128 = 1_000_000_000;
 
@@ -29,6 +29,8 @@ pub struct Cut {
     is_over: bool,
     /// The rest of the current segment cannot be parsed. Its listed time ends at that point too.
     is_damaged: bool,
+    /// The start of the current segment, until it has been added to a header that lacks it.
+    missing_start: Option<UnixMillis>,
 }
 
 #[derive(Debug)]
@@ -57,11 +59,14 @@ impl Cut {
             origin: None,
             is_over: false,
             is_damaged: false,
+            missing_start: None,
         }
     }
 
-    /// Prepares for the next segment.
-    pub fn next_segment(&mut self) {
+    /// Prepares for the next segment. Pass its start if its header has none, as in the files of
+    /// MediaMTX before 1.15.2.
+    pub fn next_segment(&mut self, missing_start: Option<UnixMillis>) {
+        self.missing_start = missing_start;
         self.parser = Parser::default();
         self.at = 0;
         self.raw.clear();
@@ -85,7 +90,14 @@ impl Cut {
         }
 
         self.raw.extend_from_slice(piece);
-        match self.parser.push(piece) {
+        let missing_start = self.missing_start;
+        let parsed = match missing_start {
+            None => self.parser.push(piece),
+            Some(start) if self.add_start(start) => self.parser.push(&self.raw),
+            Some(_) if self.raw.len() <= MAX_HEAD_BYTES => return Ok(Vec::new()),
+            Some(_) => return Err(invalid("the file has no header".to_owned())),
+        };
+        match parsed {
             Ok(()) => {}
             Err(_) if self.parser.is_described() => self.is_damaged = true,
             Err(error) => return Err(invalid(error.to_string())),
@@ -137,6 +149,20 @@ impl Cut {
         }
 
         Ok(out)
+    }
+
+    /// Writes `start` into the buffered header. Returns false if the header is not complete yet.
+    fn add_start(&mut self, start: UnixMillis) -> bool {
+        let Some(length) = end_of(&self.raw, b"moov").filter(|end| *end <= self.raw.len()) else {
+            return false;
+        };
+        // Such files have no common timeline, so the wall clock serves as one.
+        let nanos = (start.0 as i64).saturating_mul(1_000_000);
+        let (head, rest) = self.raw.split_at(length);
+        let head = with_metadata(head, [0; 16], 0, nanos, nanos);
+        self.raw = BytesMut::from(&[&head, rest].concat()[..]);
+        self.missing_start = None;
+        true
     }
 
     /// Removes the file header or the next complete fragment from the buffer.

@@ -8,13 +8,13 @@ use bytes::Bytes;
 use mp4_atom::{Atom as _, Moof};
 use mtxfleet_wire::UnixMillis;
 
-use super::{Head, MAX_HEAD_BYTES, end_of};
+use super::{Head, MAX_HEAD_BYTES, end_of, whole};
 use crate::boxes::{MAX_BOX_BYTES, track_samples};
 use crate::demux::{Demuxer, Init, MediaSample, NANOS};
 use crate::fmp4::Segment;
 
 /// The prefix of the run ID of a file that has none. The rest of that ID is a hash of the tracks.
-pub(super) const UNNUMBERED: char = '~';
+pub const UNNUMBERED: char = '~';
 /// The bytes that follow the size at the start of every fragment.
 const FRAGMENT_MARK: &[u8] = b"moof\0\0\0\x10mfhd";
 /// The size of the first read. Most headers fit into it.
@@ -110,6 +110,14 @@ impl<R: Read + Seek> SegmentFile<R> {
             end: last.as_ref().and_then(|last| self.end_of(last)),
             is_whole: last.is_some_and(|last| last.end == self.length),
         })
+    }
+
+    /// Returns the end of the frames before the first break in the chain of fragments. A reader that
+    /// cannot seek gets no further.
+    pub fn unbroken_end(&mut self) -> io::Result<Option<UnixMillis>> {
+        let unbroken = whole(&mut self.file, self.head.length)?;
+        let last = self.last_before(unbroken)?;
+        Ok(last.and_then(|last| self.end_of(&last)))
     }
 
     /// Whether the file has a video frame from about `time` on. Without a video track, the first

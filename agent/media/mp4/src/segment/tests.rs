@@ -238,11 +238,16 @@ fn cut_spans_segments_and_starts_at_a_keyframe() {
     );
 }
 
+fn unbroken_end(file: &[u8]) -> Option<UnixMillis> {
+    let mut file = SegmentFile::open(Cursor::new(file), None).unwrap().unwrap();
+    file.unbroken_end().unwrap()
+}
+
 #[test]
 fn end_time_is_found_even_in_a_truncated_file() {
     let [file, _] = run();
     let head = &file[..end_of(&file, b"moov").expect("it has a moov")];
-    let end_of = |file: &[u8]| end(&mut Cursor::new(file), head).map(|end| end.0);
+    let end_of = |file: &[u8]| unbroken_end(file).map(|end| end.0);
     assert!(
         (1_001_990..=1_002_200).contains(&end_of(&file).expect("it has frames")),
         "{:?}",
@@ -252,7 +257,7 @@ fn end_time_is_found_even_in_a_truncated_file() {
         (1_000_990..=1_001_200)
             .contains(&end_of(&file[..file.len() - 1000]).expect("it has frames"))
     );
-    assert!(end_of(head).is_err());
+    assert_eq!(end_of(head), None);
 }
 
 /// Renames the `nth` box of type `old` to `new`.
@@ -290,13 +295,12 @@ fn file_with_only_audio_is_recognized_and_played() {
 #[test]
 fn other_codecs_and_audio_only_fragments_are_handled() {
     let [file, _] = run();
-    let head = end_of(&file, b"moov").expect("it has a moov");
     let played = |file: &[u8]| cut(&[file.to_vec()], 1_000_500, 1_009_000, 1000);
 
     // The cases are an unsupported video codec, and a last fragment with only audio.
     for (old, nth, new) in [(b"avc1", 0, b"mp4v"), (b"traf", 2, b"free")] {
         let other = renamed(file.clone(), old, nth, new);
-        let ended = end(&mut Cursor::new(&other), &other[..head]).expect("it has an end");
+        let ended = unbroken_end(&other).expect("it has an end");
         assert_eq!(ended, UnixMillis(1_002_128), "the audio track ends last");
         assert!(
             played(&other) == renamed(played(&file), old, nth, new),

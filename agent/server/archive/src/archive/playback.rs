@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::Stream;
-use mtxfleet_mp4::segment::Cut;
+use mtxfleet_mp4::segment::{Cut, UNNUMBERED};
 use mtxfleet_wire::{StreamName, UnixMillis};
 use reqwest::Response;
 
-use super::{Archive, StorageError};
+use super::{Archive, Segment, StorageError};
 
 /// How much earlier video to include when playback continues in another node's recording after a
 /// camera moved.
@@ -22,8 +22,8 @@ const RUN_OVERLAP: Duration = Duration::from_secs(1);
 
 struct Playback {
     archive: Archive,
-    /// The object keys of the remaining segments.
-    left: VecDeque<String>,
+    stream: StreamName,
+    left: VecDeque<Segment>,
     segment: Option<Response>,
     cut: Cut,
     ready: VecDeque<Bytes>,
@@ -66,10 +66,10 @@ impl Archive {
         };
         segments.retain(|segment| segment.run == run && segment.end > from);
 
-        let left = segments.iter().map(|segment| segment.key(stream)).collect();
         let playing = Playback {
             archive: self.clone(),
-            left,
+            stream: stream.clone(),
+            left: segments.into(),
             segment: None,
             cut: Cut::new(from, end),
             ready: VecDeque::new(),
@@ -88,9 +88,10 @@ impl Playback {
                 return Ok(None);
             }
             let Some(segment) = &mut self.segment else {
-                let Some(key) = self.left.pop_front() else {
+                let Some(next) = self.left.pop_front() else {
                     return Ok(None);
                 };
+                let key = next.key(&self.stream);
                 let object = self
                     .archive
                     .storage
@@ -100,7 +101,8 @@ impl Playback {
                 self.segment = Some(object.ok_or_else(|| {
                     io::Error::other(format!("{key} has disappeared from the archive"))
                 })?);
-                self.cut.next_segment();
+                let is_unnumbered = next.run.starts_with(UNNUMBERED);
+                self.cut.next_segment(is_unnumbered.then_some(next.begin));
                 continue;
             };
 

@@ -3,6 +3,7 @@
 use axum::body::Bytes;
 use futures::TryStreamExt as _;
 use mtxfleet_drain::Archived;
+use mtxfleet_mp4::fixtures::{TWO_SECONDS, as_segment};
 use mtxfleet_mp4::segment::Index;
 use mtxfleet_node::event::Event;
 use mtxfleet_test_support::storage::Store;
@@ -33,32 +34,8 @@ pub(super) fn archive_at(address: std::net::SocketAddr) -> Archive {
 
 /// Returns a two-second segment of a recording that began 1,000 s after the Unix epoch.
 fn segment(number: u64) -> Vec<u8> {
-    const FILE: &[u8] = mtxfleet_mp4::fixtures::TWO_SECONDS;
-    let boxed = |kind: &[u8], body: &[u8]| {
-        [&(body.len() as u32 + 8).to_be_bytes()[..], kind, body].concat()
-    };
-    let at = FILE
-        .windows(4)
-        .position(|bytes| bytes == b"moov")
-        .expect("it has one")
-        - 4;
-    let end = at + u32::from_be_bytes(*FILE[at..].first_chunk().expect("a size")) as usize;
     let since = number as i64 * 2_000_000_000;
-    let times = [
-        since.to_be_bytes(),
-        (since + 1_000_000_000_000).to_be_bytes(),
-    ]
-    .concat();
-    let own = boxed(
-        b"mtxi",
-        &[&[0; 4][..], &[7; 16], &number.to_be_bytes(), &times].concat(),
-    );
-    let moov = boxed(
-        b"moov",
-        &[&FILE[at + 8..end], &boxed(b"udta", &own)].concat(),
-    );
-
-    [&FILE[..at], &moov, &FILE[end..]].concat()
+    as_segment(TWO_SECONDS, 7, number, since, since + 1_000_000_000_000)
 }
 
 async fn until(events: &mut mpsc::Receiver<Event>, condition: impl Fn(&Archived) -> bool) {
@@ -168,6 +145,63 @@ async fn recordings_are_uploaded_once_and_play_after_local_deletion() {
         Ok((Vec::new(), None)),
         "a parent directory is not a stream"
     );
+}
+
+#[tokio::test]
+async fn files_of_an_older_mediamtx_are_uploaded_and_play() {
+    let store = Store::default();
+    let dir = tempfile::tempdir().unwrap();
+    let archive = archive_at(store.start().await);
+    std::fs::create_dir(dir.path().join("cam1")).unwrap();
+    let write = |second: u64| {
+        let name = format!("cam1/1970-01-01_00-16-{second}-000000.mp4");
+        std::fs::write(dir.path().join(name), TWO_SECONDS).unwrap();
+    };
+
+    // The second pass is a restarted agent. Its new file has the same size as the uploaded ones.
+    for (seconds, puts) in [(&[40, 42][..], 2), (&[50], 3)] {
+        seconds.iter().copied().for_each(write);
+        let mut events = archive.upload_by(dir.path().to_owned(), SOON);
+        until(&mut events, |archived| archived.left == 0).await;
+        assert_eq!(store.bucket().puts, puts);
+    }
+
+    let stream = StreamName::new("cam1").unwrap();
+    let listed = archive.spans(&stream, Some(UnixMillis(0)), UnixMillis(u64::MAX));
+    let (spans, _) = listed.await.unwrap();
+    let spans: Vec<_> = spans
+        .iter()
+        .map(|it| (it.start.0, it.seconds as u64))
+        .collect();
+    assert_eq!(spans, [(1_000_000, 4), (1_010_000, 2)]);
+
+    let length = Duration::from_secs(5);
+    let playing = archive.play(&stream, UnixMillis(1_001_500), length, Duration::ZERO);
+    let pieces: Vec<Bytes> = playing.await.unwrap().unwrap().try_collect().await.unwrap();
+    let frames = Index::read(&pieces.concat()[..]).unwrap().frames;
+    assert_eq!(frames.len(), 75);
+    assert!((1_001_000..1_001_200).contains(&frames[0].wall.0));
+    assert!((1_003_800..1_004_200).contains(&frames[74].wall.0));
+}
+
+#[tokio::test]
+async fn file_with_a_damaged_first_fragment_is_kept_but_not_listed() {
+    let store = Store::default();
+    let dir = tempfile::tempdir().unwrap();
+    let archive = archive_at(store.start().await);
+    let mut file = segment(0);
+    let at = file.windows(4).position(|kind| kind == b"moof").unwrap();
+    file[at - 4..at + 100].fill(0);
+    std::fs::create_dir(dir.path().join("cam1")).unwrap();
+    std::fs::write(dir.path().join("cam1/0.mp4"), file).unwrap();
+
+    let mut events = archive.upload_by(dir.path().to_owned(), SOON);
+    until(&mut events, |archived| archived.left == 0).await;
+    assert_eq!(store.bucket().puts, 1);
+
+    let stream = StreamName::new("cam1").unwrap();
+    let listed = archive.spans(&stream, Some(UnixMillis(0)), UnixMillis(u64::MAX));
+    assert_eq!(listed.await, Ok((Vec::new(), None)));
 }
 
 #[tokio::test]

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use mtxfleet_aws::StorageError;
 use mtxfleet_drain::Archived;
-use mtxfleet_mediamtx::recorded::head;
-use mtxfleet_mp4::segment;
+use mtxfleet_mediamtx::recorded::time_in_name;
+use mtxfleet_mp4::segment::SegmentFile;
 use mtxfleet_node::effect::Pace;
 use mtxfleet_node::event::Event;
 use mtxfleet_sys::clock::Clock;
@@ -392,7 +392,7 @@ impl StreamUpload {
         let size = *size;
         let found = tokio::task::spawn_blocking(move || read_segment(&of, size)).await?;
 
-        // A file without a valid segment cannot be played, so skip it.
+        // A file without a header or without frames has nothing to keep.
         let Some(segment) = found? else { return Ok(()) };
         let key = segment.key(&self.stream);
         if self.archived.is_none() {
@@ -427,20 +427,33 @@ impl StreamUpload {
 
 /// Reads a file's segment metadata. Returns `None` if the file is not a segment or has no frames.
 fn read_segment(path: &Path, size: u64) -> io::Result<Option<Segment>> {
-    let Some((head, bytes)) = head(path)? else {
+    let named = path
+        .file_name()
+        .and_then(|name| time_in_name(name.to_str()?));
+    let Some(mut file) = SegmentFile::open(File::open(path)?, named)? else {
         return Ok(None);
     };
-    match segment::end(&mut File::open(path)?, &bytes) {
-        Ok(end) => Ok(Some(Segment {
-            begin: head.start,
-            end,
-            run: head.run,
-            number: head.number,
-            size,
-        })),
-        Err(error) if error.kind() == io::ErrorKind::InvalidData => Ok(None),
-        Err(error) => Err(error),
-    }
+    let begin = file.head.start;
+    let end = match file.unbroken_end()? {
+        Some(end) => end,
+        // The archive cannot play frames that follow damage, but it must still keep them.
+        None if file.tail()?.end.is_some() => begin,
+        None => return Ok(None),
+    };
+
+    // The number tells the files of a run apart, so an unnumbered file gets its start time.
+    let number = if file.head.is_numbered() {
+        file.head.number
+    } else {
+        begin.0
+    };
+    Ok(Some(Segment {
+        begin,
+        end,
+        run: file.head.run,
+        number,
+        size,
+    }))
 }
 
 #[cfg(test)]

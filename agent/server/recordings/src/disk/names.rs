@@ -71,16 +71,7 @@ impl Name {
 
     /// Returns the time in the name. It is right if MediaMTX runs in UTC, and for imported files.
     pub(crate) fn as_utc(&self) -> Option<UnixMillis> {
-        let name = self.to_string();
-        let part = |from, to| name.get(from..to);
-        mtxfleet_sys::rfc3339::parse(&format!(
-            "{}T{}:{}:{}.{}Z",
-            part(0, 10)?,
-            part(11, 13)?,
-            part(14, 16)?,
-            part(17, 19)?,
-            part(20, 23)?
-        ))
+        mtxfleet_mediamtx::recorded::time_in_name(&self.to_string())
     }
 }
 
