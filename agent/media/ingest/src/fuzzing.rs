@@ -20,7 +20,10 @@ use crate::video::Video;
 pub fn sdp(bytes: &[u8]) {
     let setup = Request::builder(Method::Setup, Version::V1_0).build(Vec::new());
     if let Some(video) = Video::new(bytes, &[(setup.clone(), 0), (setup, 2)]) {
-        _ = (video.h264(), video.parameter_sets_before(&rtp(&[])));
+        _ = (
+            video.h264(),
+            video.parameter_sets_before(&video.announced, &rtp(&[])),
+        );
     }
 
     let description = Description::parse(bytes);

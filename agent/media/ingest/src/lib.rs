@@ -47,6 +47,8 @@ mod ring;
 
 mod keyframe_injector;
 
+mod parameter_sets;
+
 mod video;
 
 mod choice;

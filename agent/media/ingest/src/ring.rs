@@ -7,9 +7,11 @@ use std::io::IoSlice;
 use std::time::Duration;
 
 use bytes::Bytes;
+use mtxfleet_codec::Codec;
 use mtxfleet_wire::Mono;
 
 use crate::keyframe_injector::KeyframeInjector;
+use crate::parameter_sets::ParameterSets;
 
 /// How long packets are kept for a node that lags behind.
 pub const RETENTION: Duration = Duration::from_secs(10);
@@ -40,11 +42,13 @@ impl Chunk {
 
 /// The start of a frame that is displayed after all the frames that arrived before it. A new node
 /// can start at such a frame, but not at a B-frame.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug)]
 struct Frame {
     at: u64,
     arrived: Mono,
     is_keyframe: bool,
+    /// The parameter sets that the camera has sent up to the end of this frame.
+    parameter_sets: ParameterSets,
 }
 
 /// The point in the stream at which a new node starts.
@@ -52,7 +56,7 @@ struct Frame {
 pub struct StartPoint {
     pub at: u64,
     /// The bytes that the node needs first: a copy of the last keyframe unless the stream has one
-    /// at the starting offset `at`, and the headers for RTMP.
+    /// at the starting offset `at`, changed parameter sets, and the headers for RTMP.
     pub first: Bytes,
 }
 
@@ -74,6 +78,8 @@ pub struct Ring {
     chunks: VecDeque<Chunk>,
     frames: VecDeque<Frame>,
     pub injector: KeyframeInjector,
+    /// The parameter sets that the camera has sent so far.
+    pub parameter_sets: ParameterSets,
     /// The offset of the keyframe that is still being received.
     keyframe_begun: Option<u64>,
     /// The offset up to which the buffered bytes have been sent to every node that the camera is
@@ -145,6 +151,7 @@ impl Ring {
                 at: self.end,
                 arrived: now,
                 is_keyframe: false,
+                parameter_sets: self.parameter_sets.clone(),
             });
         }
     }
@@ -154,6 +161,21 @@ impl Ring {
         if let Some(last) = self.frames.back_mut() {
             (last.is_keyframe, self.keyframe_begun) = (true, Some(last.at));
         }
+    }
+
+    /// Remembers a NAL unit of the current frame if it is a parameter set.
+    pub fn note_unit(&mut self, codec: Codec, unit: &[u8]) {
+        if self.parameter_sets.note(codec, unit)
+            && let Some(last) = self.frames.back_mut()
+        {
+            last.parameter_sets = self.parameter_sets.clone();
+        }
+    }
+
+    /// Returns the parameter sets that a node needs if it starts at the offset `at`.
+    pub fn parameter_sets_at(&self, at: u64) -> &ParameterSets {
+        let frame = self.frames.iter().find(|frame| frame.at >= at);
+        frame.map_or(&self.parameter_sets, |frame| &frame.parameter_sets)
     }
 
     /// Prevents a new node from starting at any frame received so far.

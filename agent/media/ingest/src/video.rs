@@ -1,13 +1,13 @@
 //! Finds frame boundaries and keyframes in a camera's H.264 or H.265 RTP packets. The ring buffer
 //! uses them as starting points. This module does no I/O.
 
-use std::collections::BTreeMap;
-
 use mtxfleet_codec::{
     Codec, Keyframe, KeyframeDetector, Payload, RtpHeader, nal_units, sdp_parameter_sets,
 };
 use mtxfleet_rtsp::sdp::{Description, Media};
 use rtsp_types::Request;
+
+use crate::parameter_sets::ParameterSets;
 
 /// One second in ticks of the video clock (RFC 6184, section 8.2.1). Frames are assumed to be
 /// reordered by less than this.
@@ -18,16 +18,14 @@ pub const SECOND: u32 = 90_000;
 pub struct Video {
     /// The interleaved channel of the track's RTP packets.
     channel: u8,
-    codec: Codec,
-    /// The track's `fmtp` attribute from the SDP.
-    format: String,
+    pub codec: Codec,
+    /// The parameter sets in the SDP, which every node receives.
+    pub announced: ParameterSets,
     /// The RTP timestamp of the frame that is arriving, and the detector that checks whether its
     /// packets form a keyframe.
     current_frame: Option<(u32, KeyframeDetector)>,
     /// The latest presentation timestamp seen so far.
     newest: Option<u32>,
-    /// The latest parameter set of each NAL unit type, from the SDP or from the stream.
-    parameter_sets: BTreeMap<u8, Vec<u8>>,
 }
 
 /// The role of a packet within the video stream.
@@ -64,37 +62,38 @@ impl Video {
                 let codec = Codec::from_encoding(&format.encoding()?.0);
                 (codec != Codec::Other).then_some((codec, format))
             })?;
+            let mut announced = ParameterSets::default();
+            let in_sdp = sdp_parameter_sets(codec, format.fmtp.as_deref().unwrap_or_default());
+            for unit in nal_units(&in_sdp) {
+                announced.note(codec, unit);
+            }
             Some(Self {
                 channel: *channel,
                 codec,
-                format: format.fmtp.clone().unwrap_or_default(),
+                announced,
                 current_frame: None,
                 newest: None,
-                parameter_sets: BTreeMap::new(),
             })
         };
 
-        let mut video = setups.iter().enumerate().find_map(track)?;
-        nal_units(&video.announced_parameter_sets())
-            .for_each(|unit| video.note_parameter_set(unit));
-        Some(video)
+        setups.iter().enumerate().find_map(track)
     }
 
-    fn announced_parameter_sets(&self) -> bytes::Bytes {
-        sdp_parameter_sets(self.codec, &self.format)
+    /// Returns the complete NAL units in a packet, if that belongs to this track.
+    pub fn units<'a>(
+        &self,
+        channel: u8,
+        packet: &'a [u8],
+    ) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+        let codec = self.codec;
+        let payload = payload(packet).filter(|_| channel == self.channel);
+        payload
+            .into_iter()
+            .flat_map(move |(_, payload)| Payload::parse(codec, payload).complete_units())
     }
 
-    fn note_parameter_set(&mut self, unit: &[u8]) {
-        if self.codec.nal_kind(unit).is_parameter_set() {
-            self.parameter_sets
-                .insert(self.codec.nal_type(unit[0]), unit.to_vec());
-        }
-    }
-
-    /// Returns interleaved packets that add the parameter sets to the frame that starts `next`.
-    /// MediaMTX discards video until it receives a keyframe or a parameter set, and a camera with
-    /// intra refresh has no keyframe to repeat.
-    pub fn parameter_sets_before(&self, next: &[u8]) -> Vec<u8> {
+    /// Returns interleaved packets that add `sets` to the frame that starts `next`.
+    pub fn parameter_sets_before(&self, sets: &ParameterSets, next: &[u8]) -> Vec<u8> {
         let Some(
             [
                 b'$',
@@ -112,9 +111,8 @@ impl Video {
             return Vec::new();
         };
 
-        let first =
-            u16::from_be_bytes([*high, *low]).wrapping_sub(self.parameter_sets.len() as u16);
-        let packet = |(index, unit): (usize, &Vec<u8>)| {
+        let first = u16::from_be_bytes([*high, *low]).wrapping_sub(sets.units().len() as u16);
+        let packet = |(index, unit): (usize, &[u8])| {
             let [length, sequence] =
                 [(12 + unit.len()) as u16, first.wrapping_add(index as u16)].map(u16::to_be_bytes);
             [
@@ -128,8 +126,7 @@ impl Video {
             .concat()
         };
 
-        self.parameter_sets
-            .values()
+        sets.units()
             .filter(|_| *channel == self.channel)
             .enumerate()
             .flat_map(packet)
@@ -139,17 +136,13 @@ impl Video {
     /// Returns the parameter sets from the SDP (RFC 6184, section 8.1), or `None` if the track is
     /// not H.264.
     pub fn h264(&self) -> Option<Vec<Vec<u8>>> {
-        let sets = self.announced_parameter_sets();
-        (self.codec == Codec::H264).then(|| nal_units(&sets).map(<[u8]>::to_vec).collect())
+        (self.codec == Codec::H264).then(|| self.announced.units().map(<[u8]>::to_vec).collect())
     }
 
     pub fn classify(&mut self, channel: u8, packet: &[u8]) -> PacketKind {
         let Some((time, payload)) = payload(packet).filter(|_| channel == self.channel) else {
             return PacketKind::default();
         };
-        Payload::parse(self.codec, payload)
-            .complete_units()
-            .for_each(|unit| self.note_parameter_set(unit));
 
         let known = self.current_frame.take().filter(|(last, _)| *last == time);
         let begins = known.is_none();
@@ -284,13 +277,17 @@ mod tests {
 
     #[test]
     fn latest_parameter_sets_are_added_to_the_first_replayed_frame() {
-        let mut video = video("streamid=1");
+        let video = video("streamid=1");
+        let mut sets = ParameterSets::default();
         for payload in [
             &[0x78, 0, 2, 0x67, 1, 0, 2, 0x68, 1][..],
             &[0x41, 0],
             &[0x67, 2],
+            &[0x67, 3, 0, 0, 1, 0x65],
         ] {
-            video.classify(2, &packet(1, payload));
+            for unit in video.units(2, &packet(1, payload)) {
+                sets.note(video.codec, unit);
+            }
         }
 
         let interleaved = |channel, second_byte, sequence, payload: [u8; 2]| {
@@ -324,12 +321,12 @@ mod tests {
         ]
         .concat();
         assert_eq!(
-            video.parameter_sets_before(&interleaved(2, 0x80 | 96, 7, [0x41, 0])),
+            video.parameter_sets_before(&sets, &interleaved(2, 0x80 | 96, 7, [0x41, 0])),
             expected
         );
         assert!(
             video
-                .parameter_sets_before(&interleaved(4, 0, 7, [0, 0]))
+                .parameter_sets_before(&sets, &interleaved(4, 0, 7, [0, 0]))
                 .is_empty(),
             "another track comes first"
         );

@@ -26,6 +26,7 @@ use super::{Event, Held};
 use crate::Publishing;
 use crate::handshake::{Connection, Handshake, Requests, RtspRequests};
 use crate::input::{Buffers, Input, RtmpInput, RtspInput};
+use crate::parameter_sets::ParameterSets;
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct Handover {
@@ -51,6 +52,9 @@ pub(super) struct Handover {
     /// All nodes to which the previous balancer publishes the camera.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     nodes: Vec<NodeId>,
+    /// The parameter sets that the camera had sent when the oldest buffered frame arrived.
+    #[serde(default, skip_serializing_if = "ParameterSets::is_empty")]
+    parameter_sets: ParameterSets,
     #[serde(flatten)]
     protocol: Protocol,
 }
@@ -197,6 +201,7 @@ impl Held {
             age: Some(handshake.authenticated.elapsed()),
             udp: None,
             nodes: self.plan.nodes().cloned().collect(),
+            parameter_sets: ring.parameter_sets_at(0).clone(),
             kept: ring
                 .chunks()
                 .map(|(came, bytes)| (now.since(came), bytes.len()))
@@ -322,6 +327,7 @@ pub(crate) async fn take_over(
     let chunks_length: usize = handover.kept.iter().map(|(_, length)| length).sum();
     let keyframe = kept.get(chunks_length..).filter(|bytes| !bytes.is_empty());
     held.buffers.ring.injector.keyframe = Vec::from_iter(keyframe.map(Bytes::copy_from_slice));
+    held.buffers.ring.parameter_sets = handover.parameter_sets;
     for (age, length) in handover.kept {
         let chunk = kept.split_off(..length).unwrap_or_default();
         held.input

@@ -11,6 +11,7 @@ use mtxfleet_wire::Mono;
 
 use super::Buffers;
 use crate::keyframe_injector::flv;
+use crate::parameter_sets::ParameterSets;
 use crate::ring::{Ring, StartPoint};
 
 /// MediaMTX reads 2 s of an RTMP stream to find its tracks before it offers the stream (v1.20.1). A
@@ -116,6 +117,9 @@ impl RtmpInput {
                 if !is_repeated {
                     buffers.ring.forget_frames();
                 }
+                if self.main_track() == Some(track) {
+                    buffers.ring.parameter_sets = ParameterSets::default();
+                }
             }
             Some(
                 frame @ Tag {
@@ -140,6 +144,9 @@ impl RtmpInput {
                 buffers.ring.begin_frame(arrived, is_late && !is_keyframe);
                 if is_keyframe {
                     buffers.mark_keyframe();
+                }
+                if let Some((codec, units)) = flv::nal_units(&frame) {
+                    units.for_each(|unit| buffers.ring.note_unit(codec, unit));
                 }
             }
             _ => {}
@@ -199,6 +206,12 @@ impl RtmpInput {
         let first = injected
             .clone()
             .or_else(|| Message::decode_all(&backlog).next());
+        let sets = ring.parameter_sets_at(position.at);
+        let changed_sets = first
+            .as_ref()
+            .filter(|frame| Tag::from_message(frame).map(|tag| tag.track) == self.main_track())
+            .filter(|_| !sets.is_empty())
+            .and_then(|frame| flv::with_only(sets, frame));
         let timestamp = first.map_or(self.newest.unwrap_or_default(), |message| message.timestamp);
         let kept = self.kept_messages(position.at).map(|message| Message {
             timestamp,
@@ -207,6 +220,7 @@ impl RtmpInput {
         StartPoint {
             at: position.at,
             first: kept
+                .chain(changed_sets)
                 .chain(injected)
                 .flat_map(|message| message.encode())
                 .collect(),

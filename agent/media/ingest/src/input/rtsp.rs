@@ -87,6 +87,12 @@ impl RtspInput {
             if is_keyframe {
                 buffers.mark_keyframe();
             }
+            if let Some(video) = &self.video {
+                let packet = &buffers.read[length + INTERLEAVED_PREFIX_LEN..][..packet_len];
+                for unit in video.units(channel, packet) {
+                    buffers.ring.note_unit(video.codec, unit);
+                }
+            }
 
             length += next;
         }
@@ -96,12 +102,23 @@ impl RtspInput {
 
     pub(super) fn start(&self, ring: &Ring, wanted: Mono, oldest: Mono) -> StartPoint {
         let start = ring.start(wanted, oldest);
-        match &self.video {
-            Some(video) if ring.injector.keyframe.is_empty() => StartPoint {
-                first: video.parameter_sets_before(&ring.copy(start.at)).into(),
-                ..start
-            },
-            _ => start,
+        let Some(video) = &self.video else {
+            return start;
+        };
+        let sets = video
+            .announced
+            .updated_with(ring.parameter_sets_at(start.at));
+
+        // MediaMTX discards video until it receives a keyframe or a parameter set. A camera with
+        // intra refresh has no keyframe to repeat, so it needs even the announced sets again.
+        if sets == video.announced && !ring.injector.keyframe.is_empty() {
+            return start;
+        }
+        let next = [&start.first[..], &ring.copy(start.at)].concat();
+        let packets = video.parameter_sets_before(&sets, &next);
+        StartPoint {
+            at: start.at,
+            first: [&packets[..], &start.first].concat().into(),
         }
     }
 
@@ -126,5 +143,57 @@ impl RtspInput {
         // Writing to a `Vec` cannot fail.
         _ = answer.write(&mut bytes);
         bytes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use bytes::BytesMut;
+    use rtsp_types::Url;
+
+    use super::*;
+
+    const SDP: &str = "v=0\r\no=- 0 0 IN IP4 127.0.0.1\r\ns=x\r\nt=0 0\r\nm=video 0 RTP/AVP 96\r\n\
+        a=rtpmap:96 H264/90000\r\na=fmtp:96 sprop-parameter-sets=ZwE=,aAE=\r\n";
+    const KEYFRAME: [u8; 2] = [0x65, 0x80];
+
+    #[test]
+    fn new_node_gets_the_parameter_sets_that_apply_where_it_starts() {
+        let setup = Request::builder(Method::Setup, Version::V1_0)
+            .request_uri(Url::parse("rtsp://127.0.0.1/cam1").unwrap())
+            .build(Vec::new());
+        let mut input = RtspInput {
+            session: None,
+            video: Video::new(SDP.as_bytes(), &[(setup, 0)]),
+        };
+        let mut buffers = Buffers::new(BytesMut::new(), Default::default(), Mono::default());
+        let time = |second: u8| Mono(Duration::from_secs(second.into()));
+
+        // The camera sends a new SPS only with the keyframes of the seconds 1 and 3.
+        for second in 0..5 {
+            let sps = [1, 3].contains(&second).then_some([0x67, second + 1]);
+            for unit in sps.into_iter().chain([KEYFRAME]) {
+                let header = [b'$', 0, 0, 14, 0x80, 96, 0, 9, 0, 0, 0, second, 1, 2, 3, 4];
+                buffers
+                    .read
+                    .extend_from_slice(&[&header[..], &unit].concat());
+            }
+            input.process(&mut buffers, time(second));
+        }
+
+        let added = |second| {
+            let start = input.start(&buffers.ring, time(second), time(0));
+            Vec::from_iter(
+                start
+                    .first
+                    .chunks(18)
+                    .map(|packet| [packet[16], packet[17]]),
+            )
+        };
+        assert!(added(0).is_empty());
+        assert_eq!(added(2), [[0x67, 2], [0x68, 1]]);
+        assert_eq!(added(4), [[0x67, 4], [0x68, 1]]);
     }
 }

@@ -5,16 +5,38 @@ use mtxfleet_codec::{Codec, NalKind};
 use mtxfleet_rtmp::{Content, Message, Tag};
 
 use super::order::Layout;
+use crate::parameter_sets::ParameterSets;
+
+/// Returns the codec and the NAL units of a frame, if it is H.264 or H.265.
+pub(crate) fn nal_units<'a>(
+    frame: &Tag<'a>,
+) -> Option<(Codec, impl Iterator<Item = &'a [u8]> + use<'a>)> {
+    let codec = match (frame.is_h264, frame.is_h265) {
+        (true, _) => Codec::H264,
+        (_, true) => Codec::H265,
+        _ => return None,
+    };
+    Some((codec, units(frame.data, 4)))
+}
+
+/// Returns a message with the same time and track as `frame`, which contains only `sets`.
+pub(crate) fn with_only(sets: &ParameterSets, frame: &Message) -> Option<Message> {
+    let tag = Tag::from_message(frame).filter(|tag| composition_offset(tag).is_some())?;
+    let mut body = frame.body[..frame.body.len() - tag.data.len()].to_vec();
+    for unit in sets.units() {
+        body.extend((unit.len() as u32).to_be_bytes());
+        body.extend(unit);
+    }
+    Some(Message { body, ..*frame })
+}
 
 /// Whether a frame of H.264 or H.265 is an ordinary picture. Encoders with intra refresh or open
 /// GOPs flag some of those as keyframes, but MediaMTX does not start a recording there.
 pub(crate) fn has_ordinary_slices(frame: &Tag<'_>) -> bool {
-    let codec = match (frame.is_h264, frame.is_h265) {
-        (true, _) => Codec::H264,
-        (_, true) => Codec::H265,
-        _ => return false,
+    let Some((codec, units)) = nal_units(frame) else {
+        return false;
     };
-    let mut kinds = units(frame.data, 4).map(|unit| codec.nal_kind(unit));
+    let mut kinds = units.map(|unit| codec.nal_kind(unit));
     kinds.find(|kind| kind.is_slice()) == Some(NalKind::Slice)
 }
 

@@ -127,6 +127,32 @@ fn recovery_point_is_no_starting_point_although_it_is_flagged_as_a_keyframe() {
 }
 
 #[test]
+fn parameter_sets_in_a_frame_are_repeated_until_the_next_sequence_header() {
+    let header = b"\x17\0\0\0\0";
+    let sps = b"\x17\x01\0\0\0\0\0\0\x02\x67\x01";
+    let keyframe = b"\x17\x01\0\0\0\0\0\0\x02\x65\x01";
+    let mut publisher = Publisher::with(RtmpInput::default(), 0);
+    let send_keyframes = |publisher: &mut Publisher| {
+        for _ in 0..20 {
+            publisher.time += 1000;
+            publisher.send(9, keyframe);
+        }
+    };
+
+    publisher.send(9, header);
+    publisher.send(9, &[&sps[..], &keyframe[5..]].concat());
+    send_keyframes(&mut publisher);
+    assert_eq!(
+        publisher.replay()[..3],
+        at(17_000, &[header, sps, keyframe])
+    );
+
+    publisher.send(9, header);
+    send_keyframes(&mut publisher);
+    assert_eq!(publisher.replay()[..2], at(37_000, &[header, keyframe]));
+}
+
+#[test]
 fn muted_audio_track_is_announced_by_its_last_frame() {
     let mut publisher = Publisher::new();
     publisher.send(8, AUDIO_FRAME);
