@@ -21,6 +21,8 @@ const FRAGMENT_MARK: &[u8] = b"moof\0\0\0\x10mfhd";
 const SHORT_HEAD_BYTES: u64 = 4 << 10;
 /// The number of bytes that are searched for a fragment at a time.
 const SEARCH_BYTES: u64 = 16 << 10;
+/// An ingestion node disconnects a camera that is silent for this many nanoseconds.
+const MAX_FRAME_DURATION: i128 = 25 * NANOS;
 
 #[derive(Debug)]
 pub struct SegmentFile<R> {
@@ -283,9 +285,21 @@ impl<R: Read + Seek> SegmentFile<R> {
                 _ => return Ok(None),
             }
         }
+
+        // If a camera's timestamps jump ahead, MediaMTX ends the file with a frame that lasts for
+        // the whole jump. That frame would hide the recording that follows.
+        let end = begin + (before_data + data.len()) as u64;
+        if end == self.length {
+            for sample in &mut samples {
+                let track = &self.init.tracks[sample.track];
+                if track.nanos(sample.duration.into()) > MAX_FRAME_DURATION {
+                    sample.duration = track.timescale;
+                }
+            }
+        }
         Ok(Some(Fragment {
             begin,
-            end: begin + (before_data + data.len()) as u64,
+            end,
             samples,
         }))
     }

@@ -260,6 +260,19 @@ fn end_time_is_found_even_in_a_truncated_file() {
     assert_eq!(end_of(head), None);
 }
 
+#[test]
+fn jump_of_the_timestamps_does_not_extend_the_file() {
+    let mut demuxer = crate::demux::Demuxer::default();
+    let mut samples = demuxer.push(&numbered_frames(&[0, 1, 2])).unwrap();
+    let last = samples.iter_mut().rfind(|it| it.track == 0).unwrap();
+    last.duration = 3_600 * 90_000;
+    let mut writer = crate::fragmented::FragmentWriter::default();
+    let file = writer.write(demuxer.init().unwrap(), &samples).unwrap();
+
+    let file = as_segment(&file, 1, 0, 0, 1_000_000_000_000);
+    assert_eq!(unbroken_end(&file), Some(UnixMillis(1_001_080)));
+}
+
 /// Renames the `nth` box of type `old` to `new`.
 fn renamed(mut file: Vec<u8>, old: &[u8; 4], nth: usize, new: &[u8; 4]) -> Vec<u8> {
     let at = file
