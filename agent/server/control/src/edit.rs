@@ -195,7 +195,7 @@ impl Edit {
                 .ok_or_else(|| anyhow::anyhow!("invalid duration in {key}"))?;
             rule.push((
                 stored,
-                if time == Duration::ZERO {
+                if time == Duration::ZERO && stored == "retention" {
                     "forever".to_owned()
                 } else {
                     format!("{}s", time.as_secs())
