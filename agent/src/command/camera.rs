@@ -16,7 +16,7 @@ use toml_edit::DocumentMut;
 
 use super::api::{AgentAccess, Api};
 use super::output::print_text;
-use super::settings_change::{change, document};
+use super::settings_change::{change, describe_removal, document};
 use super::{input, table};
 
 #[derive(Debug, clap::Subcommand)]
@@ -288,7 +288,9 @@ async fn remove(api: &Api, name: &str) -> anyhow::Result<()> {
         remove_path(document, name)
     };
     let ((), rollout) = change(api, &format!("camera {name} removed"), remove).await?;
-    print_text(format!("Removed camera {name}. {rollout}\n"))
+    let exists = |document: &mut DocumentMut| Ok(has(&cameras(document)?, name));
+    let removed = describe_removal(api, &format!("camera {name}"), exists).await;
+    print_text(format!("{removed} {rollout}\n"))
 }
 
 #[cfg(test)]

@@ -62,6 +62,24 @@ pub async fn change<T>(
     bail!("another command keeps changing the fleet settings at the same time; try again")
 }
 
+/// Reports the removal of a user or a camera, which `exists` looks for. A declared entry remains in
+/// effect, because the removal deletes only the copy that it was hiding.
+pub async fn describe_removal(
+    api: &Api,
+    entry: &str,
+    exists: impl Fn(&mut DocumentMut) -> anyhow::Result<bool>,
+) -> String {
+    let remains = async { exists(&mut document(&api.settings(None).await?)?) };
+    if remains.await.unwrap_or(false) {
+        format!(
+            "Removed only a hidden copy of {entry}, which still exists. To remove it, delete it \
+             from settings.file or the Helm values."
+        )
+    } else {
+        format!("Removed {entry}.")
+    }
+}
+
 /// Submits a version that replaces the text `current`, and warns if a node will ignore part of the
 /// change. Returns `None` if the request is not based on the current version.
 pub async fn submit(

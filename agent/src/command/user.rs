@@ -19,7 +19,7 @@ use toml_edit::{Array, DocumentMut, Table, value};
 use super::api::{AgentAccess, Api};
 use super::output::print_text;
 use super::revoked::Ended;
-use super::settings_change::change;
+use super::settings_change::{change, describe_removal};
 use super::{input, urls};
 
 /// The alphabet of generated passwords. It omits look-alike characters, and is safe in URLs and
@@ -206,7 +206,8 @@ async fn remove(access: &AgentAccess, name: &str) -> anyhow::Result<()> {
     } else {
         ""
     };
-    print_text(format!("Removed user {name}. {rollout} {ended}\n{warning}"))
+    let removed = describe_removal(&api, &format!("user {name}"), |it| exists(it, name)).await;
+    print_text(format!("{removed} {rollout} {ended}\n{warning}"))
 }
 
 async fn rotate_password(access: &AgentAccess, name: &str, keep: &str) -> anyhow::Result<()> {
@@ -501,6 +502,15 @@ mod tests {
                 waits
             );
         }
+    }
+
+    #[tokio::test]
+    async fn user_that_remains_in_effect_is_not_reported_as_removed() {
+        let (access, _) = agent("[[access.user]]\nname = \"carl\"\n").await;
+        let api = Api::new(&access).unwrap();
+        let describe = async |name| describe_removal(&api, name, |it| exists(it, name)).await;
+        assert_eq!(describe("erin").await, "Removed erin.");
+        assert!(describe("carl").await.contains("which still exists"));
     }
 
     #[tokio::test]

@@ -19,10 +19,11 @@ use mtxfleet_config_reader::renamed;
 use sha2::{Digest as _, Sha256};
 use toml::{Table, Value};
 
-/// The TOML paths of the user and camera arrays. Each element of these arrays is overridden
-/// separately, whereas any other key is overridden as a whole.
+/// The TOML paths of the arrays of users, cameras and their recording settings. Each element of
+/// these arrays is overridden separately, whereas any other key is overridden as a whole.
 const USERS: [&str; 2] = ["access", "user"];
 const CAMERAS: [&str; 1] = ["camera"];
+const RECORDINGS: [&str; 2] = ["recording", "camera"];
 
 /// Identifies one item of the fleet settings that can be overridden separately: a user, a camera or
 /// any other key.
@@ -39,11 +40,8 @@ impl fmt::Display for EntryKey {
         match self.name.as_deref() {
             None => f.write_str(&self.path.join(".")),
             Some("") => f.write_str("the users without a name"),
-            Some(name) => write!(
-                f,
-                "{} {name}",
-                if self.path == USERS { "user" } else { "camera" }
-            ),
+            Some(name) if self.path == USERS => write!(f, "user {name}"),
+            Some(name) => write!(f, "{} {name}", self.path.join(".")),
         }
     }
 }
@@ -176,6 +174,9 @@ impl Declared {
 
     /// Returns the names of the replicated users, cameras and keys that `settings.file` overrides
     /// with a different value.
+    ///
+    /// A user counts even if the values are equal, as they are after a restore. Removing that user
+    /// from the file would not revoke any access.
     pub fn conflicts(&self, replicated: &str) -> Vec<String> {
         let entries = if self.is_empty() {
             Entries::new()
@@ -183,7 +184,9 @@ impl Declared {
             parse(replicated).unwrap_or_default()
         };
         let differs = |(key, value): &(&EntryKey, &Value)| {
-            self.0.get(key).is_some_and(|declared| declared != *value)
+            self.0
+                .get(key)
+                .is_some_and(|declared| declared != *value || key.path == USERS)
         };
         entries
             .iter()
@@ -250,7 +253,7 @@ fn entries(table: Table) -> Entries {
                     .for_each(|(key, value)| collect([&path[..], &[key]].concat(), value, entries));
             }
             Value::Table(_) => {}
-            Value::Array(tables) if path == USERS || path == CAMERAS => {
+            Value::Array(tables) if path == USERS || path == CAMERAS || path == RECORDINGS => {
                 for table in tables {
                     let name = table
                         .get("name")

@@ -36,6 +36,23 @@ fn declared_entries_win_and_other_entries_stay() {
 }
 
 #[test]
+fn hidden_copy_of_a_user_conflicts_even_if_it_is_equal() {
+    let declared = load("[[access.user]]\nname = \"dora\"\npassword = \"long enough\"").unwrap();
+    assert_eq!(declared.conflicts(&declared.apply("")), ["user dora"]);
+}
+
+#[test]
+fn retention_of_one_camera_hides_no_other() {
+    let entry =
+        |name, time| format!("[[recording.camera]]\nname = '{name}'\nretention = '{time}'\n");
+    let declared = load(&entry("dock", "90d")).unwrap();
+    let replicated = entry("dock", "1d") + &entry("yard", "30d");
+    let expected = [CLOSED, &entry("dock", "90d"), &entry("yard", "30d")].concat();
+    assert_eq!(table(&declared.apply(&replicated)), table(&expected));
+    assert_eq!(declared.conflicts(&replicated), ["recording.camera dock"]);
+}
+
+#[test]
 fn edit_replicates_only_what_is_not_declared() {
     let declared = load(GATE).unwrap();
     let edited = declared.apply("") + YARD;

@@ -785,8 +785,9 @@ kinds! {
         "The fleet settings cannot be copied to Redis or the archive.",
         "mtxfleet backup FILE, to keep your own copy of the settings until the error is fixed";
     /// A user, camera or key is defined both in the declared settings (`settings.file` or the Helm
-    /// values) and through an `mtxfleet` command.
-    /// Impact: The declared value is in effect, and the value from the command is ignored.
+    /// values) and through an `mtxfleet` command, which may have been a restore.
+    /// Impact: The declared value is in effect, and the value from the command is ignored. If you
+    /// delete the declared entry, the other one takes effect, so such a user keeps access.
     /// Diagnosis: `mtxfleet status` names the conflicting entries. The history shows who ran the
     /// command.
     /// $ mtxfleet settings history
