@@ -71,8 +71,8 @@ pub struct NodeSettings {
     pub replace: ReplaceSettings,
     pub expected: Expected,
     pub supervisor: Supervisor,
-    /// The networks that users in `[access]` are restricted to, excluding the load balancers listed
-    /// in that section.
+    /// The networks that users and external authentication are restricted to, excluding the load
+    /// balancers in `access.balancers`.
     pub client_networks: Vec<Network>,
     /// The paths in the fleet settings.
     pub paths: Arc<mtxfleet_paths::Paths>,

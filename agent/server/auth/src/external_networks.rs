@@ -53,6 +53,13 @@ impl ExternalNetworks {
         self.0.values().any(|networks| !networks.is_empty())
     }
 
+    /// Returns the networks of the protocols whose clients can come through a load balancer.
+    pub(super) fn balanced(&self) -> Vec<Network> {
+        let is_balanced = |key: &str| !matches!(key, "playback" | "api");
+        let lists = self.0.iter().filter(|(key, _)| is_balanced(key));
+        lists.flat_map(|(_, networks)| networks.clone()).collect()
+    }
+
     pub(super) fn allow(&self, request: &AuthRequest) -> bool {
         let key = match (request.action.as_str(), request.text("protocol")) {
             // A worker fetches the frames that its RTSP session has missed.

@@ -117,12 +117,16 @@ impl Access {
         self.users.iter().filter(may).flat_map(networks).collect()
     }
 
-    /// Returns the source networks of all users, excluding the load balancers' addresses.
+    /// Returns the networks to which users and external authentication are limited, excluding the
+    /// load balancers' addresses.
     pub fn networks(&self) -> impl Iterator<Item = Network> {
+        let has_external = self.http.is_some() || self.tokens.is_some();
+        let external = Network::subtract(&self.external_networks.balanced(), &self.balancers);
         self.users
             .iter()
             .flat_map(|user| &user.ips)
             .filter_map(|network| network.parse().ok())
+            .chain(external.into_iter().filter(move |_| has_external))
     }
 
     /// Returns MediaMTX's authentication settings for a node of this role. Distribution nodes allow

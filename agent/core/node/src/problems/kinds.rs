@@ -668,16 +668,17 @@ kinds! {
     BALANCER_SILENT = "balancer_silent", Warning, 5,
         "A load balancer is not polling a node.",
         "on the balancer: systemctl status mtxfleet-lb mtxfleet-balancer";
-    /// The load balancer's own address lies within the `networks` that a user is restricted to.
+    /// The load balancer's own address lies within the `networks` that a user is restricted to, or
+    /// within `[external_networks]`.
     /// Impact: Nodes see the balancer's address for every client behind it, so all of those clients
-    /// pass the user's network restriction.
-    /// Diagnosis: Compare the balancer's address with the `networks` of each user.
+    /// pass that restriction.
+    /// Diagnosis: Compare the balancer's address with those lists.
     /// $ mtxfleet settings show
     /// Fix: Add the balancer to `access.balancers`, and configure it to [pass on client
     /// addresses](balancers.md#client-addresses).
     /// $ mtxfleet settings edit
     CLIENTS_HIDDEN = "clients_hidden", Warning, 15,
-        "Clients behind a load balancer can bypass a user's list of allowed networks.",
+        "Clients behind a load balancer can bypass a list of allowed networks.",
         "mtxfleet settings edit, to add NAME to access.balancers if it is your balancer; that balancer then needs --send-proxy";
     /// The node's clock differs from the median of the fleet's clocks by more than 10 seconds.
     /// Impact: The node's events, recordings and logs have wrong timestamps, and the node may

@@ -93,6 +93,26 @@ fn balancer_addresses_are_excluded_from_networks() {
 }
 
 #[test]
+fn external_networks_count_as_limits_that_an_unlisted_balancer_defeats() {
+    let includes_balancer = |keys: &str, networks: &str| {
+        let read = |root: section::Section<'_>| crate::ExternalNetworks::read(&root);
+        let access = Access {
+            external_networks: section::read(networks, "agent.toml", read).unwrap(),
+            ..parsed(&format!("[access]\n{keys}")).unwrap().unwrap()
+        };
+        let mut networks = access.networks();
+        networks.any(|network| network.contains([10, 0, 0, 5].into()))
+    };
+    let server = "http = 'http://127.0.0.1:1/'";
+    let listed = format!("{server}\nbalancers = ['10.0.0.5']");
+    let limit = "rtsp = ['10.0.0.0/24']";
+    assert!(includes_balancer(server, limit));
+    assert!(!includes_balancer(&listed, limit));
+    assert!(!includes_balancer("open = false", limit));
+    assert!(!includes_balancer(server, "api = ['10.0.0.0/24']"));
+}
+
+#[test]
 fn anonymous_publisher_is_detected() {
     let open = |user: &str| {
         let access = parsed(&format!(
