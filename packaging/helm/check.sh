@@ -69,6 +69,8 @@ check --values "$chart/../platform-values.yaml" --set "image.digest=$digest,ipv6
 expect "@$digest" 'rtmp-bind=[::]:1935' 'name: video-ingestion' 'app.kubernetes.io/name: cctv' 'priorityClassName: "high"' \
     'claimName: "video-recordings"' 'readOnlyRootFilesystem: false' 'loadBalancerIP: "192.0.2.1"' 'nodePort: 31935' \
     'externalTrafficPolicy: "Local"' 'team: video' 'serviceAccountName: video-nodes' 'kind: Ingress' 'name: video-clients'
+check --set-json 'ingestion.podAnnotations={"eks.amazonaws.com/skip-containers": "proxy"}'
+expect 'skip-containers: mediamtx,relay,proxy'
 check --set clusterAssignsUser=true
 if grep -E '^ *(runAsUser|runAsGroup|fsGroup|replicas):' "$work/manifests"; then
     fail "the manifests set a field that the cluster owns"

@@ -44,8 +44,10 @@ spec:
         checksum/config: {{ $config | sha256sum }}
         kubectl.kubernetes.io/default-container: agent
         # Only the agent needs the pod's AWS identity. MediaMTX is exposed to clients, so it must not receive it.
-        eks.amazonaws.com/skip-containers: mediamtx,relay
-        {{- with $values.podAnnotations }}
+        {{- $annotations := $values.podAnnotations | default dict }}
+        {{- $skip := "eks.amazonaws.com/skip-containers" }}
+        {{ $skip }}: mediamtx,relay{{ with get $annotations $skip }},{{ . }}{{ end }}
+        {{- with omit $annotations $skip }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
     spec:

@@ -363,5 +363,10 @@ mod tests {
         });
         let handover: Handover = serde_json::from_str(&earlier.to_string()).unwrap();
         assert_eq!(serde_json::to_value(handover).unwrap(), earlier);
+
+        let mut later = earlier;
+        later["parameter_sets"] = serde_json::json!([[7, [103, 1]]]);
+        let handover: Handover = serde_json::from_str(&later.to_string()).unwrap();
+        assert_eq!(serde_json::to_value(handover).unwrap(), later);
     }
 }
