@@ -70,13 +70,15 @@ pub async fn describe_removal(
     exists: impl Fn(&mut DocumentMut) -> anyhow::Result<bool>,
 ) -> String {
     let remains = async { exists(&mut document(&api.settings(None).await?)?) };
-    if remains.await.unwrap_or(false) {
-        format!(
+    match remains.await {
+        Ok(false) => format!("Removed {entry}."),
+        Ok(true) => format!(
             "Removed only a hidden copy of {entry}, which still exists. To remove it, delete it \
              from settings.file or the Helm values."
-        )
-    } else {
-        format!("Removed {entry}.")
+        ),
+        Err(error) => format!(
+            "Removed {entry}, but cannot check whether settings.file still declares it: {error:#}."
+        ),
     }
 }
 

@@ -511,6 +511,9 @@ mod tests {
         let describe = async |name| describe_removal(&api, name, |it| exists(it, name)).await;
         assert_eq!(describe("erin").await, "Removed erin.");
         assert!(describe("carl").await.contains("which still exists"));
+
+        let unknown = describe_removal(&api, "carl", |_| anyhow::bail!("unreadable")).await;
+        assert!(unknown.contains("cannot check"), "{unknown}");
     }
 
     #[tokio::test]

@@ -287,7 +287,7 @@ impl<R: Read + Seek> SegmentFile<R> {
         }
 
         // If a camera's timestamps jump ahead, MediaMTX ends the file with a frame that lasts for
-        // the whole jump. That frame would hide the recording that follows.
+        // the whole jump. Shorten it to one second, or it would hide the recording that follows.
         let end = begin + (before_data + data.len()) as u64;
         if end == self.length {
             for sample in &mut samples {

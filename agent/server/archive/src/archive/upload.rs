@@ -392,7 +392,7 @@ impl StreamUpload {
         let size = *size;
         let found = tokio::task::spawn_blocking(move || read_segment(&of, size)).await?;
 
-        // A file without a header or without frames has nothing to keep.
+        // Skip a file without a readable header or frame, because nothing can play it.
         let Some(segment) = found? else { return Ok(()) };
         let key = segment.key(&self.stream);
         if self.archived.is_none() {
@@ -441,7 +441,7 @@ fn read_segment(path: &Path, size: u64) -> io::Result<Option<Segment>> {
         None => return Ok(None),
     };
 
-    // The number tells the files of a run apart, so an unnumbered file gets its start time.
+    // Each file of a run needs a unique number. Old files have none, so use their start time.
     let number = if file.head.is_numbered() {
         file.head.number
     } else {
