@@ -287,7 +287,7 @@ class OtherSources(Fleet):
         wait_for("the viewer that moves", lambda: re.search("of held .* would move", preview()))
         wait_for("the viewer that stays", lambda: re.search("of local .* would lose", preview()))
         summary = first.mtxfleet("drain", "m1", "--force", "--wait")
-        self.assertIn("local was not moved", summary)
+        self.assertIn("local was still on this node", summary)
         self.assertNotIn("timed out", summary)
         self.assert_every_frame(viewers[0])
         first.mtxfleet("undrain", "m1")
