@@ -7,6 +7,7 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
+use mtxfleet_sys::reserved_file;
 use serde::{Deserialize, Serialize};
 
 const DRAIN_FILE: &str = "drain.json";
@@ -37,12 +38,15 @@ impl DrainFile {
         parse().or_else(|| path.exists().then(Self::default))
     }
 
+    /// Sets disk space aside, so that a full disk cannot prevent the next drain.
+    pub(crate) fn reserve(dir: &Path) {
+        reserved_file::reserve(&dir.join(DRAIN_FILE));
+    }
+
     /// # Errors
-    /// Fails if the file cannot be written. The previous file is then unchanged.
+    /// Fails if the file cannot be written.
     pub fn write(&self, dir: &Path) -> io::Result<()> {
-        let new = dir.join(format!("{DRAIN_FILE}.{}", std::process::id()));
-        std::fs::write(&new, serde_json::to_vec(self)?)?;
-        std::fs::rename(new, dir.join(DRAIN_FILE))
+        reserved_file::write(&dir.join(DRAIN_FILE), &serde_json::to_vec(self)?)
     }
 
     /// # Errors
@@ -79,10 +83,7 @@ pub const DRAINED_FILE: &str = "drained";
 
 /// Updates [`DRAINED_FILE`]. Errors are ignored, because the health check fails soon afterwards.
 pub(crate) fn set_drained(dir: &Path, is_drained: bool) {
-    _ = std::fs::write(
-        dir.join(DRAINED_FILE),
-        if is_drained { "1\n" } else { "0\n" },
-    );
+    set_flag(&dir.join(DRAINED_FILE), is_drained);
 }
 
 /// Contains 1 while the clients of the floating address are on this balancer or are moving to it.
@@ -91,10 +92,11 @@ pub const PREFERRED_FILE: &str = "preferred";
 
 /// Errors are ignored, because the relocation then reports that the address did not arrive.
 pub(crate) fn set_preferred(dir: &Path, is_preferred: bool) {
-    _ = std::fs::write(
-        dir.join(PREFERRED_FILE),
-        if is_preferred { "1\n" } else { "0\n" },
-    );
+    set_flag(&dir.join(PREFERRED_FILE), is_preferred);
+}
+
+fn set_flag(path: &Path, is_set: bool) {
+    _ = reserved_file::overwrite(path, if is_set { b"1\n" } else { b"0\n" });
 }
 
 const FAULTS_FILE: &str = "faults";

@@ -131,6 +131,7 @@ impl Drain {
                 }
                 set_announcing(&self.dir, false);
                 set_drained(&self.dir, false);
+                DrainFile::reserve(&self.dir);
                 closes = None;
                 deadline = None;
                 [&self.disconnected, &self.haproxy_sessions]

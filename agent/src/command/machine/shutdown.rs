@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use futures::future::join_all;
 use mtxfleet_config_reader::units;
+use mtxfleet_sys::reserved_file;
 use mtxfleet_wire::{BalancerDrainCommand, DrainCommand, MemberView, NodeState};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -75,10 +76,10 @@ pub async fn drain(config: &Path, state_dir: &Path, within: Duration) -> anyhow:
             .filter(|(_, state)| state.is_in_service())
             .map(|_| BALANCER.to_owned()),
     );
-    if !parts.is_empty() {
-        let file = state_dir.join(DRAINED_PARTS);
-        std::fs::write(&file, parts.join("\n"))
-            .with_context(|| format!("cannot write {}", file.display()))?;
+    if !parts.is_empty()
+        && let Err(error) = write_parts(state_dir, &parts)
+    {
+        eprintln!("Run `mtxfleet undrain --machine` after the next start: {error:#}");
     }
 
     let command = DrainCommand {
@@ -133,6 +134,7 @@ pub async fn resume(config: &Path, state_dir: &Path) -> anyhow::Result<()> {
             Err(_) => sleep(POLL_INTERVAL).await,
         }
     }
+    reserved_file::reserve(&file);
     Ok(())
 }
 
@@ -166,10 +168,16 @@ async fn try_to_resume(config: &Path, state_dir: &Path) -> anyhow::Result<()> {
             || part == BALANCER && machine.balancer.is_some())
     });
     if !parts.is_empty() {
-        std::fs::write(state_dir.join(DRAINED_PARTS), parts.join("\n"))?;
+        write_parts(state_dir, &parts)?;
     }
     ensure!(parts.is_empty(), "waiting for {}", parts.join(", "));
     Ok(())
+}
+
+fn write_parts(state_dir: &Path, parts: &[String]) -> anyhow::Result<()> {
+    let file = state_dir.join(DRAINED_PARTS);
+    reserved_file::write(&file, parts.join("\n").as_bytes())
+        .with_context(|| format!("cannot write {}", file.display()))
 }
 
 fn read_parts(state_dir: &Path, first_node: &str) -> anyhow::Result<Option<Vec<String>>> {

@@ -8,5 +8,6 @@ pub mod last_error;
 pub mod metrics;
 pub mod network;
 pub mod program;
+pub mod reserved_file;
 pub mod rfc3339;
 pub mod tls;
