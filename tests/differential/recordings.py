@@ -10,7 +10,7 @@ from tests.lab import segments
 from tests.lab.segments import FRAMES, SECONDS, stamp
 
 DAY = 86400
-ARCHIVE_NOTE = "An archive lists only 30 days, unless you pass --start.\n"
+ARCHIVE_NOTE = "If the fleet has an archive, pass --start to search more than 30 days of it.\n"
 RECORDER, OTHER = NODES[:2]
 
 
@@ -58,6 +58,9 @@ async def scenario(servers: Servers):
     assert status == 0 and f"{first[70].name} on {RECORDER} is damaged" in output
     files = [decoded(servers.directory / name) for name in ("gate.mp4", "gate-2.mp4", "gate-3.mp4")]
     assert files == [(129 * FRAMES, 1), (2 * FRAMES, 1), (FRAMES, 2)], files
+    assert "older file" not in output
+    shorter = command(servers, *["1m" if word == "2d" else word for word in clip])[1]
+    assert "gate-2.mp4 is an older file" in shorter
     assert command(servers, "recordings", "yard") == (0, "yard has no recordings.\n" + ARCHIVE_NOTE)
 
     # After its restart, only the other agent's disk knows of the recorder.

@@ -141,6 +141,12 @@ impl Clip {
                     .map(|why| format!("The clip continues in another file, because {why}.\n")),
             );
         }
+        if let Some(path) = download.leftover() {
+            text += &format!(
+                "{} is an older file, not part of this clip.\n",
+                path.display()
+            );
+        }
         for (piece, why) in &download.failed {
             text += &format!(
                 "Cannot read {} from {}: {why}.\n",

@@ -277,14 +277,10 @@ async fn rotate_password(access: &AgentAccess, name: &str, keep: &str) -> anyhow
         text += "It also gives access to the control API.\n";
     }
     text.extend(warning);
-    if let Some(expiry) = expiry {
-        text += &format!(
-            "The user's own time limit, {}, also applies to the new password.\n",
-            expiry.to_rfc3339()
-        );
-    }
+    let now = Clock::wall();
+    text.extend(expiry.map(|expiry| describe_expiry(expiry, now)));
 
-    if !keep.is_zero() {
+    if !keep.is_zero() && expiry.is_none_or(|expiry| expiry > now) {
         let until = expiry.unwrap_or(end).min(end).to_rfc3339();
         if has_api {
             text += "The control API accepts only the new password from now on, because \
@@ -299,6 +295,18 @@ async fn rotate_password(access: &AgentAccess, name: &str, keep: &str) -> anyhow
     // The password is printed first, so that it is not lost if the wait is interrupted.
     print_text(format!("{text}{rollout}\n"))?;
     print_text(format!("{}\n", Ended::wait(&api, began, Some(name)).await))
+}
+
+fn describe_expiry(expiry: UnixMillis, now: UnixMillis) -> String {
+    let time = expiry.to_rfc3339();
+    if expiry > now {
+        format!("The user's own time limit, {time}, also applies to the new password.\n")
+    } else {
+        format!(
+            "The user expired at {time}, so neither password works. To change the user's `until`, \
+             run `mtxfleet settings edit`.\n"
+        )
+    }
 }
 
 /// A migrated user can have several passwords, each with its own permissions.
@@ -483,6 +491,13 @@ fn stream_pattern(text: &str) -> Result<String, &'static str> {
 mod tests {
     use super::*;
     use crate::command::settings_change::tests::{agent, agent_reporting};
+
+    #[test]
+    fn new_password_of_an_expired_user_is_reported_as_useless() {
+        let describe = |now| describe_expiry(UnixMillis(1_000), UnixMillis(now));
+        assert!(describe(999).contains("also applies"));
+        assert!(describe(1_000).contains("neither password works"));
+    }
 
     #[tokio::test]
     async fn first_user_leaves_an_open_fleet_open_and_a_waiting_fleet_closed() {

@@ -62,7 +62,8 @@ pub enum Reason {
     BelowMin { min: u32 },
     #[error("at the minimum of {min}")]
     AtMin { min: u32 },
-    #[error("at the maximum of {max}, but {wanted} are needed; raise max")]
+    /// The maximum keeps the cluster from growing, or was lowered below its size.
+    #[error("{}", beyond_max(*.max, *.wanted))]
     AtMax { max: u32, wanted: u32 },
     /// The load needs more nodes, but has not yet needed them for the whole scale-up window.
     #[error("waiting {} s more for the scale-up window", .remaining.as_secs_f64().ceil())]
@@ -122,6 +123,14 @@ pub enum Reason {
     #[serde(other)]
     #[error("a reason that this version does not recognize")]
     Unknown,
+}
+
+fn beyond_max(max: u32, wanted: u32) -> String {
+    if wanted > max {
+        format!("at the maximum of {max}, but at least {wanted} are needed; raise max")
+    } else {
+        format!("above the maximum of {max}")
+    }
 }
 
 fn load_needs(metric: Metric, load: f64, per_s: f64) -> String {

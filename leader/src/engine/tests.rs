@@ -1153,6 +1153,14 @@ fn invalid_metric_values_count_as_missing() {
 }
 
 #[test]
+fn lowered_maximum_that_suffices_is_not_reported_as_too_low() {
+    let mut engine = Engine::new(Policy { max: 4, ..plain() }).expect("good");
+    let decision = feed(&mut engine, &mut 0, 13, &seen(6, 150.0)).to_string();
+    assert!(decision.contains("above the maximum of 4"), "{decision}");
+    assert!(!decision.contains("raise max"), "{decision}");
+}
+
+#[test]
 fn lowered_maximum_applies_even_under_high_load() {
     let mut engine = Engine::new(Policy { max: 4, ..plain() }).expect("good");
     let mut at = 0;

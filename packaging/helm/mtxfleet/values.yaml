@@ -203,7 +203,7 @@ archive:
   region: ""
   # Leave these empty to use the pod's own AWS identity. See serviceAccount.annotations.
   accessKey: ""
-  # Name of a Secret with the key secret.key.
+  # Name of a Secret with the key secret.key. It is used only together with accessKey.
   existingSecret: ""
 
 # Let the fleet's orchestrators scale the ingestion and distribution pods. Do not add a HorizontalPodAutoscaler for those.

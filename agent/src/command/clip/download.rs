@@ -201,6 +201,12 @@ impl<'a> Download<'a> {
         Ok(())
     }
 
+    /// Returns an older file whose name makes it look like the rest of this clip.
+    pub(super) fn leftover(&self) -> Option<PathBuf> {
+        let next = numbered(&self.clip.output, self.written.len() + 1);
+        (!self.written.is_empty() && next.exists()).then_some(next)
+    }
+
     /// Shows the download's progress. On a terminal it updates one line, and elsewhere it prints a
     /// new line less often. A quick download shows nothing.
     fn show_progress(&mut self) {

@@ -935,7 +935,8 @@ kinds! {
     /// $ mtxfleet settings edit
     NODE_OVERLOADED = "node_overloaded", Warning, 0,
         "Nodes are above their capacity.",
-        "mtxfleet settings edit, to raise the capacity if NAME can carry more";
+        "mtxfleet settings edit, to raise the capacity if NAME can carry more; if no other node \
+         has room, add a machine or raise max";
     /// You have set a recording retention but no archive, so these nodes hold the only copy of some
     /// recordings.
     /// Impact: Autoscaling neither drains nor replaces these nodes while they are running, and
