@@ -98,16 +98,16 @@ manual: build ## Run the guides on simulated machines, and update their command 
 .PHONY: soak
 soak: TESTS_NEED = chromium chromium-driver:chromedriver gstreamer1.0-tools:gst-launch-1.0 gstreamer1.0-plugins-good \
 	gstreamer1.0-plugins-bad gstreamer1.0-rtsp nftables:nft iproute2:ip prometheus npm keepalived
-soak: lint ## Run all tests with new seeds and many cases, plus the failure scenarios (slow)
+soak: $(if $(SOAK_ARGS),,deb) lint ## Run all tests with new seeds and many cases, plus the failure scenarios (slow)
 	@$(CLIPPY) tests/setup/soak.sh "$(TARGET)/debug" $(SOAK_ARGS)
 	tests/setup/notes.sh summary
 
 .PHONY: life-test
-life-test: setup build $(if $(DEBIAN),deb) ## Take a fleet through generated maintenance and failures; needs root (slow; LIFE_ARGS=--help, DEBIAN=13)
+life-test: setup build deb ## Take a fleet through generated maintenance and failures; needs root (slow; LIFE_ARGS=--help, DEBIAN=13)
 	@tests/setup/install-missing.sh keepalived nftables:nft iproute2:ip openssl $(if $(DEBIAN),systemd-container:systemd-nspawn mmdebstrap)
 	MEDIAMTX_BIN=$$($(TARGET)/debug/mtxfleet-find-server)
 	export MEDIAMTX_BIN MACHINES="$(TARGET)/machines"
-	python3 -Bm tests.life $(if $(DEBIAN),"$(TARGET)"/package/mtxfleet_*.deb --debian $(DEBIAN),"$(TARGET)/debug") $(LIFE_ARGS)
+	python3 -Bm tests.life $(if $(DEBIAN),"$(TARGET)"/package/mtxfleet_*.deb --debian $(DEBIAN),"$(TARGET)/dist") $(LIFE_ARGS)
 
 .PHONY: fuzz
 fuzz: ## Fuzz each parser for ten minutes, before a release (slow)

@@ -3,6 +3,7 @@
 # reproduce a failure, set these variables to the values that the script prints: PROPTEST_RNG_SEED, PROPTEST_CASES,
 # MTXFLEET_ELECTION_FIRST, MTXFLEET_DETECTOR_FIRST.
 #   soak.sh DIRECTORY [TEST...]      runs only tests whose names contain a TEST; DIRECTORY holds the binaries
+# Without a TEST, it also needs the binary that `make deb` builds.
 set -euo pipefail
 
 fresh() { od -An -N4 -tu4 /dev/urandom | tr -d ' '; }
@@ -37,8 +38,11 @@ export MTXFLEET_WHEEL
 # The scenarios mostly wait, so the property tests use the remaining CPU time. Ctrl-C must stop both.
 env --default-signal=INT RUST_TEST_THREADS=1 nice -n 19 "${run[@]}" --skip soak:: "${properties[@]}" &
 failed=()
-"${run[@]}" soak:: || failed+=(scenarios)
+"${run[@]}" --skip life::soak:: soak:: || failed+=(scenarios)
 wait $! || failed+=(properties)
+
+# The life test's four machines overload two cores, unless their binary is optimised and nothing else runs.
+MTXFLEET_BIN=$(realpath "$programs/../dist/mtxfleet") "${run[@]}" life::soak:: || failed+=(life)
 if [ ${#failed[@]} -gt 0 ]; then
     echo "FAILED: ${failed[*]}" >&2
     exit 1
