@@ -30,12 +30,15 @@ from tests.differential.servers import NODES, Servers
 CONCURRENCY = 50
 
 
-async def compare(case: Case, plain: Side, fleet: Side) -> str:
+async def compare(number: int, case: Case, plain: Side, fleet: Side) -> str:
     """Returns "admitted", "refused" or "different"."""
     streams = [case.stream] if case.is_well_formed else [case.stream, case.decoy]
     # MediaMTX sometimes fails to pair the two connections of a tunnel, which would look like a refusal.
     questions = [replace(case, stream=stream, prelude=None, spelling="{}", tunnel=False) for stream in streams]
-    received, *answers = await asyncio.gather(fleet.attempt(case), *map(plain.attempt, questions))
+    # Each publisher needs its own stream. A permission can match the suffix, so both sides get the same one.
+    suffix = f"-{number}" if case.publishes else ""
+    attempts = [fleet.attempt(case, suffix), *(plain.attempt(question, suffix) for question in questions)]
+    received, *answers = await asyncio.gather(*attempts)
     allowed = set().union(*answers)
     if not received <= allowed or (received != allowed and case.is_well_formed and case.login.is_ordinary):
         print(f"DIFFERENT {case}\n    MediaMTX allows {sorted(allowed)}, the fleet {sorted(received)}", flush=True)
@@ -54,15 +57,15 @@ async def run(kind: type[Users | Tokens], directory: Path, arguments: argparse.N
     fleet = Side(servers.fleet_input, servers.fleet_output, logins.admin)
     slots = asyncio.Semaphore(CONCURRENCY)
 
-    async def compare_in_turn(case: Case) -> str:
+    async def compare_in_turn(number: int, case: Case) -> str:
         async with slots:
-            return await compare(case, plain, fleet)
+            return await compare(number, case, plain, fleet)
 
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, asyncio.current_task().cancel)
     try:
         await servers.start(logins.plain_settings)
         async with access_clients.live(plain, STREAMS), access_clients.live(fleet, STREAMS):
-            results = Counter(await asyncio.gather(*map(compare_in_turn, cases)))
+            results = Counter(await asyncio.gather(*map(compare_in_turn, range(len(cases)), cases)))
         servers.check_running()
         return results
     finally:

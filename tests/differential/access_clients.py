@@ -96,10 +96,9 @@ class Side:
     viewer_address: str
     admin: Login
 
-    async def attempt(self, case: Case) -> set[str]:
-        """Returns the streams that the client received or published."""
+    async def attempt(self, case: Case, suffix: str) -> set[str]:
+        """Returns the streams that the client received or published. `suffix` is appended to their names."""
         with contextlib.closing(Client(self.camera_address if case.publishes else self.viewer_address, case)) as client:
-            suffix = f"-{client.number}" if case.publishes else ""
             with contextlib.suppress(*rtsp.PEER_ERRORS):
                 await client.start(suffix)
             if case.publishes:
