@@ -221,7 +221,8 @@ fn without_null(mut schema: Value) -> Value {
     schema
 }
 
-/// Adds each integer type's maximum to its schema, and removes Rust syntax from descriptions.
+/// Adds each integer type's maximum to its schema, replaces unregistered formats, and removes Rust
+/// syntax from descriptions.
 fn tidy(value: &mut Value) {
     match value {
         Value::Array(items) => items.iter_mut().for_each(tidy),
@@ -238,6 +239,12 @@ fn tidy(value: &mut Value) {
                     .fold(std::mem::take(text), |text, (rust, json)| {
                         text.replace(rust, json)
                     });
+            }
+
+            if map.get("format").is_some_and(|format| format == "ip") {
+                map.remove("format");
+                let either = ["ipv4", "ipv6"].map(|it| json!({ "type": "string", "format": it }));
+                map.insert("anyOf".to_owned(), json!(either));
             }
 
             let maximum = match map.get("format").and_then(Value::as_str) {

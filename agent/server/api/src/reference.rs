@@ -292,11 +292,12 @@ impl Page<'_> {
             return words.join(", ");
         }
         if let Some(either) = choices(schema) {
-            let kinds: Vec<String> = either
+            let mut kinds: Vec<String> = either
                 .iter()
                 .filter(|one| one["type"] != "null")
                 .map(|one| self.kind(one))
                 .collect();
+            kinds.dedup();
             return kinds.join(", ");
         }
 

@@ -167,7 +167,10 @@ impl Document {
             "number" => (rng.below(1000) as f64 / 8.0).into(),
             "null" => Value::Null,
             "string" if schema["format"] == "date-time" => "2026-01-31T12:00:00.5Z".into(),
-            "string" if schema["format"] == "ip" => format!("192.0.2.{}", rng.below(256)).into(),
+            "string" if schema["format"] == "ipv4" => format!("192.0.2.{}", rng.below(256)).into(),
+            "string" if schema["format"] == "ipv6" => {
+                format!("2001:db8::{}", rng.below(256)).into()
+            }
             "string" => format!("w{}", rng.below(1000)).into(),
             "array" => (0..rng.below(3))
                 .map(|_| self.generate(&schema["items"], rng))
