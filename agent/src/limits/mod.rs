@@ -52,7 +52,7 @@ const LIMITS: [(&str, &str, &[&str]); 30] = [
         ],
     ),
     (
-        "| 2 KiB for a balancer's state, 16 KiB for a grant, 256 KiB for status records, session \
+        "| 16 KiB for a balancer's state or a grant, 256 KiB for status records, session \
          checks and forwarded API calls, and 4 MiB for a list of clients |",
         concat!(
             include_str!("../../server/api/src/access.rs"),
@@ -61,7 +61,7 @@ const LIMITS: [(&str, &str, &[&str]); 30] = [
             include_str!("../../server/control/src/server.rs")
         ),
         &[
-            "MAX_REPORT_BYTES: usize = 2048;",
+            "MAX_REPORT_BYTES: usize = 16 << 10;",
             "MAX_GRANT_BYTES: usize = 16 * 1024;",
             "ReportedRecords, { 4 * MAX_BODY_BYTES }",
             "MAX_CHECK_BYTES: usize = 256 * 1024;",

@@ -31,7 +31,8 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 const LISTED_FOR: Duration = Duration::from_secs(600);
 
 const MAX_BALANCERS: usize = 64;
-const MAX_REPORT_BYTES: usize = 2048;
+/// A report grows with the number of machines, and names faults and clients.
+const MAX_REPORT_BYTES: usize = 16 << 10;
 
 pub(super) fn add_to(api: &mut Routes) {
     api.get("/v1/balancers", async |app: AppState| {
