@@ -184,7 +184,7 @@ impl ServerFileWriter {
             }
             Ok(SyncOutcome::Deferred(disruptive)) => {
                 let risk = if disruptive.iter().any(|key| key.ends_with("TrustedProxies")) {
-                    "; until then, the node trusts the previous list of balancers and proxies"
+                    "; the node still trusts the previous list of balancers and proxies"
                 } else {
                     ""
                 };
