@@ -64,7 +64,7 @@ mod tests {
     fn reserved_file_is_written_when_no_file_can_be_created() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("request");
-        // A directory in the place of the temporary file stands in for a full disk.
+        // Simulate a full disk: this directory makes writing the temporary file fail.
         std::fs::create_dir(temporary(&path)).unwrap();
         assert!(write(&path, b"refused").is_err());
 
