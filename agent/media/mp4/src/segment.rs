@@ -130,6 +130,10 @@ pub fn whole(file: &mut (impl Read + Seek), from: u64) -> io::Result<u64> {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Index {
     pub frames: Vec<Indexed>,
+    /// When the last of these frames was written, by the node's clock. It is earlier than that
+    /// frame's own time if the recording began with a burst of buffered frames.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub written: Option<UnixMillis>,
 }
 
 /// One frame in an [`Index`].
@@ -190,8 +194,9 @@ impl Index {
             parser.next_begin()
         };
 
-        let time = begin(last).map_or(time, |last| {
-            UnixMillis((time.0 + last.0).saturating_sub(written.0)).min(last)
+        let newest = begin(last);
+        let time = newest.map_or(time, |newest| {
+            UnixMillis((time.0 + newest.0).saturating_sub(written.0)).min(newest)
         });
         let time = begin(first).map_or(time, |first| time.max(first));
         let mut last_by = |by: u64| {
@@ -200,7 +205,10 @@ impl Index {
             parts[begun.saturating_sub(1)]
         };
         let from = last_by(time.0.saturating_sub(AROUND)).begin;
-        let to = last_by(time.0.saturating_add(AROUND)).end;
+        let last_listed = last_by(time.0.saturating_add(AROUND));
+        let unlisted = newest
+            .zip(begin(&last_listed))
+            .map_or(0, |(newest, listed)| newest.0.saturating_sub(listed.0));
 
         let number = parser
             .segment()
@@ -210,7 +218,7 @@ impl Index {
 
         let near = Self::parse(
             Parser::resuming(number, from),
-            head.chain(file.by_ref().take(to - from)),
+            head.chain(file.by_ref().take(last_listed.end - from)),
         )?;
         if from == first.begin
             || near
@@ -218,11 +226,15 @@ impl Index {
                 .iter()
                 .any(|frame| frame.keyframe && frame.wall <= time)
         {
-            return Ok(near);
+            let written = Some(UnixMillis(written.0.saturating_sub(unlisted)));
+            return Ok(Self { written, ..near });
         }
 
         file.rewind()?;
-        Self::read(file)
+        Ok(Self {
+            written: Some(written),
+            ..Self::read(file)?
+        })
     }
 
     fn parse(mut parser: Parser, mut file: impl Read) -> io::Result<Self> {

@@ -237,7 +237,11 @@ impl Reader {
                         .await;
                     (
                         *agent,
-                        seen.map(|seen| log.on_index(*agent, piece, &seen, wall_now())),
+                        seen.map(|(seen, written)| {
+                            // Older agents and time spans do not say when the frames were written.
+                            let written = written.unwrap_or_else(|| piece.to_node_time(wall_now()));
+                            log.on_index(*agent, piece, &seen, written);
+                        }),
                     )
                 }
                 Request::Read(cursor, entry) => {
@@ -319,13 +323,13 @@ impl Reader {
     }
 
     /// Fetches the index of the frames around `time` in one piece of a recording (a segment file or
-    /// a time span).
+    /// a time span). Also returns when the last of them was written, if the agent reports that.
     async fn fetch_index(
         &self,
         agent: usize,
         piece: &Piece,
         time: Duration,
-    ) -> Result<Vec<PieceFrame>, ReadError> {
+    ) -> Result<(Vec<PieceFrame>, Option<Duration>), ReadError> {
         if let Some(segment) = &piece.segment {
             let index = self.agents.index(agent, piece, segment, time).await?;
             let seen = |frame: &mtxfleet_mp4::segment::Indexed| PieceFrame {
@@ -337,7 +341,8 @@ impl Reader {
                 wall: Duration::from_millis(frame.wall.0),
                 at: frame.at,
             };
-            return Ok(index.frames.iter().map(seen).collect());
+            let written = index.written.map(|time| Duration::from_millis(time.0));
+            return Ok((index.frames.iter().map(seen).collect(), written));
         }
 
         let mut answer = self.agents.around(agent, piece, time).await?;
@@ -359,7 +364,7 @@ impl Reader {
             }
         }
 
-        Ok(seen)
+        Ok((seen, None))
     }
 
     /// Downloads from `cursor` onwards and sends the frames to the session. The outer error means

@@ -128,9 +128,12 @@ fn only_part_of_a_long_file_is_indexed() {
         let mut disk = Disk(Cursor::new(&file[..]), 0);
         // The camera's clock is a day behind.
         let [time_here, written] = [time, 1_399_000].map(|time| UnixMillis(time + 86_400_000));
-        let near = Index::near(&mut disk, head, time_here, written)
-            .expect("a segment")
-            .frames;
+        let index = Index::near(&mut disk, head, time_here, written).expect("a segment");
+        let near = index.frames;
+        let [listed, newest] = [&near, &all].map(|frames| frames[frames.len() - 1].wall.0);
+        let unlisted = written.0 - index.written.expect("a time").0;
+        assert!(unlisted.abs_diff(newest - listed) < 100, "around {time}");
+
         let first = all
             .iter()
             .position(|frame| *frame == near[0])

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use mtxfleet_wire::{NodeId, RecordingsView};
 
-use super::piece::{Cursor, Piece, PieceFrame};
+use super::piece::{Cursor, Piece, PieceFrame, lead};
 use crate::resume::alignment::{Clocks, FrameSignature, offset};
 use crate::resume::{
     DeliveredFrame, Entry, Need, ROUNDING, TAIL, repeating, shifted, timestamp_offset,
@@ -428,13 +428,14 @@ impl ReadPlanner {
     }
 
     /// Handles the frame index of a piece of a recording. If the index contains the last delivered
-    /// frames, reading of that piece starts. `came` is the local time of the response.
+    /// frames, reading of that piece starts. `written` is a time, by the node's clock, at which
+    /// the last frame of the index had been written.
     pub(crate) fn on_index(
         &mut self,
         agent: usize,
         piece: &Piece,
         seen: &[PieceFrame],
-        came: Duration,
+        written: Duration,
     ) {
         let tail = &self.need.tail;
         let Some(last) = tail.last() else { return };
@@ -446,13 +447,8 @@ impl ReadPlanner {
         let rate = f64::from(self.clock_rate);
         let zero = timestamp_offset(tail.iter().map(|known| (known.time, known.wall)), rate);
         let at = |wall: Duration| zero + (wall.as_secs_f64() * rate) as i64;
-        // After a crash, the next node receives the buffered frames in one burst, so the times in
-        // its recording run ahead. Without this correction, a looping video would match in the
-        // wrong loop.
-        let newest = seen.last().filter(|_| piece.ahead.is_some());
-        let lead = newest.map_or(Duration::ZERO, |newest| {
-            piece.to_local_time(newest.wall).saturating_sub(came)
-        });
+        // Without this correction, a looping video would match in the wrong loop, or not at all.
+        let lead = piece.ahead.map_or(Duration::ZERO, |_| lead(seen, written));
         let expected = by_clock.map_or(0, |seen| {
             at(piece.to_local_time(seen.wall).saturating_sub(lead)) - seen.mark.time
         });

@@ -13,6 +13,10 @@ use crate::resume::shifted;
 /// one hour at most.
 const MAX_SEGMENT_DURATION: Duration = Duration::from_secs(2 * 3_600);
 
+/// The longest time that is assumed to pass between a frame's arrival and its write. The frame
+/// intervals only suggest that time, and some cameras vary theirs by seconds.
+const MAX_WRITE_DELAY: Duration = Duration::from_millis(500);
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Piece {
     pub node: NodeId,
@@ -165,6 +169,21 @@ impl Piece {
 fn surely_ahead(now: Duration, asked: Duration, came: Duration) -> i64 {
     let since = |time: Duration| now.as_millis() as i64 - time.as_millis() as i64;
     since(came).max(0) + since(asked).min(0)
+}
+
+/// Returns how far the capture times in an index are ahead of the times at which the frames
+/// arrived. The last frame had been written at `written`, by the node's clock.
+///
+/// After a failure, the next node receives the buffered frames in one burst. Its recording gives
+/// the oldest of them the time of that burst, and counts on from there.
+pub(crate) fn lead(frames: &[PieceFrame], written: Duration) -> Duration {
+    let Some(newest) = frames.last() else {
+        return Duration::ZERO;
+    };
+    // MediaMTX writes a frame when two more have arrived.
+    let earlier = frames.iter().nth_back(2).unwrap_or(newest);
+    let delay = newest.wall.saturating_sub(earlier.wall);
+    (newest.wall + delay.min(MAX_WRITE_DELAY)).saturating_sub(written)
 }
 
 impl Cursor {

@@ -188,6 +188,7 @@ impl World {
                             .frames
                             .iter()
                             .filter(|written| written.at <= now);
+                        let written = there.clone().next_back().map_or(now, |last| last.at);
                         let seen = there.map(|written| PieceFrame {
                             mark: FrameSignature {
                                 hash: written.shot.hash,
@@ -198,7 +199,8 @@ impl World {
                             at: written.part,
                         });
 
-                        log.on_index(*agent, piece, &seen.collect::<Vec<_>>(), EPOCH + now);
+                        let seen: Vec<_> = seen.collect();
+                        log.on_index(*agent, piece, &seen, self.wall(node, written));
                     }
                     None => _ = log.failed(&ask, ReadFailure::Recording),
                 },
@@ -737,6 +739,47 @@ fn old_recording_of_a_looping_clip_is_not_matched() {
     let mut world = World::new(quirks, vec![("i1", 0, [old, new].concat())], vec![vec![0]]);
     let got = world.run(1_500, 1_600, FRAMES, false);
     world.check(&got, 1_500, "a clip of 40 s");
+}
+
+#[test]
+fn looping_clip_continues_exactly_in_a_recording_that_began_with_a_burst() {
+    // The reader returns while the new recording grows, or after its first file was closed.
+    for (fps, until, from) in [
+        (5, 250, 268),
+        (5, 250, 450),
+        (2, 200, 208),
+        (25, 500, 1_400),
+    ] {
+        let quirks = Quirks {
+            sent: fps as f64,
+            stamped: fps as f64,
+            loops: 4 * fps,
+            ..PLAIN
+        };
+        let end = from + 20 * fps;
+        let [old, mut new] = [0..until - 30, until..end + 100]
+            .map(|frames| record("i1", &quirks, frames, Duration::from_secs(30)));
+
+        // `i1` had the camera earlier. It takes the camera again three seconds after the other
+        // node's failure, and receives the buffered frames at once. It is busy, so it writes late.
+        let until = until + fps;
+        let lead = Duration::from_secs(3);
+        let taken = new[0].start + lead;
+        new[0].start = taken;
+        for written in &mut new[0].frames {
+            written.wall += lead;
+        }
+        for written in new.iter_mut().flat_map(|file| &mut file.frames) {
+            written.at = written.at.max(taken) + Duration::from_millis(300);
+        }
+
+        let mut world = World::new(quirks, vec![("i1", 0, [old, new].concat())], vec![vec![0]]);
+        for starts_again in [false, true] {
+            let got = world.run(until, from, end, starts_again);
+            let what = format!("{fps} frames a second, from {from}, starts again: {starts_again}");
+            world.check(&got, until, &what);
+        }
+    }
 }
 
 #[test]
