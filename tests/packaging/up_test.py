@@ -302,6 +302,12 @@ class Up(unittest.TestCase):
         machine.run("systemctl daemon-reload && systemctl start wg-quick@wg0")
         self.assertIn("wg-quick@wg0.service", machine.run("systemctl show --property After mtxfleet-drain-at-shutdown"))
 
+    def test_presets_keep_the_drain_at_shutdown_enabled(self):
+        machine = self.boot(1, OLD_SERVER)
+        machine.run("mtxfleet up /etc/mediamtx/mediamtx.yml --yes", within=120)
+        machine.run("systemctl preset mtxfleet-drain-at-shutdown")
+        self.assertEqual(machine.run("systemctl is-enabled mtxfleet-drain-at-shutdown"), "enabled\n")
+
     def test_new_binary_and_old_server_are_noticed(self):
         machine = self.boot(1, OLD_SERVER)
         machine.run("mtxfleet up /etc/mediamtx/mediamtx.yml --yes", within=120)

@@ -16,6 +16,7 @@ use crate::command::init::host::{has_address, has_units};
 use crate::command::init::old_server::{KEPT_UNIT, Manager, UNIT_DIR};
 
 const SHUTDOWN_UNIT: &str = "mtxfleet-drain-at-shutdown";
+const PRESET_DIR: &str = "/etc/systemd/system-preset";
 const SERVER_UNITS: [&str; 2] = ["mediamtx", "mediamtx@distribution"];
 const ADDRESS_UNITS: [&str; 2] = ["mtxfleet-address", "mtxfleet-socket-mover"];
 /// The time that a balancer gets to close its connections.
@@ -106,6 +107,14 @@ impl Services {
                 ),
             )?;
         }
+
+        // The package's preset disables this unit. Without it, a machine that drained at shutdown
+        // would not return to service.
+        fs::create_dir_all(PRESET_DIR)?;
+        fs::write(
+            Path::new(PRESET_DIR).join("40-mtxfleet-up.preset"),
+            format!("enable {SHUTDOWN_UNIT}.service\n"),
+        )?;
 
         // The unit of MediaMTX can create directories only below /var/lib/mediamtx.
         if let Some(directory) = plan
