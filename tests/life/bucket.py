@@ -19,6 +19,7 @@ def handler(is_down):
             status, body = (503, b"<Error><Code>SlowDown</Code></Error>") if is_down() else self.perform(content)
             self.send_response(status)
             self.send_header("Content-Length", str(len(body)))
+            self.send_header("ETag", '"x"')
             # A step may have killed the agent.
             with contextlib.suppress(ConnectionError):
                 self.end_headers()

@@ -10,6 +10,8 @@ use axum::Router;
 use axum::body::Bytes;
 use axum::extract::{Query, State};
 use axum::http::{HeaderMap, Method, StatusCode, Uri};
+use axum::middleware::map_response;
+use axum::response::Response;
 
 /// The number of objects per page of a listing.
 const PAGE: usize = 2;
@@ -55,7 +57,12 @@ impl Store {
             .await
             .expect("a port");
         let address = listener.local_addr().expect("bound");
-        let router = Router::new().fallback(answer).with_state(self.clone());
+        let router = Router::new()
+            .fallback(answer)
+            .layer(map_response(async |response: Response| {
+                ([("etag", "\"x\"")], response)
+            }))
+            .with_state(self.clone());
         tokio::spawn(async move { axum::serve(listener, router).await });
         address
     }

@@ -22,7 +22,7 @@ use std::time::Duration;
 use aws_sdk_autoscaling::config::Credentials;
 use aws_smithy_xml::decode::Document;
 use mtxfleet_wire::{UnixMillis, with_causes};
-use reqwest::{Method, RequestBuilder, Response, StatusCode};
+use reqwest::{Method, RequestBuilder, Response, StatusCode, redirect};
 use url::Url;
 
 use crate::aws::Aws;
@@ -32,6 +32,8 @@ use crate::signing::Signer;
 
 /// The timeout for connecting, and for each read of a response.
 const STALL: Duration = Duration::from_secs(10);
+
+const GET: &str = "s3:GetObject";
 
 /// The source of the credentials that sign requests.
 #[derive(Debug, Clone)]
@@ -164,9 +166,9 @@ impl Storage {
         let client = || reqwest::Client::builder().connect_timeout(STALL);
 
         // A read timeout also runs while the request body is being sent, so the upload client has
-        // none.
+        // none. It follows no redirect, because that could turn an upload into a successful GET.
         let http = client().read_timeout(STALL).build();
-        let puts = client().build();
+        let puts = client().redirect(redirect::Policy::none()).build();
         let locations = Location::all(url).into();
         let found = Arc::default();
         let needs_checksums = Arc::default();
@@ -192,9 +194,7 @@ impl Storage {
     /// Returns a [`StorageError`] if the request fails.
     pub async fn get(&self, key: &str) -> Result<Option<Response>, StorageError> {
         match self
-            .call("s3:GetObject", Method::GET, &self.url_of(key), |request| {
-                request
-            })
+            .call(GET, Method::GET, &self.url_of(key), |request| request)
             .await
         {
             Ok(answer) => Ok(Some(answer)),

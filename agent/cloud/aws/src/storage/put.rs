@@ -15,7 +15,7 @@ use md5::{Digest as _, Md5};
 use reqwest::{Body, Method, RequestBuilder, Response, StatusCode};
 use tokio::io::{AsyncReadExt as _, AsyncSeekExt as _};
 
-use super::{ErrorResponse, Storage, StorageError, element};
+use super::{ErrorResponse, GET, STALL, Storage, StorageError, element};
 
 /// The part size. A day of video at 50 Mbit/s needs about 8,000 parts.
 pub(super) const PART: u64 = 64 << 20;
@@ -39,7 +39,12 @@ impl Storage {
     pub async fn put(&self, key: &str, file: &Path, length: u64) -> Result<(), StorageError> {
         let url = self.url_of(key);
         if length <= self.part {
-            return self.send(&url, file, 0, length).await.map(|_| ());
+            let answer = self.send(&url, file, 0, length).await?;
+            // S3 answers with an ETag and no body.
+            if answer.headers().contains_key("etag") && answer.content_length() == Some(0) {
+                return Ok(());
+            }
+            return self.confirm(&url, length).await;
         }
 
         let text = self
@@ -62,10 +67,37 @@ impl Storage {
                 .await;
         }
 
-        done
+        if done?.contains("<CompleteMultipartUploadResult") {
+            return Ok(());
+        }
+        self.confirm(&url, length).await
     }
 
-    async fn send_parts(&self, whole: &str, file: &Path, length: u64) -> Result<(), StorageError> {
+    /// Checks that the store has the whole object. A status of 200 does not prove that, because a
+    /// proxy may have answered the upload with a web page.
+    async fn confirm(&self, url: &str, length: u64) -> Result<(), StorageError> {
+        let found = self
+            .call(GET, Method::HEAD, url, |request| request.timeout(STALL))
+            .await;
+        let is_stored = match found {
+            Ok(answer) => answer.headers().get("content-length") == Some(&length.into()),
+            Err(StorageError::Refused(_, refusal)) if refusal.status == StatusCode::NOT_FOUND => {
+                false
+            }
+            Err(error) => return Err(error),
+        };
+        is_stored
+            .then_some(())
+            .ok_or_else(|| unexpected_response("but did not store the file"))
+    }
+
+    /// Uploads all parts and completes the upload. Returns the text of the last response.
+    async fn send_parts(
+        &self,
+        whole: &str,
+        file: &Path,
+        length: u64,
+    ) -> Result<String, StorageError> {
         let mut parts = String::new();
         for (number, begin) in (1..).zip((0..length).step_by(self.part as usize)) {
             let url = format!("{whole}&partNumber={number}");
@@ -100,8 +132,10 @@ impl Storage {
         let parts = format!("<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>");
         let text = self.send_text(Method::POST, whole, parts).await?;
         // S3 sends status 200 before it knows the result, so an error can appear in the body.
-        let code = element(&text, "Code").filter(|_| text.contains("<Error>"));
-        code.map_or(Ok(()), |code| Err(unexpected_response(code)))
+        match element(&text, "Code") {
+            Some(code) if text.contains("<Error>") => Err(unexpected_response(code)),
+            _ => Ok(text),
+        }
     }
 
     /// Uploads one range of a file, with a checksum if the store requires one. Buckets with Object

@@ -29,6 +29,8 @@ struct Bucket {
     wants_lengths: bool,
     /// Whether the store responds once with `SlowDown` to the second part.
     is_busy: bool,
+    /// A proxy's status and page, with which it answers the request that would create an object.
+    intercepts: Option<(StatusCode, &'static str)>,
 }
 
 type Shared = Arc<Mutex<Bucket>>;
@@ -82,7 +84,21 @@ async fn answer(
     body: Bytes,
 ) -> Answer {
     let mut bucket = bucket.lock().expect("no test panicked in it");
+    let creates_object = match method {
+        Method::PUT => query.is_empty(),
+        _ => method == Method::POST && query.contains_key("uploadId"),
+    };
+    if let Some((status, page)) = bucket.intercepts.filter(|_| creates_object) {
+        let header = if page.is_empty() { "location" } else { "etag" };
+        return (status, [(header, "/sign-in".to_owned())], page.to_owned());
+    }
+
     match method {
+        _ if uri.path() == "/sign-in" => respond(StatusCode::OK, ""),
+        Method::HEAD => match bucket.objects.get(uri.path()) {
+            Some(object) => respond(StatusCode::OK, &String::from_utf8_lossy(object)),
+            None => respond(StatusCode::NOT_FOUND, ""),
+        },
         Method::GET => bucket.list(uri.path(), &query["prefix"]),
         Method::PUT => {
             let sum = headers
@@ -280,6 +296,35 @@ async fn throttled_part_is_retried() {
         ..Bucket::default()
     })
     .await;
+}
+
+#[tokio::test]
+async fn response_of_a_proxy_does_not_count_as_an_upload() {
+    let answers = [
+        (StatusCode::OK, "<html>Please sign in</html>"),
+        (StatusCode::OK, ""),
+        (StatusCode::SEE_OTHER, ""),
+    ];
+    for answer in answers {
+        // The larger file needs a multipart upload.
+        for length in [6, 25] {
+            let proxied = Bucket {
+                intercepts: Some(answer),
+                ..Bucket::default()
+            };
+            let (bucket, storage) = start(proxied, "/recordings").await;
+            let frames = file("the frames of a whole day");
+            let put = storage.put("cam1/day", frames.path(), length).await;
+            assert!(put.is_err(), "{answer:?}, {length} bytes");
+
+            // An unusual response is enough if the store does have the object.
+            let stored = vec![b'x'; length as usize];
+            let key = "/recordings/cam1/day".to_owned();
+            bucket.lock().expect("no panic").objects.insert(key, stored);
+            let put = storage.put("cam1/day", frames.path(), length).await;
+            assert_eq!(put.is_ok(), answer.0.is_success(), "{answer:?}, {put:?}");
+        }
+    }
 }
 
 #[tokio::test]
