@@ -61,8 +61,15 @@ pub(super) fn import(
         .any(|user| !Network::intersect(&user.networks, balancers).is_empty())
     {
         notes.push(
-            "A balancer's address matches no user's networks. A program on its machine that connects \
-             to that address therefore needs a user without networks."
+            "For streams and recordings, a balancer's address matches no user's networks. A program \
+             on its machine that connects to that address therefore needs a user without networks."
+                .to_owned(),
+        );
+    }
+    if !balancers.is_empty() {
+        notes.push(
+            "The nodes trust a balancer's whole machine to report client addresses. Any account on \
+             it can therefore pass a rule that depends only on the address."
                 .to_owned(),
         );
     }
