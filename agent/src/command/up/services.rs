@@ -97,6 +97,7 @@ impl Services {
     async fn prepare(&self, plan: &Plan) -> anyhow::Result<()> {
         let directory = Path::new(UNIT_DIR).join(format!("{SHUTDOWN_UNIT}.service.d"));
         let file = directory.join("mtxfleet-up.conf");
+        // `up --if-moved` runs in a sandbox that cannot write these files.
         if self.drain_within.is_some() || !file.exists() {
             fs::create_dir_all(&directory)?;
             fs::write(
@@ -106,15 +107,15 @@ impl Services {
                     self.drain_within.unwrap_or(DEFAULT_DRAIN_TIME).as_secs()
                 ),
             )?;
-        }
 
-        // The package's preset disables this unit. Without it, a machine that drained at shutdown
-        // would not return to service.
-        fs::create_dir_all(PRESET_DIR)?;
-        fs::write(
-            Path::new(PRESET_DIR).join("40-mtxfleet-up.preset"),
-            format!("enable {SHUTDOWN_UNIT}.service\n"),
-        )?;
+            // The package's preset disables this unit. Without it, a machine that drained at shutdown
+            // would not return to service.
+            fs::create_dir_all(PRESET_DIR)?;
+            fs::write(
+                Path::new(PRESET_DIR).join("40-mtxfleet-up.preset"),
+                format!("enable {SHUTDOWN_UNIT}.service\n"),
+            )?;
+        }
 
         // The unit of MediaMTX can create directories only below /var/lib/mediamtx.
         if let Some(directory) = plan
