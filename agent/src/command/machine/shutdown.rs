@@ -14,7 +14,7 @@ use mtxfleet_sys::reserved_file;
 use mtxfleet_wire::{BalancerDrainCommand, DrainCommand, MemberView, NodeState};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{Machine, Node, for_balancer, seconds};
+use super::{Machine, Node, for_balancer, seconds, undrain_node};
 use crate::command::api::{Api, live_members};
 use crate::command::drain::watch;
 use crate::command::init::local;
@@ -154,24 +154,34 @@ pub async fn resume_nodes(config: &Path, state_dir: &Path) -> anyhow::Result<()>
 async fn try_to_resume(config: &Path, state_dir: &Path) -> anyhow::Result<()> {
     let mut machine = Machine::known(&Api::of_config(config)?, None).await?;
     let mut parts = read_parts(state_dir, &machine.name)?.unwrap_or_default();
-    machine
-        .nodes
-        .retain(|node| parts.contains(&node.id.to_string()));
-    machine
-        .balancer
-        .take_if(|_| !parts.contains(&BALANCER.to_owned()));
-    machine.undrain_parts(false).await?;
 
-    // Forget the parts that are back, so that a later drain by an operator is not cancelled.
-    parts.retain(|part| {
-        !(machine.nodes.iter().any(|node| node.id.as_str() == part)
-            || part == BALANCER && machine.balancer.is_some())
-    });
-    if !parts.is_empty() {
-        write_parts(state_dir, &parts)?;
+    // Forget each node as soon as it is back. If a later part fails, the next attempt would
+    // otherwise cancel a drain that an operator has started in the meantime.
+    for node in std::mem::take(&mut machine.nodes) {
+        if !parts.contains(&node.id.to_string()) {
+            continue;
+        }
+        if node.state != NodeState::Active {
+            undrain_node(&node.agent, false).await?;
+        }
+        forget_part(state_dir, &mut parts, node.id.as_str())?;
     }
+    if machine.balancer.is_some() && parts.iter().any(|part| part == BALANCER) {
+        machine.undrain_parts(false).await?;
+        forget_part(state_dir, &mut parts, BALANCER)?;
+    }
+
     ensure!(parts.is_empty(), "waiting for {}", parts.join(", "));
     Ok(())
+}
+
+fn forget_part(state_dir: &Path, parts: &mut Vec<String>, name: &str) -> anyhow::Result<()> {
+    parts.retain(|part| part != name);
+    // An empty file would stand for the first node, so `resume` removes the file instead.
+    if parts.is_empty() {
+        return Ok(());
+    }
+    write_parts(state_dir, parts)
 }
 
 fn write_parts(state_dir: &Path, parts: &[String]) -> anyhow::Result<()> {
