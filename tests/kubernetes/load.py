@@ -171,7 +171,7 @@ class Storage:
             head = (await reader.readuntil(b"\r\n\r\n")).decode()
             length = re.search(r"(?im)^content-length: *(\d+)", head)
             status, body = self.respond(head, await reader.readexactly(int(length[1]) if length else 0))
-            writer.write(f"HTTP/1.0 {status}\r\nContent-Length: {len(body)}\r\n\r\n{body}".encode())
+            writer.write(f'HTTP/1.0 {status}\r\nETag: "x"\r\nContent-Length: {len(body)}\r\n\r\n{body}'.encode())
 
     def store(self, key, content):
         self.sizes[key], stream = len(content), key.split("/")[0]

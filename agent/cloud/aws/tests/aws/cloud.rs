@@ -8,6 +8,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use axum::Router;
 use axum::extract::{ConnectInfo, State};
 use axum::http::{HeaderMap, Method, StatusCode, Uri};
+use axum::middleware::map_response;
+use axum::response::Response;
 use mtxfleet_aws::{Aws, AwsSettings, Endpoints, Machine, Metadata};
 use mtxfleet_wire::{Role, UnixMillis};
 use url::Url;
@@ -55,7 +57,12 @@ impl Cloud {
             url,
             state: Arc::default(),
         };
-        let router = Router::new().fallback(answer).with_state(cloud.clone());
+        let router = Router::new()
+            .fallback(answer)
+            .layer(map_response(async |response: Response| {
+                ([("etag", "\"x\"")], response)
+            }))
+            .with_state(cloud.clone());
 
         tokio::spawn(async move {
             axum::serve(
