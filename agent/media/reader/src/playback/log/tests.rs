@@ -760,8 +760,8 @@ fn looping_clip_continues_exactly_in_a_recording_that_began_with_a_burst() {
         let [old, mut new] = [0..until - 30, until..end + 100]
             .map(|frames| record("i1", &quirks, frames, Duration::from_secs(30)));
 
-        // `i1` had the camera earlier. It takes the camera again three seconds after the other
-        // node's failure, and receives the buffered frames at once. It is busy, so it writes late.
+        // `i1` recorded the camera earlier. When the current node fails, `i1` receives three
+        // seconds of buffered frames in one burst. High CPU load delays its writes by 300 ms.
         let until = until + fps;
         let lead = Duration::from_secs(3);
         let taken = new[0].start + lead;
