@@ -349,14 +349,13 @@ impl Joiner {
         let most_damaged = DAMAGED_FRAMES.min(self.history.len().saturating_sub(1));
         let attempts = (0..=most_damaged).flat_map(|damaged| [(0, damaged), (1, damaged)]);
         for (ignored, damaged) in attempts {
-            let known = || self.history.iter().rev().skip(damaged).take(MATCH_FRAMES);
             let overlap = |count: &usize| &hashes[ignored..count - damaged];
-            let matches = |count: &usize| {
-                known()
-                    .zip(overlap(count).iter().rev())
-                    .all(|(a, b)| a == b)
+            let matches = |count: &usize, length: usize| {
+                let known = self.history.iter().rev().skip(damaged).take(length);
+                known.zip(overlap(count).iter().rev()).all(|(a, b)| a == b)
             };
-            let candidates = (ignored + damaged + 1..=frames.len()).filter(matches);
+            let candidates =
+                (ignored + damaged + 1..=frames.len()).filter(|count| matches(count, MATCH_FRAMES));
             let plausible = candidates.filter(|count| {
                 let is_certain = overlap(count).len() >= MATCH_FRAMES
                     || overlap(count)
@@ -366,7 +365,12 @@ impl Joiner {
                 (is_certain || ignored == 0)
                     && clock_error(count) <= skew.as_nanos() as i128 + NANOS
             });
-            if let Some(count) = plausible.min_by_key(clock_error) {
+
+            // A still scene can repeat a run of frames between two keyframes, so a match of the
+            // whole overlap counts for more than the clocks.
+            let best =
+                plausible.min_by_key(|count| (!matches(count, HISTORY_FRAMES), clock_error(count)));
+            if let Some(count) = best {
                 return Some((count, shift_after(count)));
             }
         }

@@ -165,6 +165,19 @@ fn still_scene_is_joined_by_the_clocks() {
 }
 
 #[test]
+fn still_scene_that_repeats_between_keyframes_is_joined_by_its_whole_overlap() {
+    let picture = |number: u32| match number % 25 {
+        0 => 0,
+        position => 1 + position % 10,
+    };
+    let still = |range: Range<u32>| range.map(picture).collect();
+    for (end, start) in [(224, 8_400), (214, 7_600)] {
+        let output = joined(&[(still(0..end), 0), (still(200..400), start)]);
+        assert_eq!(numbers(&output), still(0..400), "from {start} ms");
+    }
+}
+
+#[test]
 fn one_repeated_frame_does_not_hide_a_gap() {
     let before = [frames(0..50), vec![0]].concat();
     let after = [vec![0], frames(201..250)].concat();
