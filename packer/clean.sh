@@ -1,5 +1,5 @@
 #!/bin/sh
-# Removes machine-specific data before an image is taken. `cloud-init clean` runs this script.
+# Removes machine-specific data before an image is taken. provision.sh runs this script.
 set -eu
 
 # Remove the configuration, secrets, state and recordings, because each machine from the image is a new node.

@@ -62,12 +62,11 @@ systemctl --quiet disable haproxy 2>/dev/null || true
 install -d /etc/systemd/system-preset
 echo 'disable haproxy.service' >/etc/systemd/system-preset/50-haproxy.preset
 
-install -D -m 755 "$here/clean.sh" /etc/cloud/clean.d/50-mtxfleet
 if command -v cloud-init >/dev/null; then
     cloud-init clean --logs --seed --machine-id
 else
     : >/etc/machine-id
     echo "cloud-init is not installed: machines from this image must generate their own SSH host keys (ssh-keygen -A)" >&2
 fi
-# Run the cleanup explicitly, because cloud-init skips it on a machine that it did not set up.
-/etc/cloud/clean.d/50-mtxfleet
+# This is not a hook of `cloud-init clean`, because operators also run that command on machines that are in use.
+sh "$here/clean.sh"

@@ -288,6 +288,9 @@ write_files:
         note("ran", f"first boot with cloud-init: {time.monotonic() - begun:.1f} s")
         self.assertEqual(self.states(machine), {"ingest-7": "active"})
 
+        machine.put(recording := "/var/lib/mediamtx/recordings/cam1/a.mp4", "frames")
+        machine.run(f"cloud-init clean && test -s {recording} && test -s /etc/mtxfleet/agent.toml")
+
     def test_invalid_init_file_is_reported_and_no_service_starts(self) -> None:
         machine = self.machine(1, {"/etc/mtxfleet/init.toml": f'role = "distributoin"\n[cluster]\nkey = "{KEY}"\n'})
         machine.boot()
@@ -526,7 +529,9 @@ class Package(OnMachines):
         machine.run("dpkg --install /root/mtxfleet.deb")
         self.assertEqual(process(machine, "mtxfleet"), agent, "an agent with an invalid file must not be restarted")
         machine.run("cat >/etc/mtxfleet/agent.toml", good)
-        machine.run("dpkg --install /root/mtxfleet.deb")
+        hook_of_old_images = "/etc/cloud/clean.d/50-mtxfleet"
+        machine.put(hook_of_old_images, (PACKER / "clean.sh").read_text())
+        machine.run(f"dpkg --install /root/mtxfleet.deb && test ! -e {hook_of_old_images}")
         self.assertIn("+later", machine.run("dpkg-query --show mtxfleet"))
         self.wait_ready(machine)
         self.assertEqual(process(machine, "mediamtx"), server)
