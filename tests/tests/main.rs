@@ -29,6 +29,7 @@ mod merge {
     pub mod differential;
     pub mod every_merge;
     pub mod life;
+    pub mod open_files;
     pub mod oversized_input;
     pub mod player_script;
     pub mod purity;

@@ -41,10 +41,12 @@ pub struct Agents {
     probes: JoinSet<Option<(String, FleetView)>>,
 }
 
+/// Returns a builder that opens no file, so that it also works while the proxy has no free file
+/// descriptor. The system's CA certificates are loaded when a server first needs them.
 pub fn client() -> reqwest::ClientBuilder {
     // The connect timeout is divided among all addresses of a host name, so that one dead address
     // does not use up the whole timeout.
-    mtxfleet_sys::agent_credentials::direct()
+    mtxfleet_sys::agent_credentials::direct_to(Vec::new())
         .connect_timeout(TIMEOUT / 2)
         .timeout(TIMEOUT)
 }
@@ -453,5 +455,26 @@ mod tests {
             )
             .contains("http://dist-2")
         );
+    }
+
+    #[test]
+    fn client_builds_without_reading_the_system_certificates() {
+        const FILE: &str = "SSL_CERT_FILE";
+        if std::env::var_os(FILE).is_some_and(|file| file == "/dev/null") {
+            mtxfleet_sys::tls::install_crypto();
+            client().build().unwrap();
+            return;
+        }
+
+        // Run this test again in a process that can read no CA certificate.
+        let name = "agents::tests::client_builds_without_reading_the_system_certificates";
+        let output = std::process::Command::new(std::env::current_exe().unwrap())
+            .args(["--exact", name])
+            .env(FILE, "/dev/null")
+            .env_remove("SSL_CERT_DIR")
+            .output()
+            .unwrap();
+        let printed = String::from_utf8_lossy(&output.stdout);
+        assert!(printed.contains(" 1 passed"), "{printed}");
     }
 }

@@ -297,9 +297,8 @@ impl Server {
             .as_deref()
             .map(Certificate::new)
             .transpose()?;
-        let max = settings
-            .max_connections
-            .map_or_else(default_max_connections, |max| max as usize);
+        let open_files = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
+        let max = connection_limit(settings.max_connections, open_files.unwrap_or(u64::MAX));
         let http = crate::agents::client()
             .timeout(LEG_TIMEOUT)
             .build()
@@ -617,13 +616,17 @@ fn upstream(
     })
 }
 
-/// Derives the connection limit from the file descriptor limit. Like HAProxy, it assumes two
-/// descriptors per client.
-fn default_max_connections() -> usize {
-    let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile)
-        .current
-        .unwrap_or(1 << 20);
-    (limit.saturating_sub(RESERVED_FDS) / 2).clamp(16, 500_000) as usize
+/// Returns the requested connection limit, or what the open file limit allows if that is less. Like
+/// HAProxy, it assumes two descriptors per client.
+fn connection_limit(requested: Option<u32>, open_files: u64) -> usize {
+    let possible = (open_files.saturating_sub(RESERVED_FDS) / 2).max(16);
+    if requested.is_some_and(|requested| u64::from(requested) > possible) {
+        tracing::warn!(
+            "--max-connections is reduced to {possible}, because the open file limit is \
+             {open_files}; raise `ulimit -Hn`, or LimitNOFILE in the systemd unit"
+        );
+    }
+    u64::from(requested.unwrap_or(500_000)).min(possible) as usize
 }
 
 /// Serves the metrics endpoint and never returns. Binding is retried, because the previous process
@@ -668,6 +671,12 @@ mod tests {
             let (socket, peer) = listeners::accept(&listener).await;
             server.admit(bind, socket, peer);
         }
+    }
+
+    #[test]
+    fn connection_limit_never_exceeds_the_open_file_limit() {
+        let limits = [None, Some(100), Some(2_000)].map(|asked| connection_limit(asked, 1_024));
+        assert_eq!(limits, [384, 100, 384]);
     }
 
     #[tokio::test]

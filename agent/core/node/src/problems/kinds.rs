@@ -619,7 +619,8 @@ kinds! {
     /// help.
     /// Diagnosis: List each balancer's cameras and viewers.
     /// $ mtxfleet status
-    /// Fix: Add a balancer, give it more cores, or raise its `--max-connections`.
+    /// Fix: Add a balancer, give it more cores, or raise its open file limit and any
+    /// `--max-connections`.
     BALANCER_NEAR_CAPACITY = "balancer_near_capacity", Warning, 15,
         "A balancer is near its capacity.",
         "on another machine: systemctl start mtxfleet-lb";
