@@ -12,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from tests.lab.case import Case, main
 from tests.lab.foreground import Foreground
+from tests.lab.numbered import Camera
 from tests.lab.programs import FFMPEG, hashes, plays
 from tests.lab.waiting import wait_for
 from tests.lab.web import request
@@ -183,6 +184,27 @@ class OtherSources(Fleet):
         wait_for("video after the crash", lambda: len(hashes(viewer.output())) > wanted)
         # The server restarts immediately, so a reader may start the stream there while another node starts it too.
         self.assertIn(log.read_text().split()[::2], (["runOnAvailable"] * 2, ["runOnAvailable"] * 3))
+
+    def test_a_stream_that_has_just_reached_another_node_runs_no_end_hook(self):
+        (log := self.directory / "hooks").touch()
+        ends = ("runOnUnavailable", "runOnOffline")
+        hosts = self.fleet(pathDefaults={hook: f"sh -c 'echo {hook} $MTX_PATH >>{log}'" for hook in ends})
+
+        def publish(host, name):
+            camera = Camera(self, f"rtsp://{host}:18554/{name}")
+            wait_for("the camera", lambda: camera.is_connected, 30, 0.01)
+            return camera
+
+        for name in "abc":
+            old = publish(hosts[0], name)
+            wait_for("the stream", lambda name=name: self.machines[1].owner(name))
+            new = publish(hosts[1], name)
+            old.stop()
+        time.sleep(2)
+        self.assertEqual(log.read_text(), "")
+
+        new.stop()
+        wait_for("the end hooks", lambda: sorted(log.read_text().splitlines()) == sorted(f"{hook} c" for hook in ends))
 
     def test_pulled_and_on_demand_paths_move_with_their_commands(self):
         source, running = self.camera(), self.directory / "running"

@@ -4,21 +4,23 @@
 use std::collections::BTreeMap;
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
+use std::time::Duration;
 
 use axum::Json;
 use axum::extract::State;
 use axum::http::request::Parts;
+use futures::future::join_all;
 use mtxfleet_auth::password::constant_time_eq;
 use mtxfleet_config_reader::ClusterKey;
 use mtxfleet_node::inventory::path_name;
 use mtxfleet_paths::hooks::STREAM_STARTS;
 use mtxfleet_paths::{Fields, Paths, is_set};
-use mtxfleet_wire::{Role, StreamName, StreamReport, fnv1a, rendezvous_score};
+use mtxfleet_wire::{MemberView, Role, StreamName, StreamReport, fnv1a, rendezvous_score};
 use serde::{Deserialize, Serialize};
 
 use crate::Control;
 use crate::peers::Call;
-use crate::reply::{Error, Query, text};
+use crate::reply::{Error, Query, elements, text};
 use crate::server::Shared;
 use crate::sessions::{KINDS, Place, Session};
 
@@ -27,6 +29,9 @@ pub const CLIENTS_PATH: &str = "/v1/control/client-hooks";
 /// The MediaMTX path whose `runOnInit` is `mtxfleet client-hooks`.
 pub const RUNNER_PATH: &str = "mtxfleet-client-hooks";
 pub const TOKEN_VARIABLE: &str = "MTXFLEET_HOOK_TOKEN";
+
+/// The longest time for which a frozen node can delay the hook at the end of another node's stream.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The commands for the start and the end of one session or connection.
 #[derive(Serialize, Deserialize)]
@@ -71,31 +76,53 @@ pub(crate) async fn of_stream(State(control): Shared, request: Parts) -> Result<
     let needs_camera = ["runOnOnline", "runOnOffline"].contains(&key);
     let has_stream =
         |report: &StreamReport| report.name == stream && (report.owned || !needs_camera);
+    // A distribution node's own hooks are about its copy of the stream.
     others.retain(|member| {
-        member.node != now.node.node
-            && now
-                .streams
-                .iter()
-                .any(|(node, reports)| *node == member.node && reports.iter().any(has_stream))
+        member.node != now.node.node && control.config().node.role == Role::Ingestion
+    });
+    let (holders, others): (Vec<_>, Vec<_>) = others.into_iter().partition(|member| {
+        now.streams
+            .iter()
+            .any(|(node, reports)| *node == member.node && reports.iter().any(has_stream))
     });
 
-    // A distribution node's own hooks are about its copy of the stream.
-    others.retain(|_| control.config().node.role == Role::Ingestion);
+    let is_start = STREAM_STARTS.contains(&key);
     let call = Call::Hook {
-        stream,
+        stream: stream.clone(),
         key: key.to_owned(),
     };
-    for member in &others {
+    for member in &holders {
         if let Some(is_running) = control
             .ask(member, &call)
             .await
             .ok()
             .and_then(|answer| answer.as_bool())
         {
-            return Ok(Json(is_running && STREAM_STARTS.contains(&key)));
+            return Ok(Json(is_running && is_start));
         }
     }
-    Ok(Json(true))
+
+    // A node that has just received the stream has skipped its start hook, but gossip may not say
+    // yet that it has the stream.
+    let has_moved = !is_start && any_has_stream(&control, &others, stream, needs_camera).await;
+    Ok(Json(!has_moved))
+}
+
+/// Whether one of the `nodes` answers within [`SEARCH_TIMEOUT`] that it has the stream.
+async fn any_has_stream(
+    control: &Control,
+    nodes: &[MemberView],
+    stream: StreamName,
+    needs_camera: bool,
+) -> bool {
+    let call = Call::Streams(Some(stream));
+    let questions = nodes
+        .iter()
+        .map(|node| tokio::time::timeout(SEARCH_TIMEOUT, control.ask(node, &call)));
+    let answers = join_all(questions).await.into_iter().flatten().flatten();
+    answers
+        .flat_map(elements)
+        .any(|path| !needs_camera || path["online"] == true)
 }
 
 /// Lists the hooks of the clients for which this node is responsible, by a unique key.
