@@ -262,7 +262,37 @@ impl<R: Read + Seek> SegmentFile<R> {
             .collect())
     }
 
+    /// If a camera's timestamps jump ahead, MediaMTX ends each track of the file with a frame that
+    /// lasts for the whole jump. This shortens it to one second, or it would hide the next recording.
     fn fragment_at(&mut self, begin: u64) -> io::Result<Option<Fragment>> {
+        let Some(mut fragment) = self.parse_fragment(begin)? else {
+            return Ok(None);
+        };
+        for index in 0..self.init.tracks.len() {
+            let track = &self.init.tracks[index];
+            let one_second = track.timescale;
+            if let Some(last) = fragment.samples.iter_mut().rfind(|it| it.track == index)
+                && track.nanos(last.duration.into()) > MAX_FRAME_DURATION
+                && !self.has_track_from(fragment.end, index)?
+            {
+                last.duration = one_second;
+            }
+        }
+        Ok(Some(fragment))
+    }
+
+    /// Whether the unbroken chain of fragments from this offset has a sample of the track.
+    fn has_track_from(&mut self, mut from: u64, track: usize) -> io::Result<bool> {
+        while let Some(fragment) = self.parse_fragment(from)? {
+            if fragment.samples.iter().any(|it| it.track == track) {
+                return Ok(true);
+            }
+            from = fragment.end;
+        }
+        Ok(false)
+    }
+
+    fn parse_fragment(&mut self, begin: u64) -> io::Result<Option<Fragment>> {
         let Some(description) = self.box_at(begin, b"moof")? else {
             return Ok(None);
         };
@@ -286,20 +316,9 @@ impl<R: Read + Seek> SegmentFile<R> {
             }
         }
 
-        // If a camera's timestamps jump ahead, MediaMTX ends the file with a frame that lasts for
-        // the whole jump. Shorten it to one second, or it would hide the recording that follows.
-        let end = begin + (before_data + data.len()) as u64;
-        if end == self.length {
-            for sample in &mut samples {
-                let track = &self.init.tracks[sample.track];
-                if track.nanos(sample.duration.into()) > MAX_FRAME_DURATION {
-                    sample.duration = track.timescale;
-                }
-            }
-        }
         Ok(Some(Fragment {
             begin,
-            end,
+            end: begin + (before_data + data.len()) as u64,
             samples,
         }))
     }

@@ -276,6 +276,27 @@ fn jump_of_the_timestamps_does_not_extend_the_file() {
     assert_eq!(unbroken_end(&file), Some(UnixMillis(1_001_080)));
 }
 
+#[test]
+fn long_frame_is_shortened_only_at_the_end_of_its_track() {
+    let mut demuxer = crate::demux::Demuxer::default();
+    let samples = demuxer.push(&numbered_frames(&[0, 1])).unwrap();
+    let of_track = |track| Vec::from_iter(samples.iter().filter(|it| it.track == track).cloned());
+    let (mut video, audio) = (of_track(0), of_track(1));
+    video[0].duration = 3_600 * 90_000;
+
+    for (later, seconds) in [(&audio[1], 1), (&video[1], 3_600)] {
+        let mut writer = crate::fragmented::FragmentWriter::default();
+        let fragments = [&video[0], &audio[0], later].map(|sample| {
+            let samples = std::slice::from_ref(sample);
+            writer.write(demuxer.init().unwrap(), samples).unwrap()
+        });
+        let file = as_segment(&fragments.concat(), 1, 0, 0, 1_000_000_000_000);
+        let mut file = SegmentFile::open(Cursor::new(file), None).unwrap().unwrap();
+        let first = file.next_fragment().unwrap().unwrap();
+        assert_eq!(first[0].duration, seconds * 90_000);
+    }
+}
+
 /// Renames the `nth` box of type `old` to `new`.
 fn renamed(mut file: Vec<u8>, old: &[u8; 4], nth: usize, new: &[u8; 4]) -> Vec<u8> {
     let at = file
