@@ -56,6 +56,7 @@ check() {
 balancer() { render --show-only templates/balancer.yaml "$@"; }
 
 check
+check --set autoscaling.enabled=true,autoscaling.ingestion.headroom=0.3
 check --set autoscaling.enabled=true,podMonitor.enabled=true,keepSecrets=true,webrtc.enabled=true,balancer.tlsSecret=tls \
     --set archive.url=https://s3.example/recordings,archive.accessKey=key,archive.existingSecret=archive \
     --set-json 'settings.users=[{"name": "gate", "password": "a\"<b", "publish": ["gate/*"]}]' \

@@ -83,7 +83,8 @@ redis://{{ include "mtxfleet.name" . }}-redis.{{ .Release.Namespace }}.svc.{{ .V
 {{- end }}
 
 [{{ $role }}]
-{{- include "mtxfleet.tomlKeys" (get $.Values.autoscaling $role) }}
+{{- /* `helm --set` passes a fraction as a string. */}}
+{{- regexReplaceAll `= "(-?\d+\.\d+)"` (include "mtxfleet.tomlKeys" (get $.Values.autoscaling $role)) "= $1" }}
 {{- end }}
 {{- end }}
 {{- if regexMatch `(?m)^\s*\[\s*access\s*\]` $settings.extra }}
