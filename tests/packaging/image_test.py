@@ -538,9 +538,12 @@ class Package(OnMachines):
         self.assertNotEqual(process(machine, "mtxfleet"), agent)
         self.assertEqual((self.states(machine), self.ask(machine, "/v1/drain")), ({"m1": "active"}, None))
 
+        edited_copy = "/etc/systemd/system/mediamtx.service"
+        machine.run(f"systemctl cat mediamtx >/root/unit && mv /root/unit {edited_copy} && systemctl daemon-reload")
         machine.run("dpkg --remove mtxfleet")
         self.assertIsNone(self.ask(machine, "/livez"))
-        machine.run("test -e /etc/mtxfleet/agent.toml")
+        self.assertEqual(process(machine, "mediamtx"), "0")
+        machine.run(f"test -e /etc/mtxfleet/agent.toml && rm {edited_copy}")
         machine.run("dpkg --install /root/mtxfleet.deb")
         self.assertEqual(machine.run("systemctl is-enabled mediamtx mtxfleet"), "enabled\nenabled\n")
         machine.run("systemctl start mediamtx mtxfleet")
