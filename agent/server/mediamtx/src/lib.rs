@@ -354,7 +354,9 @@ impl Poller {
 
         let mut sessions = Vec::new();
         let mut unlisted = Vec::new();
-        for protocol in PROTOCOLS {
+        // HLS comes first, so that little time passes in which a stream could start.
+        let others = PROTOCOLS.into_iter().filter(|it| *it != Protocol::Hls);
+        for protocol in [Protocol::Hls].into_iter().chain(others) {
             if self.off_until[protocol as usize].is_some_and(|until| at < until) {
                 continue;
             }

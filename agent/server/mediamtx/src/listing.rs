@@ -372,19 +372,21 @@ struct RawPath<'a> {
     online: Option<bool>,
     #[serde(borrow)]
     online_time: Option<Cow<'a, str>>,
-    source: Option<RawSource>,
-    /// The readers are only counted, so they need no memory.
-    readers: Option<Vec<IgnoredAny>>,
+    #[serde(borrow)]
+    source: Option<RawPeer<'a>>,
+    #[serde(borrow)]
+    readers: Option<Vec<RawPeer<'a>>>,
     inbound_bytes: Option<u64>,
     outbound_bytes: Option<u64>,
     bytes_received: Option<u64>,
     bytes_sent: Option<u64>,
 }
 
+/// The source or a reader of a path.
 #[derive(Deserialize)]
-struct RawSource {
-    #[serde(rename = "type")]
-    kind: String,
+struct RawPeer<'a> {
+    #[serde(rename = "type", borrow)]
+    kind: Cow<'a, str>,
 }
 
 #[derive(Deserialize)]
@@ -542,12 +544,13 @@ fn parse_paths(body: &[u8]) -> Parsed<PathSample> {
         let time = path.available_time.or(path.ready_time).unwrap_or_default();
         let since = rfc3339::parse(&time);
         let online_since = path.online_time.and_then(|time| rfc3339::parse(&time));
+        let readers = path.readers.unwrap_or_default();
         Ok(PathSample {
             available: required(path.available.or(path.ready), "available", "ready")?
                 && path.online != Some(false),
             available_since: since.max(online_since),
             has_local_time: is_local(&time),
-            source: path.source.map(|source| source.kind).unwrap_or_default(),
+            source: path.source.map(|it| it.kind.into()).unwrap_or_default(),
             inbound_bytes: required(
                 path.inbound_bytes.or(path.bytes_received),
                 "inboundBytes",
@@ -558,7 +561,8 @@ fn parse_paths(body: &[u8]) -> Parsed<PathSample> {
                 "outboundBytes",
                 "bytesSent",
             )?,
-            readers: path.readers.map_or(0, |readers| readers.len() as u32),
+            readers: readers.len() as u32,
+            has_hls_readers: readers.iter().any(|reader| reader.kind.starts_with("hls")),
             name: path.name,
         })
     })

@@ -481,6 +481,7 @@ async fn samples_reuse_one_connection_and_skip_disabled_protocols() {
 
     let lists = std::iter::once("paths")
         .chain(PROTOCOLS.map(listing::list))
+        .filter(|list| *list != "hlssessions")
         .map(|list| format!("/v3/{list}/list"));
     let once = [
         "/v3/config/global/get",
@@ -637,7 +638,7 @@ async fn count_check_does_not_hide_a_restart_from_the_next_sample() {
 }
 
 #[tokio::test]
-async fn hls_sessions_are_not_listed_while_a_stream_starts() {
+async fn hls_sessions_are_listed_only_if_some_exist_and_no_stream_starts() {
     let server = MockServer::start([]).await;
     let mediamtx = MediaMtx::new(settings(server.address)).unwrap();
     let list = |item: &str| {
@@ -650,33 +651,42 @@ async fn hls_sessions_are_not_listed_while_a_stream_starts() {
         asked.contains(&"/v3/hlssessions/list".to_owned())
     };
 
-    // The path, its availability, the time of the poll, and whether the poll may list the sessions.
+    // The path, its availability, the type of its reader, the time of the poll, and whether the poll
+    // may list the sessions.
     let start = Clock::start().mono();
-    for (name, available, seconds, is_listed) in [
-        ("gate", true, 0, true),
-        ("yard", false, 1, false),
-        ("yard", false, 2, true),
-        ("roof", false, 3, false),
-        ("door", false, 5, true),
-        ("door", true, 6, false),
-        ("door", true, 7, true),
+    for (name, available, reader, seconds, is_listed) in [
+        ("gate", true, "hlsSession", 0, true),
+        ("yard", false, "hlsSession", 1, false),
+        ("yard", false, "hlsSession", 2, true),
+        ("roof", false, "hlsSession", 3, false),
+        ("door", false, "hlsSession", 5, true),
+        ("door", true, "hlsSession", 6, false),
+        ("door", true, "hlsSession", 7, true),
+        ("door", false, "hlsSession", 8, true),
+        ("door", true, "rtspSession", 12, false),
+        ("door", true, "rtspSession", 16, false),
+        ("door", true, "hlsSession", 17, false),
+        ("door", true, "hlsSession", 18, true),
     ] {
         server.next(list(&format!(
-            r#"{{"name":"{name}","available":{available},"inboundBytes":0,"outboundBytes":0}}"#
+            r#"{{"name":"{name}","available":{available},"readers":[{{"type":"{reader}"}}],
+                "inboundBytes":0,"outboundBytes":0}}"#
         )));
-        for protocol in PROTOCOLS {
-            match protocol {
-                Protocol::Hls if is_listed => {
-                    server.next(list(r#"{"id":"a","path":"gate","outboundBytes":1}"#));
-                }
-                Protocol::Hls => {}
-                _ => server.next(json(EMPTY)),
-            }
+        if is_listed {
+            server.next(list(r#"{"id":"a","path":"gate","outboundBytes":1}"#));
+        }
+        for _ in 1..PROTOCOLS.len() {
+            server.next(json(EMPTY));
         }
         let at = start + Duration::from_secs(seconds);
         let sample = mediamtx.poller.lock().await.read_lists(at).await.unwrap();
         assert_eq!(has_listed(), is_listed, "after {seconds} s");
-        assert_eq!(sample.sessions.len(), 1, "after {seconds} s");
+        let has_session = !(12..18).contains(&seconds);
+        assert_eq!(
+            !sample.sessions.is_empty(),
+            has_session,
+            "after {seconds} s"
+        );
     }
 
     mediamtx.session_count_changed(&Clock::start()).await;
@@ -697,8 +707,9 @@ async fn credentials_are_sent_with_every_request_and_never_logged() {
     mediamtx.sample(&Clock::start()).await.unwrap();
     let requests = server.requests();
 
-    // One of the other requests confirms that the unlisted protocols are disabled.
-    assert_eq!(requests.len(), 5 + PROTOCOLS.len());
+    // One of the other requests confirms that the unlisted protocols are disabled. No path has
+    // an HLS reader, so that list is not requested.
+    assert_eq!(requests.len(), 4 + PROTOCOLS.len());
     // The expected value was generated with `printf fleet:secret | base64`, and then lowercased.
     assert!(requests.iter().all(|head| {
         head.to_lowercase()
@@ -766,7 +777,8 @@ fn invalid_api_url_is_rejected_with_a_hint() {
 #[tokio::test]
 async fn missing_session_list_is_an_error_unless_the_protocol_is_disabled() {
     let rtsp_list_is_gone = vec![json(EMPTY), not_found()];
-    let configuration_is_gone = [vec![json(EMPTY); 2], vec![not_found(); PROTOCOLS.len()]].concat();
+    let others = PROTOCOLS.len() - 1;
+    let configuration_is_gone = [vec![json(EMPTY); 2], vec![not_found(); others]].concat();
     for (reactions, list) in [
         (rtsp_list_is_gone, "/v3/rtspsessions/list"),
         (configuration_is_gone, "/v3/rtspssessions/"),

@@ -123,6 +123,7 @@ pub struct PathSample {
     pub inbound_bytes: u64,
     pub outbound_bytes: u64,
     pub readers: u32,
+    pub has_hls_readers: bool,
 }
 
 impl PathSample {

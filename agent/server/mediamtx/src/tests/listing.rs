@@ -21,6 +21,7 @@ fn path_is_parsed_with_its_reader_count() {
         inbound_bytes: 36_069,
         outbound_bytes: 17,
         readers: 1,
+        has_hls_readers: false,
     };
     assert_eq!(
         (page.item_count, page.page_count, page.items),

@@ -465,7 +465,7 @@ async fn cost_of_a_sample() {
             .unwrap();
         runtime.block_on(async {
             let mut first = vec![paths.clone(), sessions.clone()];
-            first.extend((1..PROTOCOLS.len()).map(|_| not_found()));
+            first.extend((2..PROTOCOLS.len()).map(|_| not_found()));
             first.extend([not_found(), json(EMPTY)]);
             first.extend([paths, sessions].into_iter().cycle().take(2 * rounds));
             let server = MockServer::start(first).await;
