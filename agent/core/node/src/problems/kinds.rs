@@ -980,7 +980,8 @@ kinds! {
         "A camera is still connected with its previous password.",
         "mtxfleet camera list --csv --secrets, to check the new password before a restart or a drain";
     /// Impact: The RTSP viewers of a balancer had a gap in the last ten minutes.
-    /// Diagnosis: Either a node has failed, or the packets never arrived from the camera.
+    /// Diagnosis: A node has failed, the packets never arrived from the camera, or the camera
+    /// paused its video while it moved to another node.
     /// $ mtxfleet availability
     /// Fix: If it recurs for one camera, check that camera's network, and prefer TCP to UDP.
     VIEWERS_LOST_FRAMES = "viewers_lost_frames", Note, 0,
