@@ -95,37 +95,30 @@ pub(super) fn pending(
     streams: &BTreeMap<StreamName, StoredStream>,
     time: Option<UnixMillis>,
 ) -> Option<PendingDeletion> {
-    let of_stream = |(stream, stored): (&StreamName, &StoredStream)| {
-        let entry = ledger.streams.get(stream.as_str())?;
-        let at = entry
-            .next_deadline()
-            .map(|deadline| time.unwrap_or(deadline))?;
-        let until = UnixMillis(
-            at.0.saturating_sub(entry.current.retention.delete_after().as_millis() as u64),
-        );
-
-        let lasting = entry.holds.iter().filter(|hold| {
-            hold.deadline.is_none() && hold.setting.retention > entry.current.retention
-        });
-        let after = lasting.map(|hold| hold.ended).max().unwrap_or_default();
-        let (files, all) = disk
-            .count(stream, after..until)
-            .ok()
-            .filter(|(files, _)| *files > 0)?;
-
-        let mut pending = PendingDeletion {
-            at,
-            files,
-            bytes: stored.bytes / all * files,
-            ..PendingDeletion::default()
+    let mut all = Vec::new();
+    for (stream, stored) in streams {
+        let Some(entry) = ledger.streams.get(stream.as_str()) else {
+            continue;
         };
-        pending
-            .recordings
-            .add(stream, stored.oldest.max(after)..until.min(stored.newest));
-        Some(pending)
-    };
-    streams
-        .iter()
-        .filter_map(of_stream)
-        .reduce(PendingDeletion::and)
+        let Some(deadline) = entry.next_deadline() else {
+            continue;
+        };
+        let at = time.unwrap_or(deadline);
+
+        for period in entry.overdue_without_grace(at) {
+            let Ok((files @ 1.., total)) = disk.count(stream, period.clone()) else {
+                continue;
+            };
+            let mut pending = PendingDeletion {
+                at,
+                files,
+                bytes: stored.bytes / total * files,
+                ..PendingDeletion::default()
+            };
+            let recorded = period.start.max(stored.oldest)..period.end.min(stored.newest);
+            pending.recordings.add(stream, recorded);
+            all.push(pending);
+        }
+    }
+    all.into_iter().reduce(PendingDeletion::and)
 }

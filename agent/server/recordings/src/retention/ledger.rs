@@ -2,6 +2,7 @@
 //! that is in effect, so it does not matter how a change has arrived.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::time::Duration;
 
 use mediamtx_config::Retention;
@@ -68,6 +69,15 @@ pub(crate) struct Observation {
     pub oldest: Option<UnixMillis>,
     /// The retention of a path that was removed before 0.3.0, and the time of the removal.
     pub former: Option<(Retention, UnixMillis)>,
+}
+
+impl Setting {
+    const fn oldest_kept(self, now: UnixMillis) -> UnixMillis {
+        match self.retention {
+            Retention::For(time) => UnixMillis(now.0.saturating_sub(time.as_millis() as u64)),
+            Retention::Forever => UnixMillis(0),
+        }
+    }
 }
 
 impl Hold {
@@ -146,6 +156,27 @@ impl Entry {
     /// Returns when deletion begins, which is when the longest retention loses its grace period.
     pub(crate) fn next_deadline(&self) -> Option<UnixMillis> {
         self.grace_periods().max().map(|(_, deadline)| deadline)
+    }
+
+    /// Returns the periods whose recordings are overdue at `time` if no grace period protects them.
+    pub(crate) fn overdue_without_grace(&self, time: UnixMillis) -> Vec<Range<UnixMillis>> {
+        // A removed retention protects the recordings that were made before its removal, and only
+        // until they exceed it.
+        let removed = self.holds.iter().filter(|hold| hold.deadline.is_none());
+        let mut protected =
+            Vec::from_iter(removed.map(|hold| hold.setting.oldest_kept(time)..hold.ended));
+        protected.push(self.current.oldest_kept(time)..UnixMillis(u64::MAX));
+        protected.sort_by_key(|period| period.start);
+
+        let mut overdue = Vec::new();
+        let mut start = UnixMillis(0);
+        for period in protected.into_iter().filter(|period| !period.is_empty()) {
+            if start < period.start {
+                overdue.push(start..period.start);
+            }
+            start = start.max(period.end);
+        }
+        overdue
     }
 
     pub(crate) fn end_grace_periods(&mut self) {

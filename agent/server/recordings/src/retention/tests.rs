@@ -288,6 +288,26 @@ proptest! {
     }
 }
 
+proptest! {
+    #[test]
+    fn announcement_names_exactly_what_the_end_of_the_grace_periods_deletes(history in events()) {
+        let mut site = Site::new();
+        for event in history {
+            site.apply(event);
+            let mut entry = site.ledger.streams["gate"].clone();
+            let announced = entry.overdue_without_grace(wall(site.now));
+            entry.end_grace_periods();
+
+            for minute in (1..site.now).step_by(TICK as usize) {
+                let file = recorded_at(minute, false);
+                let decision = decide(&file, &entry, conditions(site.now, true));
+                let is_announced = announced.iter().any(|period| period.contains(&wall(minute)));
+                prop_assert_eq!(is_announced, decision == Decision::Expired, "{:?}", entry);
+            }
+        }
+    }
+}
+
 #[test]
 fn grace_period_covers_a_camera_that_briefly_had_its_own_retention() {
     let mut site = Site::new();
