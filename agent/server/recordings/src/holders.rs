@@ -11,7 +11,8 @@ use std::time::Duration;
 use mtxfleet_node::problems::kinds;
 use mtxfleet_sys::clock::Clock;
 use mtxfleet_wire::{
-    KeptRecordings, Liveness, MemberView, NodeId, ProblemReport, UnansweredNode, UnixMillis,
+    KeptRecordings, Liveness, MemberView, NodeId, ProblemReport, StreamName, UnansweredNode,
+    UnixMillis,
 };
 
 use self::holder::{Cause, Holder, Loss};
@@ -198,7 +199,12 @@ impl Holders {
 
     /// Returns the nodes that may have recordings for this query, but cannot be asked or have
     /// lost them.
-    pub(crate) fn absent(&self, fleet: &Fleet, query: &ListQuery) -> Vec<UnansweredNode> {
+    pub(crate) fn absent(
+        &self,
+        fleet: &Fleet,
+        stream: &StreamName,
+        query: &ListQuery,
+    ) -> Vec<UnansweredNode> {
         let nodes = &lock(&self.0).nodes;
         let period = query.period();
         // A worker needs only the last moments, so nodes that left long ago do not concern it.
@@ -227,7 +233,9 @@ impl Holders {
             .filter(|_| !is_for_worker)
             .filter_map(|(node, holder)| {
                 let loss = holder.losses.iter().find(|loss| {
-                    loss.recordings.from < Some(period.end) && period.start < loss.until
+                    loss.may_include(stream)
+                        && loss.recordings.from < Some(period.end)
+                        && period.start < loss.until
                 })?;
                 Some(UnansweredNode {
                     node: node.clone(),

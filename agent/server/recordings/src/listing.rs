@@ -67,7 +67,7 @@ impl Recordings {
 
         // Peers also name the absent nodes that they remember, which this agent may never have
         // seen.
-        let mut absent = self.settings.holders.absent(fleet, query);
+        let mut absent = self.settings.holders.absent(fleet, stream, query);
         for (peer, answer) in answers {
             match answer {
                 Ok(of_peer) => {

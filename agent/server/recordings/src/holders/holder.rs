@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use mediamtx_config::DEFAULT_RETENTION;
-use mtxfleet_wire::{KeptRecordings, LoadReport, NodeState, RecordingReport, UnixMillis};
+use mtxfleet_wire::{
+    KeptRecordings, LoadReport, NodeState, RecordingReport, StreamName, UnixMillis,
+};
 use serde::{Deserialize, Serialize};
 
 /// The times of a node are saved again when they have moved by this many milliseconds.
@@ -51,6 +53,17 @@ pub(super) enum Cause {
     Replaced,
     #[error("it deleted files before their upload, because its disk was nearly full")]
     Overflow,
+}
+
+impl Loss {
+    /// A replaced disk may have had streams that its last report did not name, and a full list of
+    /// names may have been cut.
+    pub(super) fn may_include(&self, stream: &StreamName) -> bool {
+        let names = &self.recordings.first;
+        self.cause == Cause::Replaced
+            || names.len() >= KeptRecordings::MAX_NAMES
+            || names.contains(stream)
+    }
 }
 
 impl Holder {

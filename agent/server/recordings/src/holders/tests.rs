@@ -38,6 +38,7 @@ fn departed_node_is_not_named_if_another_has_its_volume() {
             "other": {"from": 0, "volume": "b"}, "local": {"from": 0}}"#;
     let absent = Holders::new(serde_json::from_str(saved).unwrap()).absent(
         &Fleet::new(&NodeId::new("me").unwrap(), &[]),
+        &StreamName::new("gate").unwrap(),
         &ListQuery::between(&(UnixMillis(0)..UnixMillis(1_000))),
     );
     let names: Vec<&str> = absent.iter().map(|it| it.node.as_str()).collect();
@@ -52,7 +53,7 @@ fn saved_node_is_named_for_its_period_until_it_expires_or_is_forgotten() {
     let absent = |from, to| -> Vec<String> {
         let query = ListQuery::between(&(UnixMillis(from)..UnixMillis(to)));
         holders
-            .absent(&fleet, &query)
+            .absent(&fleet, &StreamName::new("gate").unwrap(), &query)
             .iter()
             .map(|absent| absent.node.to_string())
             .collect()
@@ -140,6 +141,7 @@ fn loss_is_reported_beyond_the_retention_and_a_replacement_until_it_is_acknowled
             .holders
             .absent(
                 &fleet,
+                &StreamName::new("gate").unwrap(),
                 &ListQuery::between(&(UnixMillis(from)..UnixMillis(from + 9))),
             )
             .len()
@@ -149,6 +151,22 @@ fn loss_is_reported_beyond_the_retention_and_a_replacement_until_it_is_acknowled
     assert!(witness.holders.forget("m1"));
     witness.step(&new);
     assert!(witness.watch(&new, 9).is_empty());
+}
+
+#[test]
+fn files_lost_to_a_full_disk_make_only_their_own_stream_uncertain() {
+    let members = [member("m1")];
+    let [gate, yard] = ["gate", "yard"].map(|name| StreamName::new(name).unwrap());
+    let period = UnixMillis(0)..UnixMillis(1_000);
+    let mut lost = KeptRecordings::default();
+    lost.add(&gate, period.clone());
+    let holders = Holders::default();
+    holders.note_overflow(&members[0].node, &lost);
+
+    let fleet = Fleet::new(&members[0].node, &members);
+    let query = ListQuery::between(&period);
+    let named = [gate, yard].map(|stream| holders.absent(&fleet, &stream, &query).len());
+    assert_eq!(named, [1, 0]);
 }
 
 #[test]
