@@ -50,7 +50,10 @@ impl Expire {
             answers = ask(&api, false).await?;
             print_text(answers.deletions)?;
             if answers.failures.is_empty() {
-                print_text("The nodes now delete all recordings that exceed their retention.\n")?;
+                print_text(
+                    "The nodes now delete all recordings that exceed their retention.\nWith an \
+                     archive, they upload each file first, and the archive keeps its copy.\n",
+                )?;
             }
         }
         ensure!(

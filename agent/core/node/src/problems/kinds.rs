@@ -419,7 +419,8 @@ kinds! {
     /// $ ls -ld /var/lib/mediamtx/recordings
     /// Fix: Correct the permissions, or repair the file system. If you remove a damaged
     /// `ledger.json`, the node forgets [earlier
-    /// retentions](../connect/recordings.md#what-protects-a-recording).
+    /// retentions](../connect/recordings.md#what-protects-a-recording), and deletes the recordings
+    /// that only those protected. To keep them, first set a retention that covers them.
     RECORDINGS_NOT_EXPIRED = "recordings_not_expired", Warning, 0,
         "Old recordings cannot be deleted.",
         "on NAME: journalctl --unit mediamtx --grep API, if the error comes from MediaMTX; \

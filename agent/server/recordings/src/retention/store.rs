@@ -141,7 +141,8 @@ fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, String> {
     });
     if_exists(parsed).map_err(|error| {
         format!(
-            "cannot read {} ({error}); repair or remove that file",
+            "cannot read {} ({error}); repair it, or remove it and lose the recordings that only \
+             an earlier retention protects",
             path.display()
         )
     })
