@@ -320,6 +320,17 @@ class Up(unittest.TestCase):
         production.install(machine, Path(os.environ["PACKAGE"]))
         self.assertIn("the old server is running again", machine.run("! mtxfleet up 2>&1"))
 
+    def test_no_backup_is_written_while_the_agent_cannot_read_its_file(self):
+        machine = self.boot(1, OLD_SERVER)
+        machine.run("mtxfleet up /etc/mediamtx/mediamtx.yml --yes", within=120)
+        machine.run("chown root:root /etc/mtxfleet/agent.toml")
+        refusal = machine.run("! mtxfleet backup - 2>&1")
+        self.assertIn("no backup was written", refusal)
+
+        machine.run(re.search("run `(chown .*?)`", refusal)[1])
+        machine.run("mtxfleet backup /root/backup.json && rm /etc/mtxfleet/machine.json")
+        self.assertIn("it was not replaced", machine.run("! mtxfleet backup /root/backup.json 2>&1"))
+
     def test_restore_with_a_strict_umask_keeps_a_port_private(self):
         file = "/etc/mediamtx/mediamtx.yml"
         machine = self.boot(1, OLD_SERVER | {file: OLD_SERVER[file] + "api: yes\n"})

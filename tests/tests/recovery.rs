@@ -211,6 +211,10 @@ async fn imported_settings_come_back_from_a_backup() -> Result<()> {
 
     node.output(&["restore", &backup, "--yes"]).await?;
     ensure!(node.settings().await? == settings);
+    ensure!(
+        !node.run(&["backup", &backup]).await?.0,
+        "a backup without the cluster key must not replace the good one"
+    );
 
     let key = std::fs::read(node.path("cluster.key"))?;
     drop(node);

@@ -45,8 +45,12 @@ impl BackupArgs {
 
         // Refuse to write a backup without settings if they may have been lost. A scheduled backup
         // must not replace the last good file with an empty one.
+        let earlier = earlier_backup(&self.file);
+        let had_settings = earlier
+            .as_ref()
+            .is_some_and(|it| it.settings_version.is_some());
         ensure!(
-            current.version.is_some() || !is_waiting && !has_settings(&self.file),
+            current.version.is_some() || !is_waiting && !had_settings,
             "node {node} has no fleet settings, so no backup was written; if the settings were \
              lost, run `mtxfleet restore FILE`",
             node = fleet.seen_by
@@ -60,6 +64,16 @@ impl BackupArgs {
         let mut settings = document(&current)?;
         let mut notes = Vec::new();
         let node = read_node(self.config.as_deref(), &fleet, &mut settings, &mut notes)?;
+        if let Some(earlier) = earlier.and_then(|it| it.node) {
+            ensure!(
+                node.as_ref()
+                    .is_some_and(|it| it.machine.is_some() || earlier.machine.is_none()),
+                "{} has the contents of an agent.toml or machine.json that this command cannot \
+                 find, so it was not replaced; run the command as root on a node, pass --config, or \
+                 choose another name",
+                self.file.display()
+            );
+        }
         if node.is_none() {
             let own = current
                 .own
@@ -112,6 +126,11 @@ fn read_node(
     settings: &mut DocumentMut,
     notes: &mut Vec<String>,
 ) -> anyhow::Result<Option<Node>> {
+    // An invalid file would count as no node at all, and the backup would lack the cluster key.
+    let default = local::config_path();
+    if given.is_none() && std::fs::File::open(&default).is_ok() {
+        as_owner_of(&default, || Ok(Config::load(&default)?)).context("no backup was written")?;
+    }
     let Some((path, config)) = local::node_of(given, fleet)? else {
         return Ok(None);
     };
@@ -144,14 +163,9 @@ fn read_node(
     })
 }
 
-/// Whether `file` is an earlier backup that has a settings version in it.
-fn has_settings(file: &Path) -> bool {
-    let earlier = file
-        .is_file()
-        .then(|| read(file).ok())
-        .flatten()
-        .and_then(|text| Backup::parse(&text).ok());
-    earlier.is_some_and(|earlier| earlier.settings_version.is_some())
+fn earlier_backup(file: &Path) -> Option<Backup> {
+    let text = file.is_file().then(|| read(file).ok())??;
+    Backup::parse(&text).ok()
 }
 
 fn read(file: &Path) -> anyhow::Result<String> {

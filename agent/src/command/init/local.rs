@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use mtxfleet_config::{Config, load_http_section};
-use mtxfleet_daemon::account::as_owner_of;
+use mtxfleet_daemon::account::{CONFIG_DIR, Owner, as_owner_of};
 use mtxfleet_node::problems::Supervisor;
 use mtxfleet_wire::FleetView;
 
@@ -32,7 +32,12 @@ pub fn access() -> anyhow::Result<(String, Option<String>)> {
 }
 
 pub fn access_of(config: &Path) -> anyhow::Result<(String, Option<String>)> {
-    as_owner_of(config, || Ok(access_by(config)))
+    // Root reads the file with the agent's account.
+    let if_denied = match Owner::for_file(config) {
+        Some(_) => format!("run `chown --reference={CONFIG_DIR} {}`", config.display()),
+        None => "run this command as root".to_owned(),
+    };
+    as_owner_of(config, || Ok(access_by(config, &if_denied)))
 }
 
 /// Returns the command that restarts the agents, if this is a Kubernetes pod and `token` is its
@@ -78,7 +83,7 @@ pub fn node_of(
     }
 }
 
-fn access_by(config: &Path) -> (String, Option<String>) {
+fn access_by(config: &Path, if_denied: &str) -> (String, Option<String>) {
     let (http, errors) = match Config::load(config) {
         Ok(config) => (Some(config.http), None),
         Err(errors) => (load_http_section(config), Some(errors)),
@@ -108,9 +113,9 @@ fn access_by(config: &Path) -> (String, Option<String>) {
         let is_denied = std::fs::File::open(config)
             .is_err_and(|error| error.kind() == std::io::ErrorKind::PermissionDenied);
         let advice = if is_denied {
-            "; run this command as root"
+            format!("; {if_denied}")
         } else {
-            ""
+            String::new()
         };
         eprintln!("note: {errors}{advice}\ntrying the agent at {agent}");
     }
@@ -143,7 +148,7 @@ mod tests {
                 "0f".repeat(32)
             );
             std::fs::write(&file, text).expect("written");
-            access_by(&file)
+            access_by(&file, "")
         };
         let token = Some("0123456789abcdef".to_owned());
 
@@ -171,7 +176,7 @@ mod tests {
                 "{refused}"
             );
         }
-        let none = access_by(&dir.path().join("absent.toml"));
+        let none = access_by(&dir.path().join("absent.toml"), "");
 
         assert_eq!(none, ("http://127.0.0.1:8780".to_owned(), None));
     }
@@ -196,7 +201,7 @@ mod tests {
                 "",
             ] {
                 std::fs::write(node.join("agent.toml"), typo).expect("written");
-                let (agent, token) = access_by(&node.join("agent.toml"));
+                let (agent, token) = access_by(&node.join("agent.toml"), "");
                 assert_eq!(agent, format!("http://127.0.0.7:{port}"), "{typo}");
                 assert_eq!(token.as_deref(), Some("0123456789abcdef"), "{typo}");
             }
