@@ -206,6 +206,17 @@ class OtherSources(Fleet):
         new.stop()
         wait_for("the end hooks", lambda: sorted(log.read_text().splitlines()) == sorted(f"{hook} c" for hook in ends))
 
+    def test_a_path_that_is_deleted_after_other_writes_refuses_publishers(self):
+        hosts = self.fleet(paths={"old": {}, "other": {}})
+        for name in "abc":
+            api(hosts[0], f"config/paths/add/{name}", "POST", {})
+        self.assertEqual(api(hosts[0], "config/paths/delete/old", "DELETE")[0], 200)
+
+        old, other = (Camera(self, f"rtsp://{hosts[0]}:8554/{name}") for name in ("old", "other"))
+        wait_for("the other camera", lambda: other.is_connected)
+        time.sleep(1)
+        self.assertFalse(old.is_connected or old.disconnections)
+
     def test_pulled_and_on_demand_paths_move_with_their_commands(self):
         source, running = self.camera(), self.directory / "running"
         command = f"sh -c 'echo started >>{running}; exec sleep 300'"

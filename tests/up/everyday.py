@@ -159,7 +159,7 @@ class Events(Both):
         wait_for("the stream to end", lambda: not api(self.host, "paths/get/brief")[1]["ready"])
 
         # Nodes load a rapid series of writes together.
-        for route in "add/a", "add/b", "delete/brief", "add/brief":
+        for route in "add/a", "delete/a", "add/a", "add/b", "delete/brief", "add/brief":
             api(self.host, f"config/paths/{route}", "POST" if "add" in route else "DELETE", {})
         wait_for("the disconnection", lambda: viewer.disconnections, 15)
         viewer.stop()

@@ -132,7 +132,14 @@ impl Api {
             found
         }));
         wiring.on_reload(auth::reload_hook(&server, &agent_login));
-        super::control::start(wiring, &server, configuration, fleet, agent_login.clone())?;
+        super::control::start(
+            wiring,
+            &server,
+            configuration,
+            fleet,
+            mediamtx,
+            agent_login.clone(),
+        )?;
         wiring.add_problem_source(frames_lost::watch(
             server.workers.clone(),
             snapshots.clone(),

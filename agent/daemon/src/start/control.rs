@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use mtxfleet_api::HttpServer;
 use mtxfleet_control::Parts;
+use mtxfleet_mediamtx::MediaMtx;
 use mtxfleet_sys::agent_credentials::AgentCredentials;
 
 use super::configuration::Configuration;
@@ -16,6 +17,7 @@ pub(super) fn start(
     server: &HttpServer,
     configuration: &Configuration,
     fleet: &Fleet,
+    node_mediamtx: &Arc<MediaMtx>,
     credentials: AgentCredentials,
 ) -> anyhow::Result<()> {
     let config = &wiring.config;
@@ -27,6 +29,7 @@ pub(super) fn start(
         host: server.host.clone(),
         credentials,
         mediamtx,
+        node_mediamtx: Arc::clone(node_mediamtx),
         local_paths: paths::in_effect,
         config: wiring.watch(|config| Arc::new(config.clone())),
         versions: configuration.found.clone(),

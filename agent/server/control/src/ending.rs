@@ -102,7 +102,7 @@ impl Control {
                 (_, false) => {
                     // This records the time of the deletion for the next write.
                     _ = self.notice_changes();
-                    false
+                    is_changed && !self.continues_bulk_deletion()
                 }
             };
             ended.extend(is_reused.then_some(name));
@@ -139,6 +139,12 @@ impl Control {
         }
     }
 
+    /// Whether another path has just been deleted here. Loading a change can take a second, which
+    /// would be too slow for each path of a long list.
+    fn continues_bulk_deletion(&self) -> bool {
+        lock(&self.last_deletion).is_some_and(|last| last.elapsed() < BULK_INTERVAL)
+    }
+
     pub(crate) fn has_just_ended(&self, stream: &str) -> bool {
         let ledger = self.parts.host.settings().revocations.ledger();
         ledger
@@ -163,7 +169,7 @@ impl Control {
         });
         let is_loaded = timeout(RELOAD_WAIT, reloaded).await.is_ok();
         if is_loaded {
-            self.parts.mediamtx.update_file().await;
+            self.parts.node_mediamtx.update_file().await;
         }
         is_loaded
     }

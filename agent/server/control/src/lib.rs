@@ -51,7 +51,10 @@ pub struct Parts {
     pub host: Host,
     pub config: watch::Receiver<Arc<Config>>,
     pub credentials: AgentCredentials,
+    /// The client for the requests of applications.
     pub mediamtx: Arc<MediaMtx>,
+    /// The node's own client, which alone is connected to the task that writes `mediamtx.yml`.
+    pub node_mediamtx: Arc<MediaMtx>,
     /// Returns the paths that are in effect on this node, given its overrides.
     pub local_paths: fn(&Config, &Document) -> Paths,
     /// Adds versions to this node's history of the fleet settings.
@@ -74,6 +77,8 @@ struct Control {
     demand: demand::Demand,
     expected: presence::Expected,
     published: changes::Published,
+    /// When this agent last answered the deletion of a path.
+    last_deletion: Mutex<Option<tokio::time::Instant>>,
     /// The settings whose changes have been acted on.
     noticed: Mutex<Option<Arc<configured::Configured>>>,
     local_paths: Mutex<Option<LocalPaths>>,
@@ -101,6 +106,7 @@ pub fn start(
         streams: Default::default(),
         expected: Default::default(),
         published: Default::default(),
+        last_deletion: Mutex::default(),
         noticed: Default::default(),
         local_paths: Default::default(),
         demand: demand::Demand::new(warmer),

@@ -21,10 +21,10 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 use toml_edit::DocumentMut;
 
-use crate::Control;
 use crate::edit::{Edit, Verb};
 use crate::peers::{Call, is_in};
 use crate::reply::{Error, Reply, ok};
+use crate::{Control, lock};
 
 pub(crate) const MAX_BATCH: usize = 256;
 const MAX_ATTEMPTS: usize = 5;
@@ -58,9 +58,13 @@ impl Control {
             .ok_or_else(|| Error::unavailable("the agent is starting"))?;
 
         let running = self.running_streams(&edit).await;
+        let is_deletion = edit.verb == Verb::Delete;
         let reply = self.ask(writer, &Call::Write(edit)).await?;
         if let Some(running) = running {
             self.wait_if_ended(running).await;
+        }
+        if is_deletion {
+            *lock(&self.last_deletion) = Some(Instant::now());
         }
         Ok(reply)
     }
