@@ -41,7 +41,7 @@ pub fn recording(bytes: &[u8]) {
     }
     for missing_start in [None, Some(UnixMillis(0))] {
         let mut cut = segment::Cut::new(UnixMillis(1_000), UnixMillis(u64::MAX));
-        cut.next_segment(missing_start);
+        cut.next_segment(missing_start, UnixMillis(2_000));
         let _ = file
             .chunks(1000)
             .try_for_each(|piece| cut.push(piece).map(drop));

@@ -6,7 +6,7 @@ use mtxfleet_wire::UnixMillis;
 use crate::demux::{Demuxer, MediaSample};
 use crate::fmp4::with_metadata;
 use crate::fragmented::FragmentWriter;
-use crate::segment::Cut;
+use crate::segment::{Cut, SegmentFile};
 
 /// Two one-second fragments of H.264 at 25 fps with B-frames, and AAC audio at 8 kHz.
 pub const TWO_SECONDS: &[u8] = include_bytes!("../tests/data/two-seconds.mp4");
@@ -107,7 +107,9 @@ pub fn cut(segments: &[Vec<u8>], from: u64, to: u64, piece: usize) -> Vec<u8> {
     let mut cut = Cut::new(UnixMillis(from), UnixMillis(to));
     let mut out = Vec::new();
     for segment in segments {
-        cut.next_segment(None);
+        let opened = SegmentFile::open(std::io::Cursor::new(segment), None).expect("readable");
+        let end = opened.and_then(|mut file| file.unbroken_end().expect("readable"));
+        cut.next_segment(None, end.unwrap_or_default());
         for piece in segment.chunks(piece) {
             out.extend(cut.push(piece).expect("a segment").concat());
         }

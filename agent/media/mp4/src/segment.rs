@@ -21,6 +21,9 @@ pub use file::{SegmentFile, Tail, UNNUMBERED};
 /// An upper bound on the size of a file's header, which is everything before the first fragment.
 pub const MAX_HEAD_BYTES: usize = 64 << 10;
 
+/// An ingestion node disconnects a camera that is silent for this many nanoseconds.
+const MAX_FRAME_DURATION: i128 = 25 * crate::demux::NANOS;
+
 /// The number of bytes read from disk at a time.
 const PIECE: usize = 1 << 20;
 

@@ -7,7 +7,7 @@ use std::io;
 use bytes::{Bytes, BytesMut};
 use mtxfleet_wire::UnixMillis;
 
-use super::{MAX_HEAD_BYTES, end_of};
+use super::{MAX_FRAME_DURATION, MAX_HEAD_BYTES, end_of};
 use crate::fmp4::{Parser, with_metadata};
 
 const SECOND: i128 = 1_000_000_000;
@@ -31,6 +31,8 @@ pub struct Cut {
     is_damaged: bool,
     /// The start of the current segment, until it has been added to a header that lacks it.
     missing_start: Option<UnixMillis>,
+    /// The listed end of the current segment.
+    segment_end: UnixMillis,
 }
 
 #[derive(Debug)]
@@ -60,13 +62,15 @@ impl Cut {
             is_over: false,
             is_damaged: false,
             missing_start: None,
+            segment_end: to,
         }
     }
 
     /// Prepares for the next segment. Pass its start if its header has none, as in the files of
-    /// MediaMTX before 1.15.2.
-    pub fn next_segment(&mut self, missing_start: Option<UnixMillis>) {
+    /// MediaMTX before 1.15.2. `end` is its [`SegmentFile::unbroken_end`](super::SegmentFile).
+    pub fn next_segment(&mut self, missing_start: Option<UnixMillis>, end: UnixMillis) {
         self.missing_start = missing_start;
+        self.segment_end = end;
         self.parser = Parser::default();
         self.at = 0;
         self.raw.clear();
@@ -108,7 +112,9 @@ impl Cut {
         let mut out = Vec::new();
         while self.at < self.parser.whole() && !self.is_over {
             let begin = self.at;
-            let Some(bytes) = self.take_part() else { break };
+            let Some(mut bytes) = self.take_part() else {
+                break;
+            };
             if begin == 0 {
                 if self.head.is_empty() {
                     self.head = bytes;
@@ -118,6 +124,7 @@ impl Cut {
             let Some(segment) = self.parser.segment() else {
                 return Err(invalid("the file is not a recording segment".to_owned()));
             };
+            self.shorten_stretched_frames(&mut bytes, segment.ntp.into());
             let Some((times, has_keyframe)) = self.parser.extent(&bytes) else {
                 continue;
             };
@@ -149,6 +156,39 @@ impl Cut {
         }
 
         Ok(out)
+    }
+
+    /// Shortens the frames that span a jump of the camera's timestamps to one second, as
+    /// [`SegmentFile`](super::SegmentFile) does. A long frame that ends within the segment is a
+    /// real pause, and stays. `start` is the segment's start in nanoseconds since the Unix epoch.
+    fn shorten_stretched_frames(&self, fragment: &mut [u8], start: i128) {
+        let latest_end = i128::from(self.segment_end.0) * 1_000_000 + MAX_FRAME_DURATION / 2;
+        within(fragment, &[b"moof", b"traf"], &mut |track| {
+            let timescale = self.timescale_of(track);
+            let nanos = |ticks: u64| i128::from(ticks) * SECOND / i128::from(timescale.max(1));
+            let mut end = 0;
+            within(track, &[b"tfdt"], &mut |body| {
+                end = number(decode_time(body).as_deref())
+            });
+            within(track, &[b"trun"], &mut |run| {
+                for field in durations(run) {
+                    let duration = number(Some(field));
+                    end = end.saturating_add(duration);
+                    if nanos(duration) > MAX_FRAME_DURATION && start + nanos(end) > latest_end {
+                        field.copy_from_slice(&timescale.to_be_bytes());
+                    }
+                }
+            });
+        });
+    }
+
+    /// Returns the timescale of the track with this `traf` body.
+    fn timescale_of(&self, track: &mut [u8]) -> u32 {
+        let mut id = 0;
+        within(track, &[b"tfhd"], &mut |header| {
+            id = number(header.get(4..8))
+        });
+        self.parser.timescale(id)
     }
 
     /// Writes `start` into the buffered header. Returns false if the header is not complete yet.
@@ -201,15 +241,9 @@ impl Cut {
             mut bytes, base, ..
         } = fragment;
         within(&mut bytes, &[b"moof", b"traf"], &mut |track| {
-            let mut id = 0;
-            within(track, &[b"tfhd"], &mut |header| {
-                id = number(header.get(4..8))
-            });
-
-            let ticks = (base - origin) * i128::from(self.parser.timescale(id)) / SECOND;
-            within(track, &[b"tfdt"], &mut |time| {
-                let is_long = time.first() == Some(&1);
-                let Some(value) = time.get_mut(4..if is_long { 12 } else { 8 }) else {
+            let ticks = (base - origin) * i128::from(self.timescale_of(track)) / SECOND;
+            within(track, &[b"tfdt"], &mut |body| {
+                let Some(value) = decode_time(body) else {
                     return;
                 };
                 let moved = (i128::from(number(Some(value))) + ticks).max(0) as u64;
@@ -220,6 +254,30 @@ impl Cut {
 
         bytes.freeze()
     }
+}
+
+/// Returns the time field in the body of a `tfdt` box.
+fn decode_time(body: &mut [u8]) -> Option<&mut [u8]> {
+    let is_long = body.first() == Some(&1);
+    body.get_mut(4..if is_long { 12 } else { 8 })
+}
+
+/// Returns the duration field of each sample in the body of a `trun` box.
+fn durations(body: &mut [u8]) -> impl Iterator<Item = &mut [u8]> {
+    const OPTIONAL_HEADER_FIELDS: u64 = 0x005;
+    const SAMPLE_FIELDS: u64 = 0xf00;
+    const DURATION: u64 = 0x100;
+
+    let flags = number(body.get(1..4));
+    let length_of = |fields: u64| 4 * (flags & fields).count_ones() as usize;
+    let samples = body
+        .get_mut(8 + length_of(OPTIONAL_HEADER_FIELDS)..)
+        .filter(|_| flags & DURATION != 0);
+    let sample_length = length_of(SAMPLE_FIELDS);
+    samples
+        .into_iter()
+        .flat_map(move |samples| samples.chunks_exact_mut(sample_length))
+        .map(|sample| &mut sample[..4])
 }
 
 fn number(bytes: Option<&[u8]>) -> u64 {

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use mp4_atom::{Atom as _, Moof};
 use mtxfleet_wire::UnixMillis;
 
-use super::{Head, MAX_HEAD_BYTES, end_of, whole};
+use super::{Head, MAX_FRAME_DURATION, MAX_HEAD_BYTES, end_of, whole};
 use crate::boxes::{MAX_BOX_BYTES, track_samples};
 use crate::demux::{Demuxer, Init, MediaSample, NANOS};
 use crate::fmp4::Segment;
@@ -21,8 +21,6 @@ const FRAGMENT_MARK: &[u8] = b"moof\0\0\0\x10mfhd";
 const SHORT_HEAD_BYTES: u64 = 4 << 10;
 /// The number of bytes that are searched for a fragment at a time.
 const SEARCH_BYTES: u64 = 16 << 10;
-/// An ingestion node disconnects a camera that is silent for this many nanoseconds.
-const MAX_FRAME_DURATION: i128 = 25 * NANOS;
 
 #[derive(Debug)]
 pub struct SegmentFile<R> {

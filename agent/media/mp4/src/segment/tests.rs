@@ -283,6 +283,7 @@ fn long_frame_is_shortened_only_at_the_end_of_its_track() {
     let of_track = |track| Vec::from_iter(samples.iter().filter(|it| it.track == track).cloned());
     let (mut video, audio) = (of_track(0), of_track(1));
     video[0].duration = 3_600 * 90_000;
+    video[1].dts = video[0].end();
 
     for (later, seconds) in [(&audio[1], 1), (&video[1], 3_600)] {
         let mut writer = crate::fragmented::FragmentWriter::default();
@@ -291,9 +292,15 @@ fn long_frame_is_shortened_only_at_the_end_of_its_track() {
             writer.write(demuxer.init().unwrap(), samples).unwrap()
         });
         let file = as_segment(&fragments.concat(), 1, 0, 0, 1_000_000_000_000);
-        let mut file = SegmentFile::open(Cursor::new(file), None).unwrap().unwrap();
-        let first = file.next_fragment().unwrap().unwrap();
+        let mut local = SegmentFile::open(Cursor::new(&file), None)
+            .unwrap()
+            .unwrap();
+        let first = local.next_fragment().unwrap().unwrap();
         assert_eq!(first[0].duration, seconds * 90_000);
+
+        let archived = cut(&[file], 1_000_000, 1_020_000, 100);
+        let first = crate::demux::Demuxer::default().push(&archived).unwrap();
+        assert_eq!(first[0].duration, seconds * 90_000, "from the archive");
     }
 }
 

@@ -102,7 +102,8 @@ impl Playback {
                     io::Error::other(format!("{key} has disappeared from the archive"))
                 })?);
                 let is_unnumbered = next.run.starts_with(UNNUMBERED);
-                self.cut.next_segment(is_unnumbered.then_some(next.begin));
+                self.cut
+                    .next_segment(is_unnumbered.then_some(next.begin), next.end);
                 continue;
             };
 
