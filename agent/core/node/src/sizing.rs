@@ -485,13 +485,14 @@ fn size_for_cloud(
     }
 }
 
-/// Returns a note for each healthy node of this role that other nodes cannot reach.
+/// Returns a note for each healthy node of this role that other nodes cannot reach. A drained node
+/// is left out, because its MediaMTX may stop before its agent does.
 fn unreachable_nodes(view: View<'_>) -> Vec<Note> {
     let cut_off = partitioned(view.fleet.everyone()).into_iter();
     let of_role = cut_off.filter(|(node, _)| {
         view.fleet
             .get(node)
-            .is_some_and(|member| member.has_role(view.role()))
+            .is_some_and(|member| member.has_role(view.role()) && !member.is_in(NodeState::Offline))
     });
     of_role
         .map(|(node, by)| Note::Partitioned {

@@ -814,6 +814,13 @@ fn network_failure_between_nodes_is_reported_in_the_decisions() {
         last.reasons.iter().any(|reason| reason == expected),
         "{last:#?}"
     );
+
+    let drained = played.peers[2].load.as_mut().expect("set");
+    drained.state = NodeState::Offline;
+    played.run(5);
+    let last = played.world.node.decision_views(Role::Distribution).pop();
+    let reasons = &last.expect("decided").reasons;
+    assert!(!reasons.iter().any(|it| it == expected), "{reasons:#?}");
 }
 
 #[test]
