@@ -90,6 +90,7 @@ class Events(Both):
         self.check_that_a_replaced_publisher_cannot_return_during_other_writes()
         self.check_that_no_node_lets_a_publisher_pose_as_a_camera()
         self.check_that_a_new_camera_starts_with_its_segment_length()
+        self.check_that_a_backup_without_the_balancer_does_not_replace_a_complete_one()
         self.check_that_a_draining_node_does_not_expect_a_deleted_camera()
         self.check_that_a_rejected_path_blocks_no_other()
         self.machines[0].mtxfleet("require-auth", "--yes")
@@ -243,6 +244,16 @@ class Events(Both):
         starts = [max(log.count(f"[path {name}] [recorder] recording 1") for log in logs) for name in names]
         self.assertEqual(starts, [1, 1, 1])
         self.assertIn("with 3 cameras", self.machines[0].mtxfleet("backup", self.directory / "backup.json"))
+
+    def check_that_a_backup_without_the_balancer_does_not_replace_a_complete_one(self):
+        first, backup = self.machines[0], self.directory / "complete.json"
+        first.mtxfleet("backup", backup)
+        options = first.files / "balancer.conf"
+        moved = options.rename(self.directory / "balancer.conf")
+        try:
+            self.assertIn("it was not replaced", first.mtxfleet("backup", backup, status=1))
+        finally:
+            moved.rename(options)
 
     def check_that_a_draining_node_does_not_expect_a_deleted_camera(self):
         first, names = self.machines[0], [f"leaving{number}" for number in range(6)]

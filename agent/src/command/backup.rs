@@ -66,11 +66,10 @@ impl BackupArgs {
         let node = read_node(self.config.as_deref(), &fleet, &mut settings, &mut notes)?;
         if let Some(earlier) = earlier.and_then(|it| it.node) {
             ensure!(
-                node.as_ref()
-                    .is_some_and(|it| it.machine.is_some() || earlier.machine.is_none()),
-                "{} has the contents of an agent.toml or machine.json that this command cannot \
-                 find, so it was not replaced; run the command as root on a node, pass --config, or \
-                 choose another name",
+                node.as_ref().is_some_and(|it| is_as_complete(it, &earlier)),
+                "{} has the contents of an agent.toml, machine.json or balancer.conf that this \
+                 command cannot find, so it was not replaced; run the command as root on a node, \
+                 pass --config, or choose another name",
                 self.file.display()
             );
         }
@@ -161,6 +160,17 @@ fn read_node(
             machine,
         }))
     })
+}
+
+/// Whether `node` was read from all the files that `earlier` was read from.
+fn is_as_complete(node: &Node, earlier: &Node) -> bool {
+    match (&node.machine, &earlier.machine) {
+        (_, None) => true,
+        (None, Some(_)) => false,
+        (Some(new), Some(old)) => {
+            Profile::includes_balancer(new) || !Profile::includes_balancer(old)
+        }
+    }
 }
 
 fn earlier_backup(file: &Path) -> Option<Backup> {

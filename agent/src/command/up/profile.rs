@@ -18,6 +18,8 @@ use super::nodes::{read_file, write_file};
 use crate::command::init::host;
 
 const CERTIFICATE_FILE: &str = "live.pem";
+/// The start of a note that backups store.
+const NO_BALANCER: &str = "the balancer's options and certificate are not included";
 
 /// The balancer options that are the same on every machine, apart from the hosts in them.
 const SHARED_OPTIONS: [&str; 16] = [
@@ -97,14 +99,17 @@ impl Profile {
             as_owner_of(&file, || profile.add_balancer(&file, &machine))
                 .context("cannot include the balancer's options and certificate")?;
         } else {
-            let note = format!(
-                "the balancer's options and certificate are not included, because {} was not readable",
-                file.display()
-            );
+            let note = format!("{NO_BALANCER}, because {} was not readable", file.display());
             eprintln!("warning: {note}");
             profile.notes.push(note);
         }
         Ok(Some(profile))
+    }
+
+    /// Whether the `machine` of a backup is a profile with the balancer's options and certificate.
+    pub(crate) fn includes_balancer(machine: &serde_json::Value) -> bool {
+        Self::deserialize(machine)
+            .is_ok_and(|profile| !profile.notes.iter().any(|it| it.starts_with(NO_BALANCER)))
     }
 
     fn add_balancer(&mut self, file: &Path, machine: &Machine) -> anyhow::Result<()> {
