@@ -72,6 +72,8 @@ expect "@$digest" 'rtmp-bind=[::]:1935' 'name: video-ingestion' 'app.kubernetes.
     'externalTrafficPolicy: "Local"' 'team: video' 'serviceAccountName: video-nodes' 'kind: Ingress' 'name: video-clients'
 check --set-json 'ingestion.podAnnotations={"eks.amazonaws.com/skip-containers": "proxy"}'
 expect 'skip-containers: mediamtx,relay,proxy'
+check --set autoscaling.enabled=true,redis.nodeSelector.pool=for-redis --set-json 'redis.tolerations=[{"key": "only-redis"}]'
+expect 'pool: for-redis' 'key: only-redis'
 check --set clusterAssignsUser=true
 if grep -E '^ *(runAsUser|runAsGroup|fsGroup|replicas):' "$work/manifests"; then
     fail "the manifests set a field that the cluster owns"

@@ -221,6 +221,8 @@ redis:
   resources:
     requests: {cpu: 10m, memory: 32Mi}
     limits: {memory: 192Mi}
+  nodeSelector: {}
+  tolerations: []
   podLabels: {}
   priorityClassName: ""
 
