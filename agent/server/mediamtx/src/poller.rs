@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mtxfleet_node::effect::Pace;
-use mtxfleet_node::server::sample::{ServerProblem, ServerSample};
+use mtxfleet_node::server::sample::{Protocol, ServerProblem, ServerSample};
 use mtxfleet_sys::clock::Clock;
 use tokio::sync::{mpsc, watch};
 use tokio::time::MissedTickBehavior;
@@ -42,6 +42,7 @@ pub async fn poll_server(
     // Another caller may already have polled MediaMTX, in which case its start was signalled before
     // this subscription. Treat MediaMTX as newly started anyway.
     starts.mark_changed();
+    let mut last_count = 0;
 
     loop {
         let every = match *pace.borrow_and_update() {
@@ -51,7 +52,6 @@ pub async fn poll_server(
         let mut interval = tokio::time::interval(every);
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
-        // Poll twice after a count change, because a new session takes a moment to start reading.
         let mut again = false;
         let mut polls_to_skip = 0;
         loop {
@@ -65,15 +65,17 @@ pub async fn poll_server(
                         polls_to_skip -= 1;
                         continue;
                     }
-                    again = false;
                 }
                 () = wait_for_count_change(&mediamtx, &clock, again), if check_counts() => {
                     interval.reset();
-                    again = !again;
                 }
             }
 
             let sample = mediamtx.sample(&clock).await;
+            // A new session takes a moment to start reading, which does not change the count. Poll
+            // again soon after any poll that found a change, including a regular one.
+            let count = sample.as_ref().map_or(last_count, checked_sessions);
+            again = std::mem::replace(&mut last_count, count) != count;
             polls_to_skip = sample.as_ref().map_or(0, |seen| {
                 (seen.paths.len() / PATHS_PER_SKIPPED_POLL).min(MAX_SKIPPED_POLLS)
             });
@@ -95,6 +97,12 @@ pub async fn poll_server(
             }
         }
     }
+}
+
+/// Counts the sessions that [`MediaMtx::session_count_changed`] follows.
+fn checked_sessions(sample: &ServerSample) -> usize {
+    let sessions = sample.sessions.iter();
+    sessions.filter(|it| it.protocol != Protocol::Hls).count()
 }
 
 async fn wait_for_count_change(mediamtx: &MediaMtx, clock: &Clock, force: bool) {

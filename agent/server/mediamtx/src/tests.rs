@@ -83,6 +83,14 @@ impl Drop for MockServer {
 
 impl MockServer {
     async fn start(reactions: impl IntoIterator<Item = Reaction>) -> Self {
+        Self::with_sessions(reactions, Arc::new(StdMutex::new(EMPTY.to_owned()))).await
+    }
+
+    /// `sessions` is the list of RTSP sessions.
+    async fn with_sessions(
+        reactions: impl IntoIterator<Item = Reaction>,
+        sessions: Arc<StdMutex<String>>,
+    ) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let connections = Arc::<AtomicUsize>::default();
@@ -96,7 +104,12 @@ impl MockServer {
                 let mut open = tokio::task::JoinSet::new();
                 while let Ok((stream, _)) = listener.accept().await {
                     connections.fetch_add(1, Ordering::Relaxed);
-                    open.spawn(mock_connection(stream, requests.clone(), reactions.clone()));
+                    open.spawn(mock_connection(
+                        stream,
+                        requests.clone(),
+                        reactions.clone(),
+                        sessions.clone(),
+                    ));
                 }
             }
         });
@@ -136,6 +149,7 @@ async fn mock_connection(
     stream: tokio::net::TcpStream,
     requests: Arc<StdMutex<Vec<String>>>,
     reactions: Arc<StdMutex<VecDeque<Reaction>>>,
+    sessions: Arc<StdMutex<String>>,
 ) {
     let (read, mut write) = stream.into_split();
     let mut lines = BufReader::new(read).lines();
@@ -151,7 +165,8 @@ async fn mock_connection(
         }
 
         let usual = || match &head {
-            head if head.contains("/paths/") || head.contains("/rtspsessions/") => json(EMPTY),
+            head if head.contains("/paths/") => json(EMPTY),
+            head if head.contains("/rtspsessions/") => json(&sessions.lock().unwrap()),
             head if head.contains("/config/global/") => json(ONLY_RTSP),
             _ => not_found(),
         };
@@ -194,6 +209,29 @@ async fn mock_connection(
             return;
         }
     }
+}
+
+#[tokio::test]
+async fn session_that_a_regular_poll_found_idle_is_soon_seen_reading() {
+    let list = |state: &str| {
+        let item = format!(r#"{{"id":"a","state":"{state}","outboundBytes":0}}"#);
+        format!(r#"{{"itemCount":1,"pageCount":1,"items":[{item}]}}"#)
+    };
+    let sessions = Arc::new(StdMutex::new(list("idle")));
+    let server = MockServer::with_sessions([], Arc::clone(&sessions)).await;
+    let mediamtx = Arc::new(MediaMtx::new(settings(server.address)).unwrap());
+    let (_pace, paces) = watch::channel(mtxfleet_node::effect::Pace::Normal);
+    let (samples, mut seen) = tokio::sync::mpsc::channel(1);
+    let every = Duration::from_secs(3);
+    let polling = poll_server(mediamtx, Clock::start(), every, || true, paces, samples);
+    tokio::spawn(polling);
+
+    let idle = seen.recv().await.unwrap().unwrap();
+    *sessions.lock().unwrap() = list("read");
+    let reading = seen.recv().await.unwrap().unwrap();
+    assert_eq!(idle.sessions[0].state, SessionState::Idle);
+    assert_eq!(reading.sessions[0].state, SessionState::Read);
+    assert!(reading.at.since(idle.at) < every - Duration::from_millis(100));
 }
 
 async fn problem_of(reaction: Reaction) -> ServerProblem {
