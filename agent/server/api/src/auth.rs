@@ -402,20 +402,11 @@ impl Auth {
         from: Option<IpAddr>,
     ) -> bool {
         let sent = credential(headers, header::AUTHORIZATION.as_str());
-        let mut request = AuthRequest {
+        let request = AuthRequest {
             action: "api".to_owned(),
             ..playback_request(sent, from, "")
         }
         .with_details("", query, "");
-        if let Some((user, password)) = request
-            .token
-            .split_once(':')
-            .filter(|_| request.user.is_empty())
-        {
-            // MediaMTX also accepts `Bearer USER:PASSWORD`.
-            request.user = user.to_owned();
-            request.password = password.to_owned();
-        }
 
         match (self.principal(headers), &self.authenticator) {
             (Principal::Operator, _) => true,
@@ -502,18 +493,20 @@ fn playback_request(
         return question;
     };
 
-    if scheme.eq_ignore_ascii_case("basic") {
-        let login = STANDARD
-            .decode(sent)
-            .ok()
-            .and_then(|login| String::from_utf8(login).ok());
-        if let Some((user, password)) = login.as_deref().and_then(|login| login.split_once(':')) {
-            question.user = user.to_owned();
-            question.password = password.to_owned();
-            question.token = password.to_owned();
-        }
+    let login = if scheme.eq_ignore_ascii_case("basic") {
+        let decoded = STANDARD.decode(sent).ok();
+        decoded.and_then(|login| String::from_utf8(login).ok())
     } else if scheme.eq_ignore_ascii_case("bearer") {
         question.token = sent.to_owned();
+        // MediaMTX reads a value with exactly one colon as `USER:PASSWORD`, and any other as a token.
+        (sent.matches(':').count() == 1).then(|| sent.to_owned())
+    } else {
+        None
+    };
+    if let Some((user, password)) = login.as_deref().and_then(|login| login.split_once(':')) {
+        question.user = user.to_owned();
+        question.password = password.to_owned();
+        question.token = password.to_owned();
     }
 
     question
@@ -526,4 +519,24 @@ metrics! {
          and result. Labels: `scope` (`orders`, `reports`, `recordings`, `settings`), `as` \
          (`operator`, `worker`, `agent`, `user`, `unknown`, `none`), `answer` (`allowed`, \
          `refused`).";
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn credentials_are_read_as_mediamtx_reads_them() {
+        for (scheme, sent, expected) in [
+            ("Bearer", "token", ["", "", "token"]),
+            ("Bearer", "anna:secret", ["anna", "secret", "secret"]),
+            ("Bearer", "a:b:c", ["", "", "a:b:c"]),
+            ("Basic", &STANDARD.encode("a:b:c"), ["a", "b:c", "b:c"]),
+            ("Digest", "anna:secret", ["", "", ""]),
+        ] {
+            let request = playback_request(Some((scheme, sent)), None, "gate");
+            let found = [request.user, request.password, request.token];
+            assert_eq!(found, expected, "{scheme} {sent}");
+        }
+    }
 }
