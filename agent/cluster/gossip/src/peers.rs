@@ -5,7 +5,7 @@
 //! divided by the mean interval, and any threshold high enough to tolerate packet loss and busy
 //! machines detects crashes too late. Phi only selects chitchat's gossip partners.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -47,6 +47,9 @@ pub struct View {
     pub detector: Detector,
     unseen_dead_nodes: UnseenDeadNodes,
     known: BTreeMap<NodeId, ParsedPeer>,
+    /// Generations that were dead while an older one lived at another address, such as a cloned
+    /// machine that has been removed. Their last state must not hide a crash of the original.
+    outlived: BTreeSet<ChitchatId>,
     polls: u64,
     counters: Arc<GossipCounters>,
     warned_of_clock: bool,
@@ -106,6 +109,7 @@ impl View {
             detector,
             unseen_dead_nodes: UnseenDeadNodes::default(),
             known: BTreeMap::new(),
+            outlived: BTreeSet::new(),
             polls: 0,
             counters,
             warned_of_clock: false,
@@ -126,7 +130,7 @@ impl View {
         let mut states = chitchat.node_states().iter().peekable();
 
         // States are sorted by node and then by generation. Use the newest live generation, or the
-        // newest if none is alive.
+        // newest that has not been outlived if none is alive.
         let mut best: Option<(&ChitchatId, &NodeState)> = None;
         while let Some((id, state)) = states.next() {
             if id.node_id == me.node_id {
@@ -134,8 +138,17 @@ impl View {
                 continue;
             }
 
-            if best.is_none_or(|(best, _)| lives(id) || !lives(best)) {
-                best = Some((id, state));
+            match best {
+                Some((older, _)) if !lives(id) && lives(older) => {
+                    if older.gossip_advertise_addr != id.gossip_advertise_addr {
+                        self.outlived.insert(id.clone());
+                    }
+                }
+                Some(_) if !lives(id) && self.outlived.contains(id) => {}
+                _ => {
+                    self.outlived.remove(id);
+                    best = Some((id, state));
+                }
             }
             if states
                 .peek()
@@ -153,6 +166,8 @@ impl View {
             change = change.max(self.poll_peer(&node, id, state));
         }
 
+        self.outlived
+            .retain(|id| chitchat.node_states().contains_key(id));
         let before = self.known.len();
         let polls = self.polls;
         self.known.retain(|_, known| known.seen_at == polls);

@@ -73,6 +73,37 @@ async fn crash_is_detected_within_three_seconds_without_false_suspicions() {
 }
 
 #[tokio::test]
+async fn stopped_clone_does_not_hide_a_crash_of_the_original() {
+    let mut nodes = fleet(2).await;
+    all_see_all(&mut nodes).await;
+    let original = nodes.pop().unwrap();
+    let witness = &mut nodes[0];
+    let shows = |cameras, alive| {
+        move |peers: &[Peer]| {
+            find(peers, "n2").is_some_and(|it| it.alive == alive && it.load == Some(load(cameras)))
+        }
+    };
+
+    original.gossip.set(OwnReport::Load(load(1))).await.unwrap();
+    witness.until("the original", TIMEOUT, shows(1, true)).await;
+    let clone = Node::start(settings("n2", &[witness.gossip.advertised()])).await;
+    clone.gossip.set(OwnReport::Load(load(2))).await.unwrap();
+    witness.until("the clone", TIMEOUT, shows(2, true)).await;
+    drop(clone);
+    witness.until("the original", TIMEOUT, shows(1, true)).await;
+
+    drop(original);
+    witness.until("the crash", TIMEOUT, shows(1, false)).await;
+    // chitchat's own detector takes a few seconds longer.
+    _ = timeout(Duration::from_secs(6), async {
+        while let Some(peers) = witness.inbox.recv().await {
+            assert!(shows(1, false)(&peers), "{peers:?}");
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn restarted_node_appears_once_with_its_newest_generation() {
     let mut nodes = fleet(2).await;
     all_see_all(&mut nodes).await;
