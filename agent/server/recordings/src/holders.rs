@@ -91,6 +91,7 @@ impl Holders {
         let live = members.iter().filter(|it| it.liveness == Liveness::Alive);
         let reports = live.filter_map(|it| it.load.as_ref()?.recording.as_deref());
         let mounted: Vec<&String> = reports
+            .clone()
             .flat_map(|it| it.volume.iter().chain(&it.disk))
             .collect();
 
@@ -115,6 +116,8 @@ impl Holders {
             {
                 if let Some(report) = &load.recording {
                     holder.update_contents(report, facts.instance.is_some(), now);
+                    let with_its_name = reports.clone().filter(|it| it.disk == report.disk);
+                    holder.is_disk_copied |= report.disk.is_some() && with_its_name.count() > 1;
                 }
                 holder.update_period(load, has_archive, now);
             }
@@ -220,9 +223,7 @@ impl Holders {
             !is_for_worker
                 && !holder.is_on(&mounted)
                 && fleet.source(node.as_str()).is_err()
-                && holder.is_current(Clock::wall())
-                && holder.from < period.end
-                && holder.until.is_none_or(|until| period.start < until)
+                && holder.may_cover(&period, Clock::wall())
         });
         let dead = fleet
             .dead

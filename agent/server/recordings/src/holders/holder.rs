@@ -1,5 +1,6 @@
 //! What is remembered about the recordings of one node.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use mediamtx_config::DEFAULT_RETENTION;
@@ -28,6 +29,10 @@ pub struct Holder {
     pub(super) volume: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) disk: Option<String>,
+    /// Whether another node had a disk of the same name at the same time. One is then a copy of
+    /// the other, so the name no longer shows where this node's recordings are.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_disk_copied: bool,
     /// What is lost if the node does not return.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) only_copy: Option<KeptRecordings>,
@@ -73,6 +78,7 @@ impl Holder {
         expires: Some(UnixMillis(0)),
         volume: None,
         disk: None,
+        is_disk_copied: false,
         only_copy: None,
         losses: Vec::new(),
     };
@@ -141,6 +147,7 @@ impl Holder {
 
         // The disk's name also changes in an upgrade, and if the recordings were copied without it.
         let disk = std::mem::replace(&mut self.disk, report.disk.clone());
+        let was_copied = std::mem::take(&mut self.is_disk_copied);
         let is_gone = |old: &KeptRecordings| match disk {
             Some(_) => only_copy.is_none_or(|new| new.from != old.from),
             None => old
@@ -150,7 +157,7 @@ impl Holder {
         if let Some(recordings) = old.filter(is_gone) {
             self.add(Loss {
                 cause: Cause::Replaced,
-                disk,
+                disk: disk.filter(|_| !was_copied),
                 recordings,
                 until: now,
             });
@@ -182,11 +189,20 @@ impl Holder {
         self.expires.is_none_or(|expires| now < expires)
     }
 
+    /// Whether the node may have recordings of this period. Those that wait for their upload
+    /// outlast the node's retention.
+    pub(super) fn may_cover(&self, period: &Range<UnixMillis>, now: UnixMillis) -> bool {
+        let is_backlog = self.only_copy.is_some() && self.is_current(period.start);
+        (self.is_current(now) || is_backlog)
+            && self.from < period.end
+            && self.until.is_none_or(|until| period.start < until)
+    }
+
     /// Whether one of these volumes and disks has the node's recordings.
     pub(super) fn is_on(&self, mounted: &[&String]) -> bool {
         self.volume
             .iter()
-            .chain(&self.disk)
+            .chain(self.disk.iter().filter(|_| !self.is_disk_copied))
             .any(|it| mounted.contains(&it))
     }
 
@@ -205,7 +221,7 @@ impl Holder {
             round(Some(self.from)),
             self.until,
             round(self.expires),
-            &self.disk,
+            (&self.disk, self.is_disk_copied),
             only_copy,
             &self.losses,
         )

@@ -190,6 +190,45 @@ fn disk_that_returns_under_any_name_is_no_loss() {
 }
 
 #[test]
+fn copy_of_a_disk_does_not_hide_the_loss_of_the_original() {
+    let copy = recorder("m2", "a", 0);
+    for (original, cause) in [
+        (None, "the node is down"),
+        (
+            Some(recorder("m1", "b", 5)),
+            "its disk was replaced or emptied",
+        ),
+    ] {
+        let mut witness = Witness::default();
+        witness.watch(&[copy.clone(), recorder("m1", "a", 0)], 9);
+        let members = Vec::from_iter([copy.clone()].into_iter().chain(original));
+        let problems = witness.watch(&members, 9);
+        assert_eq!(problems, [format!("m1 ({cause}: {FIRST_HOUR})")]);
+
+        let absent = witness.holders.absent(
+            &Fleet::new(&copy.node, &members),
+            &StreamName::new("gate").unwrap(),
+            &ListQuery::between(&(UnixMillis(1_000)..UnixMillis(2_000))),
+        );
+        assert_eq!(absent.len(), 1, "{cause}");
+    }
+}
+
+#[test]
+fn dead_node_is_named_for_its_only_copy_after_its_retention_has_passed() {
+    let mut witness = Witness::default();
+    witness.watch(&[recorder("m1", "a", 0)], 9);
+    witness.watch(&[], 999);
+    let named = |from| {
+        let query = ListQuery::between(&(UnixMillis(from)..UnixMillis(from + 9)));
+        let fleet = Fleet::new(&NodeId::new("me").unwrap(), &[]);
+        let stream = StreamName::new("gate").unwrap();
+        witness.holders.absent(&fleet, &stream, &query).len()
+    };
+    assert_eq!([named(1_000), named(20_000_000)], [1, 0]);
+}
+
+#[test]
 fn node_that_was_only_seen_dead_is_dropped_when_its_disk_returns() {
     let mut witness = Witness::default();
     let dead = MemberView {
