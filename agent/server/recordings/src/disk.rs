@@ -16,6 +16,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::fs::File;
 use std::io;
 use std::ops::Range;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
@@ -76,6 +77,12 @@ impl Disk {
 
     pub(crate) fn path(&self, stream: &StreamName, name: &Name) -> PathBuf {
         self.root.join(stream.as_str()).join(name.to_string())
+    }
+
+    /// Returns false if the stream's directory is a mount of its own.
+    pub(crate) fn is_on_main_disk(&self, stream: &StreamName) -> bool {
+        let device = |path: &Path| path.metadata().map(|found| found.dev()).ok();
+        device(&self.root.join(stream.as_str())) == device(&self.root)
     }
 
     /// Whether this directory has all of the node's recordings of the stream.

@@ -8,7 +8,7 @@ mod unrecorded;
 
 use std::collections::BTreeMap;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::time::Duration;
@@ -206,12 +206,8 @@ impl Running {
     }
 
     fn shortage(&self) -> u64 {
-        self.shortage_in(self.keeper.disk.root())
-    }
-
-    fn shortage_in(&self, directory: &Path) -> u64 {
         let wanted = self.keeper.min_free.saturating_mul(2);
-        free_space(directory).map_or(0, |free| wanted.saturating_sub(free))
+        free_space(self.keeper.disk.root()).map_or(0, |free| wanted.saturating_sub(free))
     }
 
     fn delete_files(&mut self) {
@@ -331,7 +327,7 @@ impl Server for Running {
             .unwrap_or_default()
     }
 
-    fn lacks_space(&self, stream: &StreamName) -> bool {
-        self.shortage_in(&self.keeper.disk.root().join(stream.as_str())) > 0
+    fn is_on_main_disk(&self, stream: &StreamName) -> bool {
+        self.keeper.disk.is_on_main_disk(stream)
     }
 }

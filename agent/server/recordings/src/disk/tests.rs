@@ -413,3 +413,13 @@ fn overlapping_runs_on_a_shared_volume_play_every_frame_once() {
     }
     assert_eq!(fixture.listed(), (vec![0..150, 75..300], 0));
 }
+
+#[test]
+fn stream_on_another_file_system_is_not_on_the_main_disk() {
+    let root = tempfile::tempdir().unwrap();
+    std::fs::create_dir(root.path().join("gate")).unwrap();
+    std::os::unix::fs::symlink("/proc", root.path().join("vault")).unwrap();
+    let disk = Disk::new(root.path().to_owned(), true);
+    let is_on_main = |name| disk.is_on_main_disk(&StreamName::new(name).unwrap());
+    assert_eq!(["gate", "vault"].map(is_on_main), [true, false]);
+}

@@ -20,8 +20,8 @@ const MAX_FAILURES: usize = 8;
 pub(super) trait Server {
     fn delete(&self, stream: &StreamName, name: &Name) -> Result<(), String>;
     fn are_archived(&self, paths: Vec<PathBuf>) -> Vec<bool>;
-    /// Whether the stream's disk is nearly full. A stream's directory may be a mount of its own.
-    fn lacks_space(&self, stream: &StreamName) -> bool;
+    /// Whether deleting the stream's files frees space on the disk that the node watches.
+    fn is_on_main_disk(&self, stream: &StreamName) -> bool;
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -83,7 +83,11 @@ impl<'a> Deletion<'a> {
             }
             let mut queues = Vec::new();
             let server = self.server;
-            for stream in self.streams.iter().filter(|it| server.lacks_space(&it.0)) {
+            for stream in self
+                .streams
+                .iter()
+                .filter(|it| server.is_on_main_disk(&it.0))
+            {
                 for mut queue in self.queues(stream, Decision::Expendable, awaits_upload) {
                     queues.extend(self.next(&mut queue).map(|file| (file, queue)));
                 }

@@ -14,7 +14,7 @@ use crate::retention::ledger::{Hold, Origin, Setting};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 const FRAMES_PER_HOUR: u32 = 90_000;
-/// A stream whose directory has this file is on another disk, which has space.
+/// A stream whose directory has this file is on another disk.
 const OWN_DISK: &str = "own-disk";
 
 impl Server for Fixture {
@@ -29,7 +29,7 @@ impl Server for Fixture {
             .collect()
     }
 
-    fn lacks_space(&self, stream: &StreamName) -> bool {
+    fn is_on_main_disk(&self, stream: &StreamName) -> bool {
         !self
             .disk
             .root()
@@ -137,7 +137,7 @@ fn space_is_freed_from_archived_files_first_and_only_if_allowed() {
 }
 
 #[test]
-fn stream_on_a_disk_that_has_space_loses_nothing() {
+fn stream_on_another_disk_loses_nothing() {
     let left = remaining(&entry(9 * HOUR), |deletion, size| {
         fs::write(deletion.disk.root().join("a").join(OWN_DISK), "").unwrap();
         deletion.conditions.storage.deletes_oldest = true;
