@@ -10,7 +10,7 @@ from tests.lab import segments
 from tests.lab.segments import FRAMES, SECONDS, stamp
 
 DAY = 86400
-ARCHIVE_NOTE = "If the fleet has an archive, pass --start to search more than 30 days of it.\n"
+ARCHIVE_NOTE = "If the fleet has an archive, it may have older recordings. Pass --start to search for them.\n"
 RECORDER, OTHER = NODES[:2]
 
 

@@ -132,7 +132,7 @@ fn describe(
             .iter()
             .any(|span| span.node.as_str() == Archive::NAME);
     let limit = if start.is_none() && may_be_archived {
-        "If the fleet has an archive, pass --start to search more than 30 days of it.\n"
+        "If the fleet has an archive, it may have older recordings. Pass --start to search for them.\n"
     } else {
         ""
     };

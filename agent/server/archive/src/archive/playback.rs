@@ -6,7 +6,7 @@ use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::Stream;
+use futures::{Stream, TryStreamExt as _};
 use mtxfleet_mp4::segment::{Cut, UNNUMBERED};
 use mtxfleet_wire::{StreamName, UnixMillis};
 use reqwest::Response;
@@ -74,7 +74,12 @@ impl Archive {
             cut: Cut::new(from, end),
             ready: VecDeque::new(),
         };
-        Ok(Some(futures::stream::try_unfold(playing, Playback::next)))
+        // The client sees only an aborted download, because the response has already begun.
+        let stream = stream.clone();
+        let pieces = futures::stream::try_unfold(playing, Playback::next);
+        Ok(Some(pieces.inspect_err(move |error| {
+            tracing::warn!(%stream, %error, "cannot read a recording from the archive");
+        })))
     }
 }
 
