@@ -39,19 +39,21 @@ pub(super) fn render(
             )
         })
         .collect();
-    for (name, viewers) in &clients.viewers {
-        let machine = machines
-            .entry(machine::of_balancer(fleet, name))
-            .or_default();
-        machine.clients =
-            Some(viewers.saturating_add(clients.cameras.get(name).copied().unwrap_or(0)));
-        machine.balancer = Some("serving");
-    }
     for view in balancers {
         machines
             .entry(machine::of_balancer(fleet, &view.status.balancer))
             .or_default()
             .balancer = Some(balancer_state(view));
+    }
+    for (name, viewers) in &clients.viewers {
+        let count = viewers.saturating_add(clients.cameras.get(name).copied().unwrap_or(0));
+        let name = machine::of_balancer(fleet, name);
+        // The last count of a drained balancer outlasts `mtxfleet forget` by a few seconds.
+        if count > 0 || machines.contains_key(name) {
+            let machine = machines.entry(name).or_default();
+            machine.clients = Some(count);
+            machine.balancer.get_or_insert("serving");
+        }
     }
 
     for name in missing {
@@ -204,6 +206,18 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn forgotten_balancer_is_not_listed_for_its_last_count() {
+        let fleet = json!({"cluster": "main", "seen_by": "m1", "at": 0, "members": []});
+        let clients = BalancerClients {
+            viewers: [("forgotten", 0), ("busy", 1)].into(),
+            ..BalancerClients::default()
+        };
+        let table = render(&serde_json::from_value(fleet).unwrap(), &clients, &[], &[]);
+        assert!(table.contains("busy"), "{table}");
+        assert!(!table.contains("forgotten"), "{table}");
+    }
 
     #[test]
     fn load_is_unknown_if_one_node_does_not_report_it() {
