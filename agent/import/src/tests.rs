@@ -491,6 +491,32 @@ fn path_that_is_not_recording_keeps_its_own_retention() {
 }
 
 #[test]
+fn preview_warns_of_private_directories_and_of_a_cdn() {
+    for (file, warning, is_expected) in [
+        (
+            "paths: {a: {source: 'unix+mpegts:///tmp/a.sock'}}",
+            "PrivateTmp",
+            true,
+        ),
+        (
+            "paths: {a: {runOnReady: 'touch /var/tmp/a'}}",
+            "PrivateTmp",
+            true,
+        ),
+        (
+            "paths: {a: {source: 'rtmp://camera/tmp/a'}}",
+            "PrivateTmp",
+            false,
+        ),
+        ("hlsCDNSecret: secret", "CDN", true),
+        ("hlsCDNSecret: ''", "CDN", false),
+    ] {
+        let notes = take_over(file, &[]).notes.join("\n");
+        assert_eq!(notes.contains(warning), is_expected, "{file}: {notes}");
+    }
+}
+
+#[test]
 fn preview_names_the_paths_whose_retention_follows_another_default() {
     let file =
         "pathDefaults: {record: yes}\npaths: {door: {}, '~^vault/': {recordDeleteAfter: 30d}}";

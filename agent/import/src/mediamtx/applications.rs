@@ -102,6 +102,15 @@ pub(super) fn import(root: &Map, old: &[Path<'_>], listeners: &Listeners, source
                 .to_owned(),
         );
     }
+    if paths.values().any(|(key, value)| uses_tmp(key, value)) {
+        source.notes.push(
+            "A source or hook uses /tmp or /var/tmp. With the package, each MediaMTX has private \
+             copies of these directories, so other programs cannot see its files and sockets. \
+             Use another directory, or set PrivateTmp=no with `systemctl edit mediamtx` and \
+             `systemctl edit mediamtx@distribution`."
+                .to_owned(),
+        );
+    }
     if paths
         .values()
         .any(|(key, value)| key == "overridePublisher" && !keys::is_on(value))
@@ -143,6 +152,12 @@ pub(super) fn import(root: &Map, old: &[Path<'_>], listeners: &Listeners, source
             ));
         }
     }
+}
+
+fn uses_tmp(key: &str, value: &serde_json::Value) -> bool {
+    let text = value.as_str().unwrap_or_default();
+    let is_local = key.starts_with("runOn") || key == "source" && text.starts_with("unix");
+    is_local && text.contains("/tmp/")
 }
 
 fn supported_fields(path: &Path<'_>, has_rpi_camera: bool, skipped: &mut Vec<String>) -> Fields {

@@ -47,6 +47,7 @@ fn without_credentials(
 
     if session.state == SessionState::Idle
         || session.user == FLEET_USER
+        || session.is_cdn
         || authenticator.knows(&question)
     {
         return None;
@@ -93,6 +94,7 @@ mod tests {
                 query: query.to_owned(),
                 user: String::new(),
                 address: "10.0.0.9:5000".to_owned(),
+                is_cdn: query == "cdn",
             };
             without_credentials(session, authenticator).is_some()
         };
@@ -108,5 +110,6 @@ mod tests {
             );
         }
         assert!(is_reported(&external, Protocol::Rtsp, "worker=token"));
+        assert!(!is_reported(&closed, Protocol::Hls, "cdn"));
     }
 }

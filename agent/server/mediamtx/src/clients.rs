@@ -37,6 +37,8 @@ pub struct ClientSession {
     pub user: String,
     /// The client's `host:port`.
     pub address: String,
+    /// Whether this is an HLS session that presented `hlsCDNSecret` instead of a user's credentials.
+    pub is_cdn: bool,
 }
 
 impl ClientSession {

@@ -407,6 +407,8 @@ struct RawClient {
     remote_addr: String,
     /// Present only for WebRTC sessions.
     peer_connection_established: Option<bool>,
+    #[serde(default, rename = "isCDN")]
+    is_cdn: bool,
 }
 
 #[derive(Deserialize)]
@@ -586,6 +588,7 @@ fn parse_clients(protocol: Protocol, body: &[u8]) -> Parsed<ClientSession> {
             query: client.query,
             user: client.user,
             address: client.remote_addr,
+            is_cdn: client.is_cdn,
         })
     })
 }
