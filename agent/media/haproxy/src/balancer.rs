@@ -130,7 +130,7 @@ pub struct Balancer {
     started: Instant,
     /// Whether HAProxy has been seen running since this process started.
     has_run: bool,
-    has_checked_libraries: bool,
+    has_checked_for_updates: bool,
     reloaded: Option<Instant>,
     /// The error from the last poll, so that a persistent error is logged only once.
     last_error: String,
@@ -228,7 +228,7 @@ impl Balancer {
             ),
             started: Instant::now(),
             has_run: false,
-            has_checked_libraries: false,
+            has_checked_for_updates: false,
             reloaded: None,
             last_error: String::new(),
             _running: running,
@@ -435,8 +435,8 @@ impl Balancer {
         let fleet = &self.known.fleet;
         let wanted = self.settings().live_servers();
         // A restart of the balancer is expected to apply security updates.
-        let is_outdated = !std::mem::replace(&mut self.has_checked_libraries, true)
-            && running.has_replaced_library();
+        let is_outdated =
+            !std::mem::replace(&mut self.has_checked_for_updates, true) && running.is_outdated();
         let must_reload = is_outdated
             || running.description != self.description
             || live::must_reload(&running.servers, &wanted);

@@ -45,10 +45,11 @@ pub struct Running {
 }
 
 impl Running {
-    pub fn has_replaced_library(&self) -> bool {
-        mtxfleet_sys::program::libraries(&self.pid)
-            .iter()
-            .any(|file| !file.exists())
+    /// Whether an update has replaced HAProxy's executable or one of its libraries.
+    pub fn is_outdated(&self) -> bool {
+        let executable = std::fs::read_link(format!("/proc/{}/exe", self.pid));
+        let libraries = mtxfleet_sys::program::libraries(&self.pid);
+        executable.iter().chain(&libraries).any(|it| !it.exists())
     }
 }
 
