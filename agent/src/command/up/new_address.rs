@@ -3,17 +3,20 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use anyhow::ensure;
 use mediamtx_config::Network;
+use mtxfleet_wire::Role;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 use toml_edit::visit_mut::VisitMut;
 use toml_edit::{DocumentMut, Formatted};
 
 use super::layout::Layout;
-use super::machine::Machine;
+use super::machine::{Machine, NodePorts};
 use super::nodes::edit_toml;
 use super::plan::Plan;
 use super::{ROLES, balancer_file, container, floating};
+use crate::command::api::{AgentAccess, Api};
 use crate::command::init::host::{self, url_host};
 
 /// How long DHCP may take after a boot.
@@ -43,6 +46,14 @@ pub(super) async fn find(layout: &Layout) -> anyhow::Result<Option<String>> {
         return Ok(None);
     };
     if let Some(new) = replacement(&machine).await {
+        ensure!(
+            !has_running_original(&machine).await,
+            "this machine is a copy of {0}, which still runs at {1}, so its services stay out of \
+             the fleet. Purge and install the package, and then run: mtxfleet up --join \
+             INVITATION --name ANOTHER",
+            machine.name,
+            machine.advertise
+        );
         return Ok(Some(new.to_string()));
     }
     let has_new_interface = match machine.address {
@@ -50,6 +61,18 @@ pub(super) async fn find(layout: &Layout) -> anyhow::Result<Option<String>> {
         None => false,
     };
     Ok(has_new_interface.then_some(machine.advertise))
+}
+
+/// Whether the agent at the former address has this machine's name. Two machines may also have
+/// swapped their addresses.
+async fn has_running_original(machine: &Machine) -> bool {
+    let port = NodePorts::for_role(Role::Ingestion).agent;
+    let access = AgentAccess {
+        agent: Some(format!("{}:{port}", url_host(&machine.advertise))),
+        token_file: None,
+    };
+    let fleet = timeout(CONNECT_TIMEOUT, async { Api::new(&access)?.fleet().await });
+    matches!(fleet.await, Ok(Ok(fleet)) if fleet.seen_by == machine.name)
 }
 
 /// Returns the address that has replaced the machine's own. One in another subnet does not count,

@@ -92,7 +92,8 @@ kinds! {
         "mtxfleet check-config /etc/mtxfleet/agent.toml";
     /// This happens after a machine is cloned, or if an old machine returns and its replacement has the same name.
     /// Impact: The fleet sees only the agent that started last. Commands for the other agent reach
-    /// the wrong machine.
+    /// the wrong machine, and viewers can lose video. A clone of a machine of `mtxfleet up` stays out
+    /// of the fleet if the original is running when it boots.
     /// Diagnosis: Compare the host name and `node.id` on the two machines.
     /// $ hostname
     /// $ grep '^id' /etc/mtxfleet/agent.toml
@@ -844,12 +845,13 @@ kinds! {
     /// Impact: The client will be refused when it reconnects.
     /// Diagnosis: The status output lists the affected clients.
     /// $ mtxfleet status
-    /// Fix: Create a user for the client, and enter the printed URL in the camera or player.
+    /// Fix: Create a user for the client, and enter the printed URL in the camera or player. For a
+    /// viewer, use `--watch` instead of `--publish`.
     /// $ mtxfleet user add new-camera --publish NAME
     NO_LOGIN = "no_login", Warning, 0,
         "A client is still connected without valid credentials.",
-        "mtxfleet user add new-camera --publish NAME, to create a user for the camera and print \
-         its URL";
+        "mtxfleet user add new-camera --publish NAME, to create a user for a camera and print \
+         its URL; for a viewer, use --watch instead";
     /// A camera, recorder or worker keeps connecting with wrong or missing credentials. A viewer is
     /// reported once it has tried for a minute.
     /// Impact: The client cannot publish or watch.
