@@ -34,7 +34,7 @@ if command -v dpkg-deb >/dev/null; then
     for path in usr/bin/mtxfleet usr/lib/mtxfleet/migrate-logs-conf \
         etc/mtxfleet/ usr/lib/sysusers.d/mtxfleet.conf usr/share/doc/mtxfleet/{config,runbook}.md \
         usr/lib/systemd/system/{mtxfleet,mtxfleet-doorman,mediamtx}{,@}.service \
-        usr/lib/systemd/system/mtxfleet-{init,lb,balancer,drain-at-shutdown}.service; do
+        usr/lib/systemd/system/mtxfleet-{init,lb,balancer,after-boot,drain-at-shutdown}.service; do
         grep -q " root/root .* \./$path\$" <<<"$contents" || failed "$package lacks $path, or root does not own it"
     done
     second=$(dpkg-deb --fsys-tarfile "$package" | tar -xO ./usr/lib/systemd/system/mtxfleet@.service)

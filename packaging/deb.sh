@@ -43,15 +43,17 @@ for unit in mtxfleet mtxfleet-doorman mediamtx; do
     sed -E 's/(mtxfleet-doorman|mediamtx)\.service/\1@%i.service/g' "packaging/systemd/$unit.service" >"$units/$unit@.service"
     chmod 644 "$units/$unit@.service"
 done
-# This instance asks the balancer instead of an agent. It also stops and starts with systemd-networkd, which removes
-# the floating address whenever it starts.
-handover=mtxfleet-drain-before@mtxfleet-address.service
-sed -E -e 's/^(User|StateDirectory)=mtxfleet$/&-lb/' \
-    -e 's/^PartOf=.*/& systemd-networkd.service\nAfter=systemd-networkd.service/' \
-    -e 's|^ConditionPathExists=.*|&\nConditionPathExists=/etc/mtxfleet-lb/keepalived.conf|' \
-    packaging/systemd/mtxfleet-drain-before@.service | install -m 644 /dev/stdin "$units/$handover"
+# These instances ask the balancer instead of an agent to hand over the floating address. systemd-networkd removes that
+# address whenever it starts. It has an instance of its own, which stays stopped for as long as it does.
+for unit in mtxfleet-address systemd-networkd; do
+    sed -E -e 's/^(User|StateDirectory)=mtxfleet$/&-lb/' -e '/^Exec/s/%i/mtxfleet-address/' \
+        -e 's/^PartOf=.*/&\nAfter=systemd-networkd.service/' \
+        -e 's|^ConditionPathExists=.*|&\nConditionPathExists=/etc/mtxfleet-lb/keepalived.conf|' \
+        packaging/systemd/mtxfleet-drain-before@.service >"$units/mtxfleet-drain-before@$unit.service"
+    chmod 644 "$units/mtxfleet-drain-before@$unit.service"
+done
 install -d -m 755 "$units/systemd-networkd.service.wants"
-ln -s "../$handover" "$units/systemd-networkd.service.wants"
+ln -s ../mtxfleet-drain-before@systemd-networkd.service "$units/systemd-networkd.service.wants"
 # The fleet's network may be a VPN, which must stay up until the drain before a shutdown has finished.
 for vpn in wg-quick@ openvpn@ openvpn-client@ openvpn-server@ strongswan strongswan-starter ipsec tailscaled zerotier-one; do
     install -D -m 644 packaging/debian/vpn.conf "$units/$vpn.service.d/mtxfleet.conf"

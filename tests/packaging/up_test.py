@@ -173,8 +173,10 @@ class Up(unittest.TestCase):
         viewer = self.watch("floating", url(FLOATING))
 
         first.run("cd /usr/lib/*-linux-gnu && cp libssl.so.3 new && mv new libssl.so.3")
+        second.run("cd /usr/sbin && cp -p haproxy new && mv new haproxy")
         for machine, units in (
             (first, "mtxfleet-lb"),
+            (second, "mtxfleet-lb"),
             (first, "mediamtx"),
             (second, "mediamtx mediamtx@distribution"),
             (first, "mtxfleet-address"),
@@ -183,8 +185,8 @@ class Up(unittest.TestCase):
             self.wait_in_service(fleet)
             machine.run(f"systemctl restart {units}", within=120)
             self.assertEqual(self.gaps(viewer), [], units)
-            outdated = "for pid in $(pidof haproxy); do grep -l 'libssl.*deleted' /proc/$pid/maps; done; true"
-            wait_for("HAProxy to load the new library", lambda command=outdated: not first.run(command))
+            outdated = "for pid in $(pidof haproxy); do grep -lE '/usr/.*deleted' /proc/$pid/maps; done; true"
+            wait_for("HAProxy to load the new files", lambda at=machine, command=outdated: not at.run(command))
 
         # On a real machine, systemd-networkd removes the address when it starts. In a container it does not.
         for verbs in ("restart", "stop start", "restart", "restart"):
@@ -195,6 +197,16 @@ class Up(unittest.TestCase):
                 holder.run(f"systemctl {verb} systemd-networkd", within=120)
             self.assertEqual(self.gaps(viewer), [], verbs)
             self.assertIsNot(self.holder(fleet), holder, verbs)
+
+        # Configuration tools may stop it on machines that do not use it.
+        holder = self.holder(fleet)
+        (standby,) = (machine for machine in fleet if machine is not holder)
+        standby.run("systemctl stop systemd-networkd", within=120)
+        standby.run("systemctl is-active mtxfleet-drain-before@mtxfleet-address")
+        for machine in holder, standby:
+            self.wait_in_service(fleet)
+            machine.run("systemctl restart mtxfleet-address", within=120)
+            self.assertEqual(self.gaps(viewer), [])
 
         # The first machine has no seeds, and is the only seed of the second.
         first.turn_off()
@@ -225,6 +237,20 @@ class Up(unittest.TestCase):
         first.run("mtxfleet drain --machine", within=120)
         self.assertIs(self.holder(fleet), second)
         self.assertEqual(self.gaps(viewer), [])
+
+    def test_copy_of_a_running_machine_stays_out_of_the_fleet(self):
+        first, copy = self.boot(1, OLD_SERVER), self.boot(2)
+        first.run(f"mtxfleet up /etc/mediamtx/mediamtx.yml --address {FLOATING} --yes", within=120)
+        viewer = self.watch("floating", url(FLOATING))
+
+        copy.turn_off()
+        for directory in "mtxfleet", "mtxfleet-lb", "systemd/system":
+            run("cp", "-a", f"{first.root}/etc/{directory}/.", f"{copy.root}/etc/{directory}")
+        copy.boot()
+        wait_for("the refusal", lambda: "is a copy of" in (copy.tries("journalctl -u mtxfleet-new-address") or ""))
+        viewer.wait_for_more(10 * FRAME_RATE)
+        self.assertEqual(self.gaps(viewer), [])
+        self.assertIs(self.holder([first, copy]), first)
 
     def test_upgrade_keeps_services_whose_files_are_mistyped(self):
         first, second = fleet = [self.boot(1, OLD_SERVER), self.boot(2, release="trixie")]
@@ -301,6 +327,25 @@ class Up(unittest.TestCase):
         machine.put("/etc/systemd/system/wg-quick@.service", "[Service]\nExecStart=sleep infinity\n")
         machine.run("systemctl daemon-reload && systemctl start wg-quick@wg0")
         self.assertIn("wg-quick@wg0.service", machine.run("systemctl show --property After mtxfleet-drain-at-shutdown"))
+
+    def test_stalled_vpn_does_not_keep_a_machine_out_of_service(self):
+        first, second = fleet = [self.boot(1, OLD_SERVER), self.boot(2)]
+        first.run(f"mtxfleet up /etc/mediamtx/mediamtx.yml --address {FLOATING} --yes", within=120)
+        second.run("mtxfleet up --join -", first.run("mtxfleet invite"), within=120)
+        self.wait_in_service(fleet)
+        viewer = self.watch("floating", url(FLOATING))
+
+        stalled = "[Service]\nType=oneshot\nExecStart=sleep infinity\n[Install]\nWantedBy=multi-user.target\n"
+        for machine in fleet:
+            machine.put("/etc/systemd/system/wg-quick@.service", stalled)
+            machine.run("systemctl enable wg-quick@wg0")
+        # In the second round, the machines shut down while the drain's unit is still waiting for the VPN.
+        for machine in 2 * fleet:
+            machine.turn_off()
+            machine.boot()
+            self.wait_in_service(fleet)
+            self.assertIn("mtxfleet-drain-at-shutdown", machine.run("systemctl list-jobs"))
+            self.assertEqual(self.gaps(viewer), [])
 
     def test_presets_keep_the_drain_at_shutdown_enabled(self):
         machine = self.boot(1, OLD_SERVER)
@@ -489,7 +534,7 @@ class Up(unittest.TestCase):
         machine.run("mtxfleet drain --machine --force --within 10s")
         machine.turn_off()
         machine.boot()
-        wait_for("the boot", lambda: machine.tries("systemctl show mtxfleet-drain-at-shutdown | grep SubState=exited"))
+        wait_for("the boot", lambda: machine.tries("systemctl show mtxfleet-after-boot | grep SubState=exited"))
         wait_for("the operator's drain to last", lambda: machine.tries("mtxfleet status | grep 'all  *offline'"))
 
         machine.run("dpkg --remove mtxfleet && systemctl enable --now mediamtx-before-mtxfleet", within=180)

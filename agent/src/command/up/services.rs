@@ -108,8 +108,7 @@ impl Services {
                 ),
             )?;
 
-            // The package's preset disables this unit. Without it, a machine that drained at shutdown
-            // would not return to service.
+            // The package's preset disables this unit, and `systemctl preset-all` would apply that.
             fs::create_dir_all(PRESET_DIR)?;
             fs::write(
                 Path::new(PRESET_DIR).join("40-mtxfleet-up.preset"),
