@@ -176,7 +176,7 @@ impl Document {
         for (name, settings) in new {
             // Never replace one of the operator's own paths.
             if paths.get(&name).is_none() {
-                let mut path = yaml::parse(&settings)?;
+                let mut path = yaml::parse(&yaml::printable(&settings))?;
                 recording::apply_override(self.settings.map("paths"), &name, &mut path);
                 if self.is_paused {
                     path.set_or_remove("record", None);

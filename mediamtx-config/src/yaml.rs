@@ -201,7 +201,30 @@ fn quoted(text: &str) -> String {
         c if c.is_control() => format!("\\u{:04x}", u32::from(c)),
         c => c.to_string(),
     };
-    format!("\"{}\"", text.chars().map(escaped).collect::<String>())
+    printable(&format!(
+        "\"{}\"",
+        text.chars().map(escaped).collect::<String>()
+    ))
+}
+
+/// Escapes the characters that JSON allows in a quoted string, but that a YAML parser rejects or
+/// takes for a line break.
+pub(crate) fn printable(text: &str) -> String {
+    let mut printable = String::with_capacity(text.len());
+    for c in text.chars() {
+        match c {
+            '\u{7f}'..='\u{9f}'
+            | '\u{2028}'
+            | '\u{2029}'
+            | '\u{feff}'
+            | '\u{fffe}'
+            | '\u{ffff}' => {
+                printable += &format!("\\u{:04x}", u32::from(c));
+            }
+            c => printable.push(c),
+        }
+    }
+    printable
 }
 
 impl From<bool> for Yaml {

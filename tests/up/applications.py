@@ -99,6 +99,7 @@ class Applications(Fleet):
         self.assertEqual(request(f"http://{hosts[0]}:8780/v3/info")[0], 401)
         for body in {"runOnInit": "true"}, {"recordPath": "other/%path/%s"}, {"maxReaders": 1}:
             self.assertEqual(api(hosts[0], "config/paths/add/x", "POST", body)[0], 422, body)
+        self.assertEqual(api(hosts[0], "config/paths/add/x", "POST", {"rtspUDPSourcePortRange": []})[0], 400)
 
         self.publish(f"rtsp://{hosts[0]}:8554/unlisted").wait(30)
         self.assertEqual(api(hosts[1], "config/paths/add/listed", "POST", {})[0], 200)

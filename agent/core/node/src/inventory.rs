@@ -67,7 +67,7 @@ pub struct Camera {
 
 impl Camera {
     /// Returns `None` if the path's source is not a URL.
-    fn new(
+    pub fn new(
         name: StreamName,
         path: Fields,
         single_connection: bool,

@@ -224,11 +224,18 @@ pub fn is_allowed(key: &str, value: &Value, allowed: &[String]) -> bool {
             .any(|allowed| allowed == "*" || value == allowed)
 }
 
-/// Removes what MediaMTX must not get: the name, and empty values of unsupported keys. Even an
-/// empty `readUser` would replace all users.
+/// Whether MediaMTX accepts the value, but crashes when it starts the source
+/// (`internal/staticsources/rtsp/source.go`). Every node would crash in turn.
+pub fn crashes_mediamtx(key: &str, value: &Value) -> bool {
+    key == "rtspUDPSourcePortRange" && value.as_array().is_some_and(|ports| ports.len() < 2)
+}
+
+/// Removes what MediaMTX must not get: the name, values that crash it, and empty values of
+/// unsupported keys. Even an empty `readUser` would replace all users.
 pub fn for_mediamtx(mut fields: Fields) -> Fields {
-    fields.retain(|key, _| {
+    fields.retain(|key, value| {
         key != "name"
+            && !crashes_mediamtx(key, value)
             && !UNSUPPORTED
                 .iter()
                 .any(|(keys, _)| keys.contains(&key.as_str()))
@@ -239,6 +246,18 @@ pub fn for_mediamtx(mut fields: Fields) -> Fields {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn incomplete_port_range_never_reaches_mediamtx() {
+        let is_passed = |ports: &[u16]| {
+            let fields = Fields::from_iter([("rtspUDPSourcePortRange".to_owned(), ports.into())]);
+            !for_mediamtx(fields).is_empty()
+        };
+        assert_eq!(
+            [&[][..], &[1], &[1, 9]].map(is_passed),
+            [false, false, true]
+        );
+    }
 
     #[test]
     fn programs_files_and_local_sources_need_permission() {

@@ -94,7 +94,17 @@ impl Edit {
             if key == "source" && !value.as_str().is_some_and(keys::is_valid_source) {
                 return Err(Error::bad("invalid source"));
             }
+            if keys::crashes_mediamtx(key, value) {
+                return Err(Error::bad(format!("{key} needs a first and a last port")));
+            }
             if !keys::is_allowed(key, value, allowed) {
+                if key == "recordPath" {
+                    return Err(Error::unsupported(
+                        "the fleet chooses where it records, so leave out recordPath. You can add \
+                         the value to applications.allowed_values in each agent.toml, but the \
+                         fleet then never plays, archives or deletes those recordings",
+                    ));
+                }
                 if key == "recordFormat" {
                     return Err(Error::unsupported("a fleet needs the recordFormat fmp4"));
                 }

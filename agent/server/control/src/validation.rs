@@ -63,6 +63,8 @@ impl Control {
         }
 
         let file = Document::from_json(&Fields::from_iter([
+            // Nodes always have a playback server, with which MediaMTX is stricter about `recordPath`.
+            ("playback".to_owned(), true.into()),
             ("pathDefaults".to_owned(), defaults),
             ("paths".to_owned(), affected.into()),
         ]));

@@ -123,6 +123,8 @@ pub struct MediaMtx {
     pub expiry: watch::Sender<Option<mediamtx_config::Expiry>>,
     /// Whether recording is paused, so that the paths of new cameras must not record either.
     pub is_paused: std::sync::atomic::AtomicBool,
+    /// The cameras whose settings MediaMTX has refused, which must stay out of its file.
+    pub refused_cameras: watch::Sender<std::collections::BTreeSet<mtxfleet_wire::StreamName>>,
     /// Whether the last attempt to update the configuration file has failed.
     pub is_file_outdated: std::sync::atomic::AtomicBool,
     /// Asks the writer of the configuration file for an update. It drops each request when done.
@@ -192,6 +194,7 @@ impl MediaMtx {
             file_status: watch::Sender::default(),
             expiry: watch::Sender::default(),
             is_paused: false.into(),
+            refused_cameras: watch::Sender::default(),
             is_file_outdated: false.into(),
             file_updates: std::sync::OnceLock::new(),
             dropped_paths: watch::Sender::default(),

@@ -198,6 +198,8 @@ async fn reconcile_forever(
                 }
 
                 refused.clone_from(&report.refused);
+                let names = refused.keys().cloned().collect();
+                mediamtx.refused_cameras.send_replace(names);
                 let has_unexpected = orders.is_some() && !report.unordered.is_empty();
                 let pause = if has_unexpected {
                     Some(UNEXPECTED_PATH_GRACE_PERIOD)

@@ -123,7 +123,8 @@ fn recording_warning(recorded: &BTreeSet<String>, directory: Option<&Path>) -> O
     let other = recorded.iter().find(|path| !is_read(path))?;
     Some(format!(
         "MediaMTX records to {other}, but the agent reads DIR/%path/FILE, where DIR is \
-         mediamtx.recording_dir; workers can locate these recordings only by time"
+         mediamtx.recording_dir; if the agent writes mediamtx.yml, these recordings are never \
+         played, archived or deleted, and otherwise workers can locate them only by time"
     ))
 }
 

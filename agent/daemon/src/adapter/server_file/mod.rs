@@ -544,12 +544,19 @@ impl ServerFileWriter {
                 .unwrap_or_default()
         };
         let commands = pulls.borrow().clone();
-        let Some(commands) = commands else {
+        let Some(mut commands) = commands else {
             // The node assigns cameras only after MediaMTX has responded. If the file is missing,
             // or MediaMTX stays down and the file may be the cause, write the file anyway. It then
             // keeps the cameras that it already lists.
             return Ok((old.is_none() || self.down >= POLLS_UNTIL_DOWN).then(in_file));
         };
+
+        // One refused camera would make the whole file invalid, and hold up the removal of a user.
+        let refused = self.mediamtx.refused_cameras.borrow().clone();
+        let held_back = commands
+            .pull
+            .extract_if(.., |it| refused.contains(&it.name));
+        commands.keep.extend(held_back.map(|it| it.name.clone()));
 
         let mut cameras: Vec<_> = commands
             .pull

@@ -7,6 +7,7 @@ use mediamtx_config::{Action, User};
 use mtxfleet_config::{Access, Inventory};
 use mtxfleet_mediamtx::{MediaMtxSettings, PathsByFile, Pulls};
 use mtxfleet_node::event::Event;
+use mtxfleet_node::inventory::Camera;
 use mtxfleet_node::server::sample::ServerSample;
 use mtxfleet_test_support::real_server::{Process, RealServer, find, free_address, wait_for};
 
@@ -201,6 +202,54 @@ async fn camera_with_invalid_entry_stays_in_the_file_and_blocks_nothing() {
         "{text}"
     );
     assert!(!text.contains("not-here"), "{text}");
+}
+
+#[tokio::test]
+async fn camera_that_mediamtx_refuses_blocks_no_other_change() {
+    mtxfleet_sys::tls::install_crypto();
+    let Some(fixture) = Fixture::new() else {
+        return;
+    };
+    fixture.settings("# nothing yet\n");
+    let (pulls, mut events) = Pulls::start(Arc::clone(&fixture.mediamtx), None);
+    let mut writer = fixture.writer(&pulls);
+    writer.sync().await.expect("sync succeeds");
+    let program = fixture.program.to_str().expect("text");
+    let _server = Process::start(program, &[fixture.file().to_str().expect("text")]);
+
+    let camera = |name: &str, key: &str, value: &str| {
+        let path = serde_json::json!({"source": "rtsp://127.0.0.1:1/a", key: value});
+        let path = path.as_object().expect("an object").clone();
+        let name = name.parse().expect("valid");
+        Camera::new(name, path, false, &fixture.config.cluster.key).expect("a URL")
+    };
+    pulls.set_desired(DesiredPulls {
+        pull: vec![
+            camera("refused", "rtspTransport", "pigeon"),
+            camera("unprintable", "whepBearerToken", "a\u{7f}\u{85}\u{ffff}"),
+        ],
+        ..DesiredPulls::default()
+    });
+    let refusal = async {
+        while !matches!(events.recv().await, Some(Event::PathsCompared(it)) if !it.refused.is_empty())
+        {
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), refusal)
+        .await
+        .expect("MediaMTX refuses a camera");
+
+    fixture.settings("paths:\n  new:\n");
+    for _ in 0..2 {
+        writer.sync().await.expect("sync succeeds");
+    }
+    let text = std::fs::read_to_string(fixture.file()).expect("there");
+    let has = |name| text.contains(&format!("  {name}:"));
+    assert_eq!(
+        ["new", "unprintable", "refused"].map(has),
+        [true, true, false],
+        "{text}"
+    );
 }
 
 #[tokio::test]
