@@ -6,6 +6,7 @@ mod paths;
 
 use anyhow::Context as _;
 pub use balancers::{add_balancers, balancers_in};
+use mediamtx_config::Network;
 pub use paths::{cameras, remove_path, set_path, store_path};
 use toml_edit::{ArrayOfTables, DocumentMut, Item, Table};
 
@@ -101,4 +102,19 @@ pub fn describe_permissions(permissions: &[Vec<String>; 3]) -> String {
         .filter_map(of)
         .collect::<Vec<_>>()
         .join(", and ")
+}
+
+/// Returns the networks from which a user's entry applies.
+pub fn networks(user: &Table) -> Vec<Network> {
+    let listed = user
+        .get("networks")
+        .and_then(|it| it.as_array())
+        .into_iter()
+        .flatten();
+    let listed = Network::merge(listed.filter_map(|it| it.as_str()?.parse().ok()));
+    if listed.is_empty() {
+        Network::all().into()
+    } else {
+        listed
+    }
 }

@@ -5,7 +5,8 @@
 use std::collections::{HashMap, HashSet};
 
 use anyhow::bail;
-use mtxfleet_config::edit::{API_USERS, cameras, has, is_named, set_path};
+use mediamtx_config::Network;
+use mtxfleet_config::edit::{API_USERS, cameras, is_named, networks, set_path};
 use mtxfleet_config::edit::{PERMISSIONS, describe_permissions, item_at, same, tables, text};
 use mtxfleet_config::url_secrets::HIDDEN;
 use mtxfleet_config::{password, units, url_secrets};
@@ -480,14 +481,22 @@ fn apply_users(
         if is_replaced && was_limited && !is_limited {
             details.push("is no longer limited to networks".to_owned());
         }
+        let [before, after] = [&old, &new].map(|all| Network::merge(all.iter().flat_map(networks)));
+        let is_narrowed = !Network::subtract(&before, &after).is_empty();
         all.retain(|table| !is_replaced || text(table, "name") != name.as_deref());
         all.extend(new);
 
-        // The new password may be that of another server's user with the same name.
-        if let Some(name) = name.as_deref().filter(|_| is_replaced && !keeps_password) {
+        // A new password may be that of another server's user with the same name. The API must also
+        // not stay open to the networks that the user loses.
+        if let Some(name) = name.as_deref().filter(|_| is_replaced) {
+            let is_wider = |api: &Table| !Network::subtract(&networks(api), &after).is_empty();
+            let is_lost = |api: &Table| {
+                is_named(api, name) && (!keeps_password || is_narrowed && is_wider(api))
+            };
             let api_users = tables(document, API_USERS)?;
-            details.extend(has(api_users, name).then(|| "loses the control API".to_owned()));
-            api_users.retain(|table| !is_named(table, name));
+            let loses = api_users.iter().any(is_lost);
+            details.extend(loses.then(|| "loses the control API".to_owned()));
+            api_users.retain(|api| !is_lost(api));
         }
 
         let verb = if is_replaced { "change" } else { "add" };

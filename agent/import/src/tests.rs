@@ -65,6 +65,66 @@ fn table(text: &str) -> toml::Table {
 }
 
 #[test]
+fn import_leaves_the_external_authentication_of_a_fleet_alone() {
+    let fleet = "[access]\nhttp = 'https://first/auth'\n[external_networks]\napi = ['127.0.0.1']\n";
+    for file in [
+        "authMethod: http\nauthHTTPAddress: http://anna:secret@second/auth",
+        "authMethod: jwt\nauthJWTJWKS: https://second/keys\nauthJWTIssuer: second",
+        "authMethod: http\nauthHTTPAddress: https://first/auth\napi: yes\napiTrustedProxies: [10.0.0.7]",
+    ] {
+        let file = format!("{file}\npaths: {{all_others: }}");
+        let (settings, changes) = import(fleet, &file).unwrap();
+        assert_eq!(table(&settings), table(fleet), "{changes:?}");
+        let skipped = add_to(fleet, file.as_bytes()).unwrap().skipped.join("\n");
+        assert!(
+            skipped.contains("whole fleet") && !skipped.contains("secret"),
+            "{skipped}"
+        );
+
+        let first = add_to("", file.as_bytes()).unwrap();
+        assert!(
+            first
+                .notes
+                .join("\n")
+                .contains("all of the fleet's streams")
+        );
+    }
+}
+
+#[test]
+fn user_that_loses_networks_in_an_import_does_not_keep_the_api_there() {
+    let file = |ips: &str| {
+        format!(
+            "authInternalUsers: [{{user: eve, pass: secret, ips: [{ips}], permissions: [{{action: read}}]}}]"
+        )
+    };
+    let (fleet, _) = import("", file("10.0.0.0/8")).unwrap();
+    let has_api = |networks: &str, ips| {
+        let api = format!("[[applications.api_user]]\nname = 'eve'\nnetworks = [{networks}]\n");
+        let (settings, _) = import(&format!("{fleet}{api}"), file(ips)).unwrap();
+        settings.contains("api_user")
+    };
+    assert!(!has_api("", "10.9.0.0/16"));
+    assert!(has_api("'10.9.1.0/24'", "10.9.0.0/16"));
+    assert!(has_api("", "10.0.0.0/8, 192.168.0.0/16"));
+}
+
+#[test]
+fn anonymous_use_of_a_private_port_is_limited_to_loopback() {
+    let anonymous = |host: &str| {
+        let file = format!(
+            "api: yes\napiAddress: '{host}:9997'\nmetrics: yes\nmetricsAddress: '{host}:9998'\n\
+             authInternalUsers: [{{user: any, permissions: [{{action: api}}, {{action: metrics}}]}}]"
+        );
+        let applications = take_over(&file, &[]).applications;
+        assert_eq!(applications.anonymous_api, applications.anonymous_metrics);
+        applications.anonymous_api
+    };
+    assert_eq!(anonymous("127.0.0.1"), ["127.0.0.0/8", "::1/128"]);
+    assert_eq!(anonymous(""), ["0.0.0.0/0", "::/0"]);
+}
+
+#[test]
 fn preview_says_that_a_camera_replaces_an_on_demand_source() {
     let settings = "[paths.gate]\nsource = 'rtsp://10.0.0.9/1'\nsourceOnDemand = true\n";
     let file = "name,url\ngate,rtsp://10.0.0.9/2\nyard,rtsp://10.0.0.9/3\n";

@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mtxfleet_config::edit::same;
+use mtxfleet_config::url_secrets;
 use mtxfleet_paths::{NODE_KEY, Paths, is_pattern, is_set, keys};
 use toml_edit::{DocumentMut, Item};
 
@@ -55,19 +56,36 @@ impl ExistingFleet {
         self.limit_retention(&applications.paths, source);
         source.applications.paths = self.limit_paths(&applications.paths, source);
 
-        for (key, value) in source
-            .settings
-            .extract_if(.., |(key, _)| KEYS_FOR_ALL_CLIENTS.contains(key))
-        {
+        // A fleet has one external authentication, which decides about all of its streams.
+        let has_external = ["access.http", "access.jwks", "external_networks"]
+            .iter()
+            .any(|key| self.get(key).is_some());
+        let is_for_all = |key: &str| {
+            KEYS_FOR_ALL_CLIENTS.contains(&key)
+                || has_external && is_of_external_authentication(key)
+        };
+        for (key, value) in source.settings.extract_if(.., |(key, _)| is_for_all(key)) {
             if !self
                 .get(key)
                 .is_some_and(|own| same(own, &Item::Value(value.clone())))
             {
+                let value = value
+                    .as_str()
+                    .map_or(value.clone(), |it| url_secrets::hide(it).into());
                 source.skipped.push(format!(
                     "{key} = {value} would apply to the whole fleet. To set it, use \
                          `mtxfleet settings edit`."
                 ));
             }
+        }
+
+        let is_server = |key: &str| ["access.http", "access.jwks"].contains(&key);
+        if source.settings.iter().any(|(key, _)| is_server(key)) {
+            source.notes.push(
+                "The external authentication applies to all of the fleet's streams, not only to \
+                 the imported ones."
+                    .to_owned(),
+            );
         }
 
         let api_users = applications
@@ -281,6 +299,11 @@ impl ExistingFleet {
             "Add these webrtcAdditionalHosts to mediamtx.webrtc_public in agent.toml.",
         ));
     }
+}
+
+fn is_of_external_authentication(key: &str) -> bool {
+    let prefixes = ["access.http", "access.jw", "external_networks."];
+    key == "applications.plain_http_auth" || prefixes.iter().any(|it| key.starts_with(it))
 }
 
 /// Returns `None` if there are no names.

@@ -91,6 +91,19 @@ impl Reach<'_> {
             .filter_map(|user| api.apply(user, action, &mut narrowed))
             .collect();
 
+        // The anonymous permissions apply only at the old ports, but an operator may open those.
+        let applications = &mut source.applications;
+        for (listener, networks) in [
+            (self.listeners.api, &mut applications.anonymous_api),
+            (self.listeners.metrics, &mut applications.anonymous_metrics),
+        ] {
+            if listener.is_some_and(|it| it.is_private()) {
+                let own = Network::merge(networks.iter().filter_map(|it| it.parse().ok()));
+                let local = Network::intersect(&own, &Network::loopback());
+                *networks = local.iter().map(Network::to_string).collect();
+            }
+        }
+
         source.notes.extend((!narrowed.is_empty()).then(|| format!(
             "The old server had private ports or proxies, so these permissions are limited to the \
              addresses that certainly had them: {}. To allow more, change the user's networks with \

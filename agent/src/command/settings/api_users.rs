@@ -2,7 +2,7 @@
 //! another section, which older agents ignore and an operator can overlook.
 
 use mediamtx_config::Network;
-use mtxfleet_config::edit::{API_USERS, is_named, tables, text};
+use mtxfleet_config::edit::{API_USERS, is_named, networks, tables, text};
 use mtxfleet_sys::rfc3339;
 use toml_edit::{Array, DocumentMut, Table, value};
 
@@ -89,20 +89,6 @@ fn expiry(all: &[&Table]) -> Option<u64> {
 
 fn rights(user: &Table) -> (Option<&str>, Option<&str>, Vec<Network>) {
     (text(user, "name"), text(user, "password"), networks(user))
-}
-
-fn networks(user: &Table) -> Vec<Network> {
-    let listed = user
-        .get("networks")
-        .and_then(|it| it.as_array())
-        .into_iter()
-        .flatten();
-    let listed = Network::merge(listed.filter_map(|it| it.as_str()?.parse().ok()));
-    if listed.is_empty() {
-        Network::all().into()
-    } else {
-        listed
-    }
 }
 
 #[cfg(test)]
