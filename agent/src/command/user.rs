@@ -259,17 +259,18 @@ async fn rotate_password(access: &AgentAccess, name: &str, keep: &str) -> anyhow
                 new.iter().flat_map(|entry| strings(entry, key)),
             ))
         });
+        let is_only_for_api = new.is_empty();
         users.extend(new);
         Ok((
             streams,
-            has_api,
+            (has_api, is_only_for_api),
             text(&newest, "until").and_then(rfc3339::parse),
             merge_warning(name, &replaced),
         ))
     };
 
     let began = Instant::now();
-    let (([publishes, watches], has_api, expiry, warning), rollout) =
+    let (([publishes, watches], (has_api, is_only_for_api), expiry, warning), rollout) =
         change(&api, &format!("password of {name} changed"), renew).await?;
     let mut text = format!("{name} has a new password. It is shown only once:\n");
     text += &connection_details(&api, name, &secret, &publishes, &watches).await;
@@ -286,10 +287,13 @@ async fn rotate_password(access: &AgentAccess, name: &str, keep: &str) -> anyhow
             text += "The control API accepts only the new password from now on, because \
                  --keep does not apply to it.\n";
         }
-        return print_text(format!(
-            "{text}The old password is valid until {until}. Clients that still use it are then \
-             disconnected.\n{rollout}\n"
-        ));
+        if !is_only_for_api {
+            text += &format!(
+                "The old password is valid until {until}. Clients that still use it are then \
+                 disconnected.\n"
+            );
+        }
+        return print_text(format!("{text}{rollout}\n"));
     }
 
     // The password is printed first, so that it is not lost if the wait is interrupted.
