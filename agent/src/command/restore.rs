@@ -218,20 +218,27 @@ pub(super) fn storage_warning(
     )
 }
 
+/// Stands for the name of a user that has none.
+const ANONYMOUS: &str = "(no credentials)";
+
 /// Lists the cameras, users and other keys that differ. Values are left out, because many are
 /// secret.
 pub(super) fn differences(old: &toml::Table, new: &toml::Table) -> Vec<Change> {
     let old = entries(old);
     let new = entries(new);
     let change = |entry: &(&'static str, String)| {
+        let risk = match entry.1.as_str() {
+            ANONYMOUS => "clients will have access without authentication",
+            _ => "",
+        };
         let (verb, details) = match (old.get(entry), new.get(entry)) {
             (old, new) if old == new => return None,
             (Some(_), Some(_)) if entry.1.ends_with("token") => (
                 "change",
                 "the fleet will accept both the backup's token and the current one",
             ),
-            (Some(_), Some(_)) => ("change", ""),
-            (None, _) => ("add", ""),
+            (Some(_), Some(_)) => ("change", risk),
+            (None, _) => ("add", risk),
             (_, None) => ("remove", ""),
         };
         Some(Change {
@@ -278,7 +285,7 @@ fn entries(settings: &toml::Table) -> BTreeMap<(&'static str, String), Vec<&Valu
                     let name = table
                         .get("name")
                         .and_then(Value::as_str)
-                        .unwrap_or("(no credentials)");
+                        .unwrap_or(ANONYMOUS);
                     all.entry((kind, name.to_owned())).or_default().push(table);
                 }
             }
@@ -372,6 +379,15 @@ mod tests {
                 .map(|text| text.parse::<toml::Table>().unwrap());
             assert_eq!(restored.get("storage"), expected.get("storage"));
         }
+    }
+
+    #[test]
+    fn return_of_anonymous_access_is_spelled_out() {
+        let open = "[[access.user]]\nwatch = ['*']".parse().expect("TOML");
+        let details = |old, new| differences(old, new).remove(0).details;
+        let closed = toml::Table::new();
+        assert!(details(&closed, &open).contains("without authentication"));
+        assert_eq!(details(&open, &closed), "");
     }
 
     #[test]
