@@ -105,6 +105,9 @@ impl Holders {
                 is_saved &= current != Liveness::Dead;
             }
 
+            for report in reports.clone() {
+                holder.note_older_copy(report, current == Liveness::Dead);
+            }
             if let Some((
                 MemberView {
                     load: Some(load), ..

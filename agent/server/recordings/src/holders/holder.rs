@@ -12,6 +12,8 @@ use serde::{Deserialize, Serialize};
 /// The times of a node are saved again when they have moved by this many milliseconds.
 const SAVE_STEP: u64 = 600_000;
 const MAX_LOSSES: usize = 16;
+/// After a power cut, the recordings on a disk can end this much earlier than its node reported.
+const MAX_UNSAVED: Duration = Duration::from_secs(600);
 /// A cloud replaces a failed instance without an operator, so the loss of the segments that were
 /// still open needs no acknowledgement.
 const USUAL_BACKLOG: Duration = Duration::from_secs(120);
@@ -29,8 +31,8 @@ pub struct Holder {
     pub(super) volume: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) disk: Option<String>,
-    /// Whether another node had a disk of the same name at the same time. One is then a copy of
-    /// the other, so the name no longer shows where this node's recordings are.
+    /// Whether a copy of the disk has been seen. It has the same name, so that name no longer shows
+    /// where this node's recordings are.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) is_disk_copied: bool,
     /// What is lost if the node does not return.
@@ -162,6 +164,24 @@ impl Holder {
                 until: now,
             });
         }
+    }
+
+    /// Stops waiting for a lost disk's name if an older copy of that disk has appeared under it.
+    pub(super) fn note_older_copy(&mut self, report: &RecordingReport, is_dead: bool) {
+        let Some(newest) = report.kept.as_ref().and_then(|kept| kept.to) else {
+            return;
+        };
+        let is_older = |disk: &Option<String>, lost: &KeptRecordings| {
+            disk.is_some()
+                && *disk == report.disk
+                && lost.to.is_some_and(|to| to.since(newest) > MAX_UNSAVED)
+        };
+        for loss in &mut self.losses {
+            if is_older(&loss.disk, &loss.recordings) {
+                loss.disk = None;
+            }
+        }
+        self.is_disk_copied |= is_dead && self.only_copy.iter().any(|it| is_older(&self.disk, it));
     }
 
     pub(super) fn add(&mut self, loss: Loss) {

@@ -215,6 +215,26 @@ fn copy_of_a_disk_does_not_hide_the_loss_of_the_original() {
 }
 
 #[test]
+fn older_copy_does_not_pass_for_a_lost_disk() {
+    let mut witness = Witness::default();
+    witness.watch(&[recorder("m1", "a", 5)], 9);
+    assert_eq!(witness.watch(&[recorder("m2", "a", 0)], 9).len(), 1);
+
+    let mut witness = Witness::default();
+    witness.watch(&[recorder("m1", "a", 5)], 9);
+    let empty = |mut member: MemberView| {
+        let report = member.load.as_mut().unwrap().recording.as_mut().unwrap();
+        (report.kept, report.oldest) = (None, None);
+        member
+    };
+    witness.watch(&[empty(recorder("m1", "b", 0))], 9);
+    // The node goes on to record on the copy.
+    for hour in [0, 9] {
+        assert_eq!(witness.watch(&[recorder("m1", "a", hour)], 9).len(), 1);
+    }
+}
+
+#[test]
 fn dead_node_is_named_for_its_only_copy_after_its_retention_has_passed() {
     let mut witness = Witness::default();
     witness.watch(&[recorder("m1", "a", 0)], 9);
