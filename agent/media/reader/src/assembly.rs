@@ -412,6 +412,20 @@ impl Assembly {
         }
     }
 
+    /// Whether a gap is missing from the counters, because a recording may still fill it.
+    pub(crate) fn has_open_gap(&self) -> bool {
+        let undecided = self.splice.undecided();
+        undecided.switches > 0 || undecided.packets > 0
+    }
+
+    /// Returns the counters for a drain, which keeps them as final. A move whose gap is still open
+    /// therefore counts as unproven.
+    pub(crate) fn counters_after_move(&self) -> StitchCounters {
+        let mut counters = self.counters();
+        counters.unproven_handovers += u64::from(self.has_open_gap());
+        counters
+    }
+
     /// Updates the count of handovers that were not confirmed as lossless, and never lowers it.
     ///
     /// The count excludes handovers that a recording may still repair. `splice` registers such a

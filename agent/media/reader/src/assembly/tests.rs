@@ -81,6 +81,32 @@ fn long_outage_counts_as_missed_unless_the_camera_may_be_off() {
 }
 
 #[test]
+fn move_is_not_called_lossless_while_a_recording_may_still_fill_its_gap() {
+    let (two, _) = two_legs();
+    let mut assembly = Assembly::new(Instant::now(), two.tracks.clone(), false, true, None);
+    let old = assembly.open_leg(ms(0), &[]);
+    push_frames(&mut assembly, old, 0..25);
+    assert_eq!(assembly.counters_after_move().unproven_handovers, 0);
+
+    assembly.close_leg(ms(1_000), old);
+    let new = assembly.open_leg(ms(1_000), &[]);
+    for n in 0..25_u16 {
+        let timestamp = 1_000_000_000 + u32::from(n) * 3_600;
+        let payload = Bytes::from(vec![0x65, 0x88, n as u8, 1]);
+        let packet = RtpPacket::new(40_000 + n, timestamp, true, payload);
+        let item = LegItem::Rtp { track: 0, packet };
+        assembly.push(ms(1_000 + 40 * u64::from(n)), new, item);
+    }
+    assembly.tick(ms(2_100));
+    assert_eq!(assembly.counters().unproven_handovers, 0);
+    assert_eq!(assembly.counters_after_move().unproven_handovers, 1);
+
+    assembly.abandon();
+    assert_eq!(assembly.counters_after_move(), assembly.counters());
+    assert_eq!(assembly.counters().unproven_handovers, 1);
+}
+
+#[test]
 fn few_packets_lost_by_the_camera_do_not_delay_viewers_and_stay_visible_on_the_next_leg() {
     let (two, _) = two_legs();
     let mut assembly = Assembly::new(Instant::now(), two.tracks.clone(), true, true, None);

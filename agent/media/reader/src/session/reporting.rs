@@ -16,6 +16,10 @@ use crate::outage::OutageEvent;
 /// delay.
 const FRAME_AFTER_MOVE: Duration = Duration::from_secs(1);
 
+/// How long a report waits after a handover while a recording fills its gap. The drain waits 3 s for
+/// the report.
+const FILL_AFTER_MOVE: Duration = Duration::from_secs(2);
+
 /// How long a report waits for the first frame after the camera reconnects. Keyframes can be this
 /// far apart.
 const FRAME_AFTER_RETURN: Duration = Duration::from_secs(20);
@@ -74,8 +78,10 @@ impl Session {
             .assembly
             .as_ref()
             .is_some_and(|assembly| assembly.splice.is_filling());
+        let has_open_gap = self.assembly.as_ref().is_some_and(Assembly::has_open_gap);
         let done = |moved: &mut Moved| {
             let (longest, filling) = match moved.how {
+                Action::Moved { .. } if has_open_gap => (FILL_AFTER_MOVE, true),
                 Action::Moved { .. } => (FRAME_AFTER_MOVE, false),
                 // The camera resumes at a keyframe, and a recording may still supply the frames
                 // before that keyframe. Delay the report until the recording has been read.
@@ -98,7 +104,7 @@ impl Session {
         let (missing, interval) = assembly.missing();
         assembly.count_missed();
         let pause = assembly.extra_pause();
-        let counters = assembly.counters();
+        let counters = assembly.counters_after_move();
         self.last_pause = Some(pause);
 
         let worker = self.settings.worker.clone();
