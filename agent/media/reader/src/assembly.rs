@@ -123,6 +123,9 @@ pub(crate) struct Assembly {
     missed_frames: u64,
     /// The value of `missed_frames` when the current handover or outage began.
     missed_before: u64,
+    /// Whether the current handover or outage has had a gap that no counter shows, because neither
+    /// sequence numbers nor timestamps measure it.
+    has_unmeasured_gap: bool,
     recordings: bool,
     /// Records delivered frames for checkpoints.
     ledger: Option<Arc<Ledger>>,
@@ -194,6 +197,7 @@ impl Assembly {
             tried: Duration::ZERO,
             missed_frames: 0,
             missed_before: 0,
+            has_unmeasured_gap: false,
             recordings,
             ledger,
             resumed_at: None,
@@ -312,6 +316,7 @@ impl Assembly {
     pub(crate) fn begin_measuring_pause(&mut self, now: Duration) {
         self.unproven_before = self.unproven;
         self.missed_before = self.missed_frames;
+        self.has_unmeasured_gap = false;
         self.unserved = Duration::ZERO;
         self.tried = now;
         self.pace.begin();
@@ -360,6 +365,7 @@ impl Assembly {
     /// Tells the application about a gap. If no sequence numbers measure the gap, as after a crash
     /// of the node that pulled the camera, this estimates the missed frames from its length.
     fn report_gap(&mut self, gap: frame::Discontinuity) {
+        let missed = self.missed_frames;
         if gap.kind == DiscontinuityKind::Lost
             && gap.lost_packets.is_none()
             && let Some(lasted) = gap.lasted(self.watched_rate())
@@ -369,6 +375,7 @@ impl Assembly {
             let intervals = lasted.div_duration_f64(self.interval()).round() as u64;
             self.missed_frames += intervals.saturating_sub(1);
         }
+        self.has_unmeasured_gap |= gap.lost_packets.is_none() && self.missed_frames == missed;
         self.out.push_back(Item::Discontinuity(gap));
     }
 
@@ -418,11 +425,14 @@ impl Assembly {
         undecided.switches > 0 || undecided.packets > 0
     }
 
-    /// Returns the counters for a drain, which keeps them as final. A move whose gap is still open
-    /// therefore counts as unproven.
+    /// Returns the counters for a drain, which keeps them as final. A move therefore counts as
+    /// unproven if its gap is still open or could not be measured.
     pub(crate) fn counters_after_move(&self) -> StitchCounters {
         let mut counters = self.counters();
-        counters.unproven_handovers += u64::from(self.has_open_gap());
+        if self.unproven == self.unproven_before {
+            counters.unproven_handovers +=
+                u64::from(self.has_open_gap() || self.has_unmeasured_gap);
+        }
         counters
     }
 

@@ -107,6 +107,27 @@ fn move_is_not_called_lossless_while_a_recording_may_still_fill_its_gap() {
 }
 
 #[test]
+fn move_with_a_gap_of_unknown_length_is_not_called_lossless() {
+    let (two, _) = two_legs();
+    let mut assembly = Assembly::new(Instant::now(), two.tracks.clone(), false, true, None);
+    let leg = assembly.open_leg(ms(0), &[]);
+    push_frames(&mut assembly, leg, 0..25);
+    // Another node's recording is placed directly after the last frame if its clock says so.
+    assembly.report_gap(frame::Discontinuity {
+        track: 0,
+        after: Some(86_400),
+        before: 86_401,
+        lost_packets: None,
+        kind: DiscontinuityKind::Lost,
+    });
+    assert_eq!(assembly.counters().missed_frames, 0);
+    assert_eq!(assembly.counters_after_move().unproven_handovers, 1);
+
+    assembly.begin_measuring_pause(ms(2_000));
+    assert_eq!(assembly.counters_after_move(), assembly.counters());
+}
+
+#[test]
 fn few_packets_lost_by_the_camera_do_not_delay_viewers_and_stay_visible_on_the_next_leg() {
     let (two, _) = two_legs();
     let mut assembly = Assembly::new(Instant::now(), two.tracks.clone(), true, true, None);

@@ -104,7 +104,10 @@ impl Session {
         let (missing, interval) = assembly.missing();
         assembly.count_missed();
         let pause = assembly.extra_pause();
-        let counters = assembly.counters_after_move();
+        let counters = match how {
+            Action::Moved { .. } => assembly.counters_after_move(),
+            _ => assembly.counters(),
+        };
         self.last_pause = Some(pause);
 
         let worker = self.settings.worker.clone();
