@@ -92,7 +92,11 @@ impl Holders {
         let reports = live.filter_map(|it| it.load.as_ref()?.recording.as_deref());
         let mounted: Vec<&String> = reports
             .clone()
-            .flat_map(|it| it.volume.iter().chain(&it.disk))
+            .flat_map(|it| {
+                // Until a node knows its retention, it does not report what its disk has.
+                let disk = it.disk.iter().filter(|_| it.retention_seconds.is_some());
+                it.volume.iter().chain(disk)
+            })
             .collect();
 
         let mut is_saved = true;
