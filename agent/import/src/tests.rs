@@ -80,6 +80,8 @@ fn import_leaves_the_external_authentication_of_a_fleet_alone() {
             skipped.contains("whole fleet") && !skipped.contains("secret"),
             "{skipped}"
         );
+        let notes = add_to(fleet, file.as_bytes()).unwrap().notes.join("\n");
+        assert!(!notes.contains("authentication"), "{notes}");
 
         let first = add_to("", file.as_bytes()).unwrap();
         assert!(

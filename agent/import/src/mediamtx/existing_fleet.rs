@@ -64,6 +64,12 @@ impl ExistingFleet {
             KEYS_FOR_ALL_CLIENTS.contains(&key)
                 || has_external && is_of_external_authentication(key)
         };
+        if has_external {
+            // These notes describe settings that are no longer imported.
+            let subjects = ["authentication server", "[external_networks]"];
+            let is_void = |note: &String| subjects.iter().any(|it| note.contains(it));
+            source.notes.retain(|note| !is_void(note));
+        }
         for (key, value) in source.settings.extract_if(.., |(key, _)| is_for_all(key)) {
             if !self
                 .get(key)
