@@ -95,8 +95,8 @@ pub(super) fn drain(section: &Section<'_>) -> DrainSection {
         recording_grace: section
             .key(
                 "recording_grace",
-                "How long the drain of an ingestion node waits before it completes. During this \
-                 time, AI workers that lost their connection can fetch missed frames from the \
+                "How long the drain of an ingestion node waits if an AI worker has recently lost \
+                 its connection. During this time, that worker can fetch missed frames from the \
                  node's recordings.",
             )
             .duration("30s", "0s"..="1d"),

@@ -147,12 +147,17 @@ impl Cameras {
     }
 
     /// Counts the unreachable cameras that are assigned to `node`. They count as load, because they
-    /// need capacity when they come back.
-    pub(super) fn unreachable_count(&self, node: &NodeId) -> u32 {
-        self.unreachable
-            .keys()
-            .filter(|stream| self.is_placed_at(stream, node))
-            .count() as u32
+    /// need capacity when they come back. One that another node delivers already counts there.
+    pub(super) fn unreachable_count(&self, node: &NodeId, fleet: &Fleet) -> u32 {
+        let placed = self.unreachable.keys();
+        let mut counted = BTreeSet::from_iter(placed.filter(|it| self.is_placed_at(it, node)));
+        if !counted.is_empty() {
+            let reports = fleet.others_alive().flat_map(Member::streams);
+            for report in reports.filter(|report| report.is_delivered()) {
+                counted.remove(&report.name);
+            }
+        }
+        counted.len() as u32
     }
 
     /// Whether the agent manages this camera's path in MediaMTX, as opposed to the operator.

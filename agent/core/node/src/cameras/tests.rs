@@ -754,6 +754,20 @@ fn unreachable_camera_is_reported_and_does_not_block_others() {
 }
 
 #[test]
+fn camera_that_cannot_move_here_counts_only_on_the_node_that_delivers_it() {
+    let mut site = Site::in_service("");
+    let placed = site.paths.len() as u32;
+    let stuck = BTreeSet::from([site.paths.first().expect("some").clone()]);
+    site.silent.clone_from(&stuck);
+    site.delivers("a", &stuck);
+    site.advance(14);
+
+    assert_eq!(site.world.node.cameras.report().unreachable.count, 1);
+    let load = site.world.node.load(site.world.now);
+    assert_eq!(load.cameras, Some(placed - 1));
+}
+
+#[test]
 fn connected_camera_without_data_is_reported() {
     let mut site = Site::in_service("");
     let hung = site.paths.first().expect("some").clone();

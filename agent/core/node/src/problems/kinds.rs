@@ -533,7 +533,8 @@ kinds! {
     /// shorten its keyframe interval and turn off intra refresh.
     CAMERA_CANNOT_MOVE = "camera_cannot_move", Warning, 5,
         "A node cannot pull a camera that works on another node.",
-        "mtxfleet streams, after correcting the camera's password or that node's route or firewall";
+        "mtxfleet streams, after correcting the camera's password or that node's route or firewall, or \
+         setting single_connection for a camera that accepts only one";
     /// The node is healthy, but the listed nodes cannot connect to its RTSP port.
     /// Impact: The listed nodes cannot read streams from this node.
     /// Diagnosis: Check the routes and firewall rules between the machines.

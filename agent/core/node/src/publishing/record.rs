@@ -189,8 +189,11 @@ impl Node {
     /// taken over counts as that node's load instead.
     fn carried_cameras(&self) -> Option<u32> {
         let server = &self.server;
-        server
-            .sampled_at
-            .map(|_| server.load.cameras + self.cameras.unreachable_count(&self.settings.id))
+        server.sampled_at.map(|_| {
+            server.load.cameras
+                + self
+                    .cameras
+                    .unreachable_count(&self.settings.id, &self.fleet)
+        })
     }
 }
