@@ -232,7 +232,7 @@ fn older_copy_does_not_pass_for_a_lost_disk() {
     let report = starting.load.as_mut().unwrap().recording.as_mut().unwrap();
     report.retention_seconds = None;
     witness.watch(&[starting], 2);
-    // The node goes on to record on the copy.
+    // The node then records on the copy.
     for hour in [0, 9] {
         assert_eq!(witness.watch(&[recorder("m1", "a", hour)], 9).len(), 1);
     }
