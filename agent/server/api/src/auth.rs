@@ -402,11 +402,7 @@ impl Auth {
         from: Option<IpAddr>,
     ) -> bool {
         let sent = credential(headers, header::AUTHORIZATION.as_str());
-        let request = AuthRequest {
-            action: "api".to_owned(),
-            ..playback_request(sent, from, "")
-        }
-        .with_details("", query, "");
+        let request = api_request(sent, from).with_details("", query, "");
 
         match (self.principal(headers), &self.authenticator) {
             (Principal::Operator, _) => true,
@@ -475,6 +471,19 @@ fn credential<'a>(headers: &'a HeaderMap, name: &str) -> Option<(&'a str, &'a st
     Some((scheme, sent.trim()))
 }
 
+/// Unlike MediaMTX, the control API also accepts a colon in the password of `Bearer USER:PASSWORD`.
+fn api_request(credential: Option<(&str, &str)>, from: Option<IpAddr>) -> AuthRequest {
+    let mut request = playback_request(credential, from, "");
+    request.action = "api".to_owned();
+    if request.user.is_empty()
+        && let Some((user, password)) = request.token.split_once(':')
+    {
+        request.user = user.to_owned();
+        request.password = password.to_owned();
+    }
+    request
+}
+
 /// Builds the same authentication request that MediaMTX sends for its own playback server.
 fn playback_request(
     credential: Option<(&str, &str)>,
@@ -524,6 +533,13 @@ metrics! {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn control_api_accepts_a_bearer_password_with_a_colon() {
+        let request = api_request(Some(("Bearer", "a:b:c")), None);
+        let found = [request.user, request.password, request.token];
+        assert_eq!(found, ["a", "b:c", "a:b:c"]);
+    }
 
     #[test]
     fn credentials_are_read_as_mediamtx_reads_them() {
