@@ -2,6 +2,7 @@
 //! how cameras move between nodes.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use mtxfleet_config_reader::addresses::path;
 use mtxfleet_node::settings::CameraSettings;
@@ -74,14 +75,6 @@ pub(super) fn cameras(
             "How long a new node must be in service before it takes over cameras.",
         )
         .duration("5s", "0s"..="10m");
-    let release_after = section
-        .key(
-            "release_delay",
-            "When a camera moves to another node, how long the new node must receive the video \
-             before the old node disconnects from the camera. The new node starts recording at a \
-             keyframe, so set this longer than the keyframe interval.",
-        )
-        .duration("3s", "0s"..="10m");
 
     if !section.are_valid(&["file", "redis"]) {
         return None;
@@ -119,9 +112,19 @@ pub(super) fn cameras(
     Some(Cameras {
         inventory,
         password_dir,
-        settings: CameraSettings {
-            settle,
-            release_after,
-        },
+        settings: CameraSettings { settle },
     })
+}
+
+/// Reads `cameras.release_delay`, which also applies to a node without an inventory.
+pub(super) fn release_delay(section: &Section<'_>) -> Option<Duration> {
+    section
+        .key(
+            "release_delay",
+            "When a camera moves to another node, how long the new node must receive the video \
+             before the old node disconnects from the camera. Set it longer than the keyframe \
+             interval, because the new node starts recording at a keyframe. The default is 10 \
+             seconds for a pulled camera, and 3 seconds for one that publishes through a balancer.",
+        )
+        .optional_duration("10s", "0s"..="10m")
 }

@@ -495,12 +495,14 @@ fn sections(
         Role::Distribution,
         distribution_orchestrator::policy(),
     );
+    let camera_section = root.table("cameras");
     let cameras = cameras::cameras(
-        &root.table("cameras"),
+        &camera_section,
         role,
         has_registry,
         fleet_cameras.is_some() || applications.paths.pulled().next().is_some(),
     );
+    let release_delay = cameras::release_delay(&camera_section);
     let webhooks = root
         .tables("webhook")
         .iter()
@@ -524,11 +526,6 @@ fn sections(
         root.note("access", "closed");
     }
 
-    let release_after = cameras
-        .as_ref()
-        .map_or(drain.settings.release_after, |cameras| {
-            cameras.settings.release_after
-        });
     let mut policies = Policies {
         ingestion,
         distribution,
@@ -550,7 +547,8 @@ fn sections(
         drain: mtxfleet_drain::DrainSettings {
             expected_pollers: balancer.expected_pollers.clone(),
             quiet: balancer.quiet,
-            release_after,
+            release_after: release_delay.unwrap_or(drain.settings.release_after),
+            release_held_after: release_delay.unwrap_or(drain.settings.release_held_after),
             ..drain.settings
         },
         exit_when_drained: drain.exit_when_drained,

@@ -84,6 +84,7 @@ const LIVE_KEYS: [(&[&str], ApplyFn); 12] = [
         |live, new| {
             live.applications.paths.clone_from(&new.applications.paths);
             live.drain.release_after = new.drain.release_after;
+            live.drain.release_held_after = new.drain.release_held_after;
             // Keep the camera settings when the last camera is removed, so that the node still
             // releases that camera.
             match (&mut live.cameras, &new.cameras) {

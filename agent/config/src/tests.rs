@@ -388,17 +388,18 @@ fn secrets_load_from_files_and_are_never_logged() {
 #[test]
 fn drain_uses_the_same_camera_overlap_as_other_moves() {
     let text = minimal().replace("\"distribution\"", "\"ingestion\"");
-    let of = |lines: &str| {
-        Config::parse(&(text.clone() + lines), "agent.toml")
-            .unwrap()
-            .drain
-            .release_after
-    };
-    assert_eq!(of(""), Duration::from_secs(3));
-    assert_eq!(
-        of("[cameras]\nfile = \"cameras.toml\"\nlet_go_after = \"7s\"\n"),
-        Duration::from_secs(7)
-    );
+    for (lines, seconds) in [
+        ("", [10, 3]),
+        ("[cameras]\nrelease_delay = \"7s\"\n", [7, 7]),
+        (
+            "[cameras]\nfile = \"cameras.toml\"\nlet_go_after = \"7s\"\n",
+            [7, 7],
+        ),
+    ] {
+        let config = Config::parse(&(text.clone() + lines), "agent.toml").unwrap();
+        let overlaps = [config.drain.release_after, config.drain.release_held_after];
+        assert_eq!(overlaps, seconds.map(Duration::from_secs), "{lines}");
+    }
 }
 
 #[test]

@@ -325,7 +325,11 @@ impl MoveBatch {
         if !camera.pulls.is_empty() || others > 0 {
             return;
         }
-        if seen.now.since(since) < drain.settings.release_after {
+        let overlap = match camera.source {
+            CameraSource::Pulled => drain.settings.release_after,
+            CameraSource::Pushed => drain.settings.release_held_after,
+        };
+        if seen.now.since(since) < overlap {
             blockers.push(Blocker::OwnerIsNew {
                 stream: stream.clone(),
                 owner: owner.node.clone(),

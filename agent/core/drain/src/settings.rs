@@ -42,9 +42,13 @@ pub struct DrainSettings {
     /// Phase 5 of an ingestion node waits this long for workers that may still need its recordings.
     pub recording_grace: Duration,
     /// How long the next owner must have received a pulled camera before this node stops pulling
-    /// it. Until the next owner receives a keyframe, only this node records the camera.
+    /// it. Until the next owner receives a keyframe, only this node records the camera. This node's
+    /// connection may also lag behind the new one.
     #[serde(rename = "let_go_after")]
     pub release_after: Duration,
+    /// The same for a camera that publishes through a balancer. It can be shorter, because the
+    /// balancer sends both nodes the same packets, and starts with a keyframe if it has one.
+    pub release_held_after: Duration,
 }
 
 impl Default for DrainSettings {
@@ -63,7 +67,8 @@ impl Default for DrainSettings {
             cleanup_deadline: Duration::from_secs(10),
             camera_deadline: Duration::from_secs(300),
             recording_grace: Duration::from_secs(30),
-            release_after: Duration::from_secs(3),
+            release_after: Duration::from_secs(10),
+            release_held_after: Duration::from_secs(3),
         }
     }
 }

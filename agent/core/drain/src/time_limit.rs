@@ -90,7 +90,8 @@ impl DrainSettings {
             cleanup_deadline: part(self.cleanup_deadline, 5),
             camera_deadline: part(self.camera_deadline, 45),
             recording_grace: part(self.recording_grace, 10),
-            release_after: part(self.release_after, 5),
+            release_after: part(self.release_after, 10),
+            release_held_after: part(self.release_held_after, 5),
             ..self.clone()
         };
 

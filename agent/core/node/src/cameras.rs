@@ -317,7 +317,7 @@ impl Cameras {
             },
         );
 
-        let mut desired_pulls = self.compute_pulls(view, settings, drain, &paths);
+        let mut desired_pulls = self.compute_pulls(view, drain, &paths);
         self.withhold_unverified(view, &mut desired_pulls, &paths);
         if self.desired_pulls.as_ref() != Some(&desired_pulls) {
             self.announce_taken(view, &desired_pulls, &paths, out);
@@ -370,13 +370,7 @@ impl Cameras {
         self.elsewhere = present_since(&before, view.now.mono, delivered.cloned());
     }
 
-    fn compute_pulls(
-        &self,
-        view: View<'_>,
-        settings: CameraSettings,
-        drain: &OwnDrain,
-        paths: &PullsReport,
-    ) -> DesiredPulls {
+    fn compute_pulls(&self, view: View<'_>, drain: &OwnDrain, paths: &PullsReport) -> DesiredPulls {
         let reserved = self
             .inventory
             .as_ref()
@@ -400,7 +394,7 @@ impl Cameras {
             _ if self.adopts(view, stream) => true,
             _ if !single_connection && self.takes_from_crashed(view, stream) => true,
             _ if !paths.ours.contains(stream) || released.contains(stream) => false,
-            _ => !self.may_release(view, settings, drain, stream, single_connection),
+            _ => !self.may_release(view, drain, stream, single_connection),
         };
         let is_pulled = |camera: &&Arc<Camera>| is_here(&camera.name, camera.single_connection);
 
@@ -433,7 +427,6 @@ impl Cameras {
     fn may_release(
         &self,
         view: View<'_>,
-        settings: CameraSettings,
         drain: &OwnDrain,
         stream: &StreamName,
         single_connection: bool,
@@ -478,7 +471,8 @@ impl Cameras {
         };
 
         // Readers need some time to reach a next owner that has only just started to deliver.
-        let has_delivered = |since: &Mono| view.now.mono.since(*since) >= settings.release_after;
+        let overlap = view.settings.drain.release_after;
+        let has_delivered = |since: &Mono| view.now.mono.since(*since) >= overlap;
         view.fleet.get(target).is_some_and(goes_first)
             || self.elsewhere.get(stream).is_some_and(has_delivered)
                 && self.are_readers_gone(view, drain, stream)

@@ -106,9 +106,6 @@ impl NodeSettings {
 pub struct CameraSettings {
     /// How long a new node must be in service before it takes cameras. The default is 5 s.
     pub settle: Duration,
-    /// How long the next owner must deliver a camera before the old owner releases it. The default
-    /// is 3 s.
-    pub release_after: Duration,
 }
 
 /// What this node's configuration implies about its environment. Deviations are reported as

@@ -48,6 +48,10 @@ pub(crate) struct LegTrack {
     /// When the search for this leg's position in the output began, which is the arrival time of
     /// the first access unit that had to wait for it.
     pub(crate) searching_since: Option<Duration>,
+    /// True once the search has found an access unit that the output may also have.
+    pub(crate) has_common_unit: bool,
+    /// The last time at which no track of this leg had anything in common with the output.
+    pub(crate) unrelated_at: Option<Duration>,
     /// The time of the last packet, or the time the leg was opened if no packet has arrived.
     pub(crate) last_active: Duration,
     /// The kind of discontinuity that was reported when the output first switched to this leg, or
@@ -67,6 +71,8 @@ impl LegTrack {
             last_matched: None,
             placed: None,
             searching_since: None,
+            has_common_unit: false,
+            unrelated_at: None,
             last_active: now,
             entry: None,
         }
@@ -161,6 +167,7 @@ impl LegTrack {
     pub(crate) fn align(&mut self, offsets: Offsets, history: &History, counters: &mut Counters) {
         self.place = LegState::Aligned(offsets);
         self.searching_since = None;
+        self.has_common_unit = true;
         self.drop_emitted(history, self.queue.len(), counters);
     }
 

@@ -91,6 +91,7 @@ impl Stitch {
 
     /// Applies timeouts. Call this about ten times per second, whether or not packets arrive.
     pub fn tick(&mut self, now: Duration) {
+        self.note_unrelated_legs(now);
         for track in &mut self.tracks {
             track.tick(now, &mut self.sink);
         }
@@ -104,6 +105,23 @@ impl Stitch {
 
     pub fn counters(&self) -> Counters {
         self.sink.counters
+    }
+
+    /// Marks the new legs that have nothing in common with the output yet, because one connection
+    /// may lag by seconds. The tracks decide that together. If one switched without proof while
+    /// another waited for the backlog, they would stay apart by the lag.
+    fn note_unrelated_legs(&mut self, now: Duration) {
+        for key in &self.uncovered {
+            let mut legs = self.tracks.iter().flat_map(|track| &track.legs);
+            if legs.any(|leg| leg.key == *key && leg.has_common_unit) {
+                continue;
+            }
+
+            let legs = self.tracks.iter_mut().flat_map(|track| &mut track.legs);
+            for leg in legs.filter(|leg| leg.key == *key) {
+                leg.unrelated_at = Some(now);
+            }
+        }
     }
 
     fn report_covered(&mut self, now: Duration) {

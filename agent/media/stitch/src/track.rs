@@ -341,6 +341,7 @@ impl Track {
             Some(offsets) => Search::Proven(offsets),
             None => alignment::search(&output, &waiting, self.limits.max_skew, self.limits.min_run),
         };
+        self.legs[at].has_common_unit |= found != Search::Nothing;
         if matches!(found, Search::Nothing | Search::Ambiguous)
             && let Some((theirs, ours)) = alignment::search_by_order(
                 &output[..emitted],
@@ -415,9 +416,15 @@ impl Track {
                     || other.closed
                     || now.saturating_sub(other.last_active) >= self.limits.silent_track
             });
-            let over = leg
-                .searching_since
-                .is_some_and(|since| now.saturating_sub(since) >= self.limits.alignment_wait);
+            let searched = now.saturating_sub(leg.searching_since.unwrap_or(now));
+
+            // While an older leg still delivers, a longer search delays no frame.
+            let may_lag = !others_ended
+                && searched < self.limits.max_skew
+                && leg
+                    .unrelated_at
+                    .is_some_and(|at| now.saturating_sub(at) < self.limits.alignment_wait);
+            let over = searched >= self.limits.alignment_wait && !may_lag;
             if (others_ended || over) && self.adopt_leg(at, now, others_ended, over, sink) {
                 return true;
             }

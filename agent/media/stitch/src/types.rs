@@ -49,7 +49,8 @@ pub struct StitchConfig {
     /// matching its frames to the output.
     pub silent_track: Duration,
     /// How long to search for frames that a new leg has in common with the output. After this time,
-    /// the stitch switches to the leg at a keyframe anyway.
+    /// the stitch switches to the leg at a keyframe anyway. If an older leg still delivers and no
+    /// track has anything in common with it, the search lasts up to `max_skew`.
     pub alignment_wait: Duration,
     /// How long to wait for another leg to deliver the access units that one leg has lost.
     pub straggler_wait: Duration,

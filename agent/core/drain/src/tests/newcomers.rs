@@ -151,7 +151,7 @@ fn pulled_camera_moves_immediately_and_publisher_waits_until_routing_stops() {
         }
 
         assert!(
-            !world.cameras["pulled"].here || world.now < 10 * SECOND,
+            !world.cameras["pulled"].here || world.now < 17 * SECOND,
             "{:?}",
             world.now
         );

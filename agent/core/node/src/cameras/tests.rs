@@ -72,8 +72,11 @@ impl Site {
         let settings = super::super::NodeSettings {
             cameras: Some(CameraSettings {
                 settle: Duration::from_secs(5),
-                release_after: Duration::from_secs(3),
             }),
+            drain: mtxfleet_drain::DrainSettings {
+                release_after: Duration::from_secs(3),
+                ..Default::default()
+            },
             minimum: 1,
             has_registry: false,
             ..settings(Role::Ingestion)

@@ -655,11 +655,7 @@ fn ingestion_node_that_rejects_publishers_is_reported_unless_all_cameras_are_pul
     let is_reported = |publishes: bool| {
         let mut settings = settings(Role::Ingestion);
         let settle = Duration::from_secs(1);
-        let let_go_after = Duration::from_secs(1);
-        settings.cameras = Some(CameraSettings {
-            settle,
-            release_after: let_go_after,
-        });
+        settings.cameras = Some(CameraSettings { settle });
 
         let (mut world, _) = World::with(settings, None);
         let mut others = fleet();

@@ -230,9 +230,9 @@ fn unalignable_leg_causes_an_unproven_switch_at_a_keyframe() {
     let mut new = None;
     let mut outputs = Vec::new();
     let mut closed = false;
-    for unit in 0..250 {
+    for unit in 0..295 {
         let now = ours.tracks[0].units[unit].sent;
-        if unit == 50 {
+        if unit == 10 {
             new = Some(stitch.open_leg(now));
         }
 
@@ -286,8 +286,8 @@ fn unalignable_leg_causes_an_unproven_switch_at_a_keyframe() {
         (DiscontinuityKind::UnprovenSwitch, None)
     );
 
-    let opened = ms(2_000);
-    let wait = StitchConfig::default().alignment_wait;
+    let opened = ms(400);
+    let wait = StitchConfig::default().max_skew;
     assert!(
         at >= opened + wait && at <= opened + wait + ms(1_040),
         "after the wait, at the next keyframe: {at:?}"

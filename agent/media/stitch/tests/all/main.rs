@@ -6,5 +6,6 @@ mod cameras;
 mod faults;
 mod handover;
 mod holes;
+mod lag;
 mod model;
 mod transparent;

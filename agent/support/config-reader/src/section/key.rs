@@ -105,18 +105,17 @@ impl<'s, 'a> Key<'s, 'a> {
                 format!("{} to {}", range.start(), range.end()),
             )
         });
+        self.text_or(default, |text| duration_within(text, &range))
+    }
 
-        let bound = |text: &str| units::duration(text).expect("a range in the source is valid");
-        let min = bound(range.start());
-        let max = bound(range.end());
-        self.text_or(default, |text| match units::duration(text)? {
-            value if (min..=max).contains(&value) => Ok(value),
-            _ => {
-                let low = units::show_duration(min);
-                let high = units::show_duration(max);
-                Err(format!("{text:?} is out of range; use {low} to {high}"))
-            }
-        })
+    pub fn optional_duration(self, example: &str, range: RangeInclusive<&str>) -> Option<Duration> {
+        self.document(Unset::Nothing, || {
+            (
+                format!("{example:?}"),
+                format!("{} to {}", range.start(), range.end()),
+            )
+        });
+        self.parsed(None, example, |text| duration_within(text, &range))
     }
 
     pub fn bitrate(self, default: &str) -> Bitrate {
@@ -344,6 +343,18 @@ impl<'s, 'a> Key<'s, 'a> {
     fn wrong<T>(&self, value: &Spanned<DeValue<'_>>, problem: String) -> Option<T> {
         self.accept(value.span(), Err(problem))
     }
+}
+
+fn duration_within(text: &str, range: &RangeInclusive<&str>) -> Result<Duration, String> {
+    let [min, max] = [range.start(), range.end()]
+        .map(|bound| units::duration(bound).expect("a range in the source is valid"));
+    let value = units::duration(text)?;
+    if (min..=max).contains(&value) {
+        return Ok(value);
+    }
+
+    let (low, high) = (units::show_duration(min), units::show_duration(max));
+    Err(format!("{text:?} is out of range; use {low} to {high}"))
 }
 
 fn such_as(example: String) -> (String, String) {

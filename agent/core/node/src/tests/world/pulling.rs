@@ -23,11 +23,8 @@ impl World {
     pub(super) fn pulling(name: &str, role: Role) -> NodeSettings {
         let mut settings = Self::settings(name, role);
         let settle = Duration::from_secs(5);
-        let let_go_after = Duration::from_secs(3);
-        settings.cameras = Some(CameraSettings {
-            settle,
-            release_after: let_go_after,
-        });
+        settings.drain.release_after = Duration::from_secs(3);
+        settings.cameras = Some(CameraSettings { settle });
         settings
     }
 
