@@ -38,7 +38,7 @@ pub const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 /// If two availability samples are further apart than this, the time between them counts as neither
 /// available nor unavailable.
 const MAX_SAMPLE_GAP: Duration = Duration::from_secs(15);
-/// How often the availability view is recomputed.
+/// How often the availability view is recomputed, unless something goes up or down.
 const RECOMPUTE_INTERVAL: Duration = Duration::from_secs(60);
 /// How often the history is written to disk. An agent that is killed loses up to this much history.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
@@ -169,6 +169,7 @@ impl Availabilities {
         self.sampled_at = Some(now);
         self.sampled_wall = wall;
         let seconds = passed.as_secs_f64().round() as u32;
+        let was_up = self.up();
         let mut gone: BTreeSet<AvailabilitySubject> = self.kept.keys().cloned().collect();
         for (subject, available) in seen {
             gone.remove(&subject);
@@ -198,7 +199,7 @@ impl Availabilities {
             }
         }
 
-        if is_due(&mut self.computed_at, now, RECOMPUTE_INTERVAL) {
+        if is_due(&mut self.computed_at, now, RECOMPUTE_INTERVAL) || self.up() != was_up {
             self.recompute(wall);
         }
 
@@ -206,6 +207,11 @@ impl Availabilities {
         // is nothing to save yet.
         self.saved.get_or_insert(now);
         is_due(&mut self.saved, now, SAVE_INTERVAL)
+    }
+
+    /// Returns whether each known node, cluster and stream is up.
+    fn up(&self) -> Vec<bool> {
+        Vec::from_iter(self.kept.values().map(|history| history.up_since.is_some()))
     }
 
     /// Records which streams are published by their cameras and which are pulled.

@@ -542,3 +542,12 @@ fn unset_clock_at_startup_does_not_erase_history() {
     kept.sample(mono(HOUR), wall(HOUR), seen());
     assert!(month(&kept) <= DAY, "{}", month(&kept));
 }
+
+#[test]
+fn view_shows_a_change_at_the_next_sample() {
+    let mut world = World::new();
+    for is_up in [false, true, false, true] {
+        world.run(5, &[(stream("gate"), is_up)]);
+        assert_eq!(world.kept.view().lines[0].up_since.is_some(), is_up);
+    }
+}
