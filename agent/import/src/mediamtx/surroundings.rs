@@ -96,9 +96,8 @@ impl Surroundings {
         ) {
             (None, _) => Network::all().to_vec(),
             (Some(node), None) if node.is_loopback() => Network::loopback().to_vec(),
-            // The interfaces could not be listed.
-            (Some(_), None) if self.subnets.is_empty() => Network::all().to_vec(),
-            (Some(_), None) => self.subnets.clone(),
+            // A machine that joins later may be in any other subnet.
+            (Some(_), None) => Network::all().to_vec(),
             (Some(_), address) => self.clients_of(address),
         }
     }

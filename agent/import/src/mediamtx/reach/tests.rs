@@ -92,6 +92,19 @@ fn bind_address_is_a_limit_only_if_the_fleet_listens_elsewhere() {
 }
 
 #[test]
+fn playback_at_the_only_address_stays_private_on_machines_that_join() {
+    let surroundings = Surroundings {
+        subnets: vec!["10.0.0.0/24".parse().unwrap()],
+        node_address: "10.0.0.5".parse().ok(),
+        ..Surroundings::default()
+    };
+    let file = format!("{ANNA}playback: yes\nplaybackAddress: 10.0.0.5:9996");
+    let users = read(file.as_bytes(), &surroundings).unwrap().users;
+    let player = users.iter().find(|user| !user.permissions[2].is_empty());
+    assert!(player.unwrap().networks.contains(&surroundings.subnets[0]));
+}
+
+#[test]
 fn container_offers_only_what_its_published_ports_offer() {
     let hls = PublishedPort {
         inside: 8888,
