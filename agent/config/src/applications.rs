@@ -128,7 +128,7 @@ fn api_user(section: &Section<'_>) -> Option<ApiUser> {
         .required("backend", |text| Ok(text.to_owned()));
     let password = section
         .key("password", "Password hash from `mtxfleet hash-password`.")
-        .required("argon2:$argon2id$...", password::check);
+        .required("argon2:$argon2id$...", password::read_stored);
     let networks = section
         .key(
             "networks",

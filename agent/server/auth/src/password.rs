@@ -20,21 +20,55 @@ pub fn is_hash(text: &str) -> bool {
     text.starts_with("sha256:") || text.starts_with("argon2:")
 }
 
-/// Validates the format of a password hash.
+/// Validates a new password hash, and returns it in the form that MediaMTX reads.
 ///
 /// # Errors
 /// Fails if the text is not a supported hash. The message does not include the text.
 pub fn check(text: &str) -> Result<String, String> {
-    let fits = match text.split_once(':') {
-        Some(("argon2", hash)) => PasswordHash::new(hash).is_ok_and(|hash| hash.hash.is_some()),
-        Some(("sha256", hash)) => STANDARD.decode(hash).is_ok_and(|bytes| bytes.len() == 32),
-        _ => false,
+    let usable = match text.split_once(':') {
+        Some(("argon2", hash)) => in_standard_form(hash),
+        Some(("sha256", hash)) => STANDARD
+            .decode(hash)
+            .is_ok_and(|bytes| bytes.len() == 32)
+            .then(|| text.to_owned()),
+        _ => None,
     };
-    if fits {
-        Ok(text.to_owned())
-    } else {
-        Err("must be a password hash; generate one with mtxfleet hash-password".to_owned())
-    }
+    usable.ok_or_else(|| {
+        "must be a password hash; generate one with mtxfleet hash-password".to_owned()
+    })
+}
+
+/// Like [`check`], for a hash in the settings. Earlier releases stored hashes of other algorithms.
+/// Such a hash matches no password, but must not make the agent or MediaMTX reject all users.
+///
+/// # Errors
+/// Fails if the text is not a hash.
+pub fn read_stored(text: &str) -> Result<String, String> {
+    check(text).or_else(|error| {
+        let hash = text.strip_prefix("argon2:").map(PasswordHash::new);
+        match hash {
+            Some(Ok(PasswordHash { hash: Some(_), .. })) => {
+                Ok(format!("sha256:{}", STANDARD.encode([0; 32])))
+            }
+            _ => Err(error),
+        }
+    })
+}
+
+/// MediaMTX needs the version, and the parameters in one order. Some libraries write neither.
+fn in_standard_form(hash: &str) -> Option<String> {
+    let hash = PasswordHash::new(hash).ok()?;
+    let algorithm = Algorithm::try_from(hash.algorithm.as_str()).ok()?;
+    let version = hash.version.unwrap_or(Version::default().into());
+    let params = Params::try_from(&hash).ok()?;
+    Some(format!(
+        "argon2:${algorithm}$v={version}$m={},t={},p={}${}${}",
+        params.m_cost(),
+        params.t_cost(),
+        u8::try_from(params.p_cost()).ok()?,
+        hash.salt?,
+        hash.hash?,
+    ))
 }
 
 /// Returns true if `password` matches the hash. This takes a few milliseconds, so do not call it on
@@ -122,6 +156,27 @@ mod tests {
             );
         }
         assert_ne!(hash("mypass").unwrap(), made, "salted");
+    }
+
+    #[test]
+    fn hash_of_another_library_gets_the_form_that_mediamtx_reads() {
+        let made = hash("mypass").unwrap();
+        for other in [
+            made.replace("t=3,p=1", "p=1,t=3"),
+            made.replace("$v=19", ""),
+        ] {
+            assert_ne!(other, made);
+            assert_eq!(read_stored(&other).as_ref(), Ok(&made));
+        }
+    }
+
+    #[test]
+    fn hash_of_another_algorithm_is_refused_and_a_stored_one_matches_nothing() {
+        let other = "argon2:$pbkdf2-sha256$i=1000,l=16$c2FsdHNhbHQ$aGFzaGhhc2hoYXNoaGFzaA";
+        assert!(check(other).is_err());
+        let stored = read_stored(other).unwrap();
+        assert!(check(&stored).is_ok() && !verify(&stored, ""));
+        assert!(read_stored("argon2:secret").is_err());
     }
 
     #[test]

@@ -342,7 +342,7 @@ fn user(
             "Password hash from `mtxfleet hash-password`, or a `sha256:` or `argon2:` hash in \
              MediaMTX's format.",
         )
-        .optional("argon2:$argon2id$...", password::check);
+        .optional("argon2:$argon2id$...", password::read_stored);
 
     let until = section
         .key(
