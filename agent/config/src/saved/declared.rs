@@ -24,6 +24,7 @@ use toml::{Table, Value};
 const USERS: [&str; 2] = ["access", "user"];
 const CAMERAS: [&str; 1] = ["camera"];
 const RECORDINGS: [&str; 2] = ["recording", "camera"];
+const API_USERS: [&str; 2] = ["applications", "api_user"];
 
 /// Identifies one item of the fleet settings that can be overridden separately: a user, a camera or
 /// any other key.
@@ -159,6 +160,8 @@ impl Declared {
             }
         }
 
+        self.revoke_hidden_api_users(&before, &mut entries);
+
         // Missing declared entries are normally accepted, because a text such as a backup need not
         // contain them. If their removal is the only change, report an error, so that the request
         // does not appear to succeed.
@@ -169,6 +172,33 @@ impl Declared {
             Ok(to_text(entries))
         } else {
             Err(changed)
+        }
+    }
+
+    /// Removes the hidden permission for the control API from each user that an edit has changed.
+    /// The operator cannot see it, and it would return with the old password and networks once the
+    /// file no longer declares any users of the API.
+    fn revoke_hidden_api_users(&self, before: &Entries, after: &mut Entries) {
+        let list = EntryKey {
+            path: API_USERS.map(str::to_owned).into(),
+            name: None,
+        };
+        let is_hidden = self.0.contains_key(&list);
+        let Some(Value::Array(mut users)) = after.get(&list).filter(|_| is_hidden).cloned() else {
+            return;
+        };
+
+        users.retain(|user| {
+            let key = EntryKey {
+                path: USERS.map(str::to_owned).into(),
+                name: user.get("name").and_then(Value::as_str).map(str::to_owned),
+            };
+            before.get(&key) == after.get(&key)
+        });
+        if users.is_empty() {
+            after.remove(&list);
+        } else {
+            after.insert(list, users.into());
         }
     }
 

@@ -189,3 +189,18 @@ fn path_without_keys_is_kept() {
         .expect("accepted");
     assert!(declared.apply(&replicated).contains("[paths.show]"));
 }
+
+#[test]
+fn changed_user_loses_a_permission_for_the_api_that_the_file_hides() {
+    let entry = |list, name| format!("[[{list}]]\nname = '{name}'\npassword = 'old'\n");
+    let [user, api] = ["access.user", "applications.api_user"];
+    let declared = load(&entry(api, "app")).unwrap();
+    let others = entry(user, "bob") + &entry(api, "bob");
+    let replicated = [entry(user, "eve"), entry(api, "eve"), others.clone()].concat();
+
+    for eve in [String::new(), entry(user, "eve").replace("old", "new")] {
+        let edited = declared.apply(&(eve.clone() + &others));
+        let stored = declared.subtract(&edited, &replicated).unwrap();
+        assert_eq!(table(&stored), table(&(others.clone() + &eve)));
+    }
+}
