@@ -153,6 +153,12 @@ async fn edit(api: &Api, file: Option<PathBuf>, force: bool, why: String) -> any
         let began = Instant::now();
         let request = new_request(from.clone(), new, why.clone(), Vec::new());
         let saving = async {
+            if file::removes_token(&current, &request.text) {
+                return Err(Exit::Refused.with(
+                    "without http.token, you could no longer change the settings; keep that key, \
+                     or apply a file with --from FILE --force",
+                ));
+            }
             anonymous::check_edit(&text, &request.text)?;
             settings_change::submit(api, &text, &request).await
         };

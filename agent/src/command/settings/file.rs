@@ -92,7 +92,7 @@ impl SettingsFile {
         base_text: Option<&str>,
         force: bool,
     ) -> anyhow::Result<String> {
-        if !force && self.looks_incomplete(current) {
+        if !force && (self.looks_incomplete(current) || removes_token(current, &self.text)) {
             return Err(Exit::Refused.with(
                 "the file would replace all settings, but it is empty or lacks http.token; start \
                  from `mtxfleet settings show`, or apply the file as it is with --force",
@@ -125,23 +125,12 @@ impl SettingsFile {
         }
     }
 
-    /// Recognises the input of a pipe whose `settings show` has failed. Without the token, the
-    /// operator could not even undo the change.
+    /// Recognises the input of a pipe whose `settings show` has failed.
     fn looks_incomplete(&self, current: &SettingsView) -> bool {
-        let (Ok(old), Ok(new)) = (
-            current.text.parse::<toml::Table>(),
-            self.text.parse::<toml::Table>(),
-        ) else {
-            return false;
-        };
-        let has_token = |settings: &toml::Table| {
-            settings
-                .get("http")
-                .is_some_and(|http| http.get("token").is_some())
-        };
-        let has_own_token = current.own.iter().any(|key| key.starts_with("http.token"));
-        let is_emptied = new.is_empty() && !old.is_empty();
-        self.base.is_none() && (is_emptied || has_token(&old) && !has_token(&new) && !has_own_token)
+        let [old, new] = [&current.text, &self.text].map(|text| text.parse::<toml::Table>());
+        let is_emptied =
+            new.is_ok_and(|new| new.is_empty()) && old.is_ok_and(|old| !old.is_empty());
+        self.base.is_none() && is_emptied
     }
 
     fn stale_message(&self, base: &str, current: &SettingsView) -> String {
@@ -164,6 +153,20 @@ impl SettingsFile {
              and repeat your edit, or apply the file as it is with --force."
         )
     }
+}
+
+/// Whether `new` lacks the operator token, without which the operator could not undo the change.
+pub(super) fn removes_token(current: &SettingsView, new: &str) -> bool {
+    let [had_token, has_token] = [current.text.as_str(), new].map(|text| {
+        let settings = text.parse::<toml::Table>().ok()?;
+        Some(
+            settings
+                .get("http")
+                .is_some_and(|http| http.get("token").is_some()),
+        )
+    });
+    let has_own_token = current.own.iter().any(|key| key.starts_with("http.token"));
+    had_token == Some(true) && has_token == Some(false) && !has_own_token
 }
 
 #[cfg(test)]
@@ -202,6 +205,14 @@ mod tests {
             assert!(resolve(false).is_err(), "{input}");
             assert_eq!(resolve(true).unwrap(), input);
         }
+    }
+
+    #[test]
+    fn export_does_not_lose_its_token_unless_forced() {
+        let current = settings("1-a", "[http]\ntoken = 'a'\n");
+        let file = SettingsFile::parse(&render(&current, true).replace("token = 'a'", ""));
+        assert!(file.resolve(&current, None, false).is_err());
+        assert!(file.resolve(&current, None, true).is_ok());
     }
 
     #[test]
