@@ -60,6 +60,9 @@ pub const FLEET_KEYS: [&str; 39] = [
 /// fleet settings, because merging the two could grant access that neither intended.
 const UNMERGED_SECTION: &str = "access";
 
+/// This list is merged by name, so that one camera's own entry does not shorten the others.
+const RETENTIONS: &str = "recording.camera";
+
 /// Prepends padding to the fleet settings, so that all byte offsets in them exceed the length of
 /// `own`, the node's own file. The configuration reader can then tell from an error's offset which
 /// of the two texts contains the error.
@@ -222,12 +225,32 @@ fn merge_table<'a>(
                 reader,
                 differing,
             ),
+            (DeValue::Array(existing), DeValue::Array(fleet_settings)) if key == RETENTIONS => {
+                let is_shared = |own: &Spanned<DeValue<'_>>| {
+                    let own = plain(own.get_ref());
+                    fleet_settings.iter().any(|it| plain(it.get_ref()) == own)
+                };
+                if !existing.iter().all(is_shared) {
+                    differing.push(key);
+                }
+
+                let own_names = Vec::from_iter(existing.iter().map(name_of));
+                for entry in fleet_settings {
+                    if !own_names.contains(&name_of(&entry)) {
+                        existing.push(entry);
+                    }
+                }
+            }
             (existing, fleet_settings) if plain(existing) != plain(&fleet_settings) => {
                 differing.push(key)
             }
             _ => {}
         }
     }
+}
+
+fn name_of(entry: &Spanned<DeValue<'_>>) -> Option<String> {
+    Some(plain(entry.get_ref().get("name")?.get_ref()))
 }
 
 fn reject_password_files(cameras: &Spanned<DeValue<'_>>, reader: &Reader<'_>) {

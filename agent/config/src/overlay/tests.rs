@@ -26,6 +26,18 @@ fn user(name: &str) -> String {
 }
 
 #[test]
+fn own_retention_of_one_camera_hides_no_other() {
+    let entry =
+        |name, time| format!("[[recording.camera]]\nname = '{name}'\nretention = '{time}'\n");
+    let fleet_settings = entry("door", "1d") + &entry("gate", "30d");
+    let expected = entry("door", "90d") + &entry("gate", "30d");
+    assert_eq!(
+        over(&entry("door", "90d"), &fleet_settings).recording,
+        over("", &expected).recording
+    );
+}
+
+#[test]
 fn local_key_wins_and_differences_are_reported() {
     let fleet_settings = "[cluster]\nmin_ingestion = 3\nmin_distribution = 4\n[drain]\nnotice = \"9s\"\nbatch = 0.3\n\
                   [http]\ntoken = \"fleet-fleet-fleet\"\n";
