@@ -105,7 +105,7 @@ pub(super) fn pending(
         };
         let at = time.unwrap_or(deadline);
 
-        for period in entry.overdue_without_grace(at) {
+        for period in entry.lost_by_shortening(at) {
             let Ok((files @ 1.., total)) = disk.count(stream, period.clone()) else {
                 continue;
             };

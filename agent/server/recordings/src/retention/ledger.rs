@@ -159,7 +159,7 @@ impl Entry {
     }
 
     /// Returns the periods whose recordings are overdue at `time` if no grace period protects them.
-    pub(crate) fn overdue_without_grace(&self, time: UnixMillis) -> Vec<Range<UnixMillis>> {
+    pub(super) fn overdue_without_grace(&self, time: UnixMillis) -> Vec<Range<UnixMillis>> {
         // A removed retention protects the recordings that were made before its removal, and only
         // until they exceed it.
         let removed = self.holds.iter().filter(|hold| hold.deadline.is_none());
@@ -177,6 +177,19 @@ impl Entry {
             start = start.max(period.end);
         }
         overdue
+    }
+
+    /// Like [`Self::overdue_without_grace`], but without the recordings that would have expired by
+    /// then under the longer retention too.
+    pub(crate) fn lost_by_shortening(&self, time: UnixMillis) -> Vec<Range<UnixMillis>> {
+        let longest = self.holds.iter().filter(|hold| hold.deadline.is_some());
+        let oldest = longest.map(|hold| hold.setting.oldest_kept(time)).min();
+        let mut periods = self.overdue_without_grace(time);
+        periods.retain_mut(|period| {
+            period.start = period.start.max(oldest.unwrap_or(period.end));
+            !period.is_empty()
+        });
+        periods
     }
 
     pub(crate) fn end_grace_periods(&mut self) {

@@ -309,6 +309,23 @@ proptest! {
 }
 
 #[test]
+fn files_that_expire_anyway_are_not_blamed_on_a_change() {
+    for (shorter, is_announced) in [(None, false), (Some(2 * DAY), true)] {
+        let mut site = Site::new();
+        site.apply(Event::Set(0, Some(2 * DAY)));
+        site.apply(Event::Set(1, Some(4 * DAY)));
+        site.apply(Event::Wait(5 * DAY));
+        site.apply(Event::Set(1, shorter));
+
+        let entry = &site.ledger.streams["gate"];
+        let periods = entry.lost_by_shortening(entry.next_deadline().unwrap());
+        let is_listed = |age| periods.iter().any(|it| it.contains(&wall(site.now - age)));
+        assert!(!is_listed(4 * DAY - HOUR));
+        assert_eq!(is_listed(2 * DAY), is_announced);
+    }
+}
+
+#[test]
 fn grace_period_covers_a_camera_that_briefly_had_its_own_retention() {
     let mut site = Site::new();
     for (level, retention) in [(0, Some(DAY)), (1, Some(DAY)), (0, Some(30)), (1, None)] {
