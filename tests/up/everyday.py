@@ -93,8 +93,16 @@ class Events(Both):
         self.check_that_a_backup_without_the_balancer_does_not_replace_a_complete_one()
         self.check_that_a_draining_node_does_not_expect_a_deleted_camera()
         self.check_that_a_rejected_path_blocks_no_other()
-        self.machines[0].mtxfleet("require-auth", "--yes")
+        self.check_that_require_auth_lists_each_client_of_the_balancer()
         wait_for("401 instead of 404", lambda: request(f"http://{self.host}:8888/typo/index.m3u8")[0] == 401)
+
+    def check_that_require_auth_lists_each_client_of_the_balancer(self):
+        url = f"rtsp://{self.host}:8554/listed"
+        self.publish(url)
+        viewers = [self.watch(url) for _ in range(3)]
+        wait_for("the viewers", lambda: len(api(self.host, "paths/get/listed")[1].get("readers", ())) == len(viewers))
+        listing = self.machines[0].mtxfleet("require-auth", "--yes")
+        self.assertEqual(sorted(re.findall(r"(?m)^listed +(\w+)", listing)), ["publishes", *["watches"] * 3], listing)
 
     def health(self):
         return str(request(f"http://{self.host}:8780/v1/health"))

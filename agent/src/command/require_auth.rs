@@ -4,7 +4,7 @@
 use std::io::IsTerminal as _;
 
 use mediamtx_config::Network;
-use mtxfleet_wire::{SettingsView, UnauthenticatedClientView};
+use mtxfleet_wire::{SettingsView, UNAUTHENTICATED_PATH, UnauthenticatedClientView};
 use reqwest::Method;
 use toml_edit::{DocumentMut, value};
 
@@ -113,57 +113,67 @@ fn remove_open_entries(settings: &mut DocumentMut) -> bool {
     })
 }
 
-/// Returns a table of the unauthenticated clients on all nodes, followed by the nodes that could
-/// not be queried. The text is empty if there are neither.
+/// Returns a table of the unauthenticated clients of all nodes and balancers, followed by what
+/// could not be queried. The text is empty if there are neither.
 async fn unauthenticated_clients(api: &Api) -> anyhow::Result<String> {
-    let mut table = Table::new(&["STREAM", "ACTION", "ADDRESS", "PROTOCOL", "NODE", "USER"]);
-    let mut heading = None;
     let mut failures = String::new();
+    let clients = match api.with_token(Method::GET, UNAUTHENTICATED_PATH).await {
+        Ok(clients) => clients,
+        Err(error) => {
+            failures = format!("cannot list the clients of the balancers: {error:#}\n");
+            clients_of_nodes(api, &mut failures).await?
+        }
+    };
+    if clients.is_empty() {
+        return Ok(failures);
+    }
 
+    let mut table = Table::new(&["STREAM", "ACTION", "ADDRESS", "PROTOCOL", "NODE", "USER"]);
+    for (place, client) in clients {
+        let action = if client.publishes {
+            "publishes"
+        } else {
+            "watches"
+        };
+        let user = if client.user.is_empty() {
+            "none".to_owned()
+        } else {
+            client.user
+        };
+        table.row(vec![
+            client.stream,
+            action.to_owned(),
+            client.address,
+            client.protocol,
+            place,
+            user,
+        ]);
+    }
+    Ok(format!(
+        "These clients are connected now, but may be disconnected and cannot reconnect once \
+         authentication is required:\n\n{table}\n{failures}"
+    ))
+}
+
+/// Asks each node separately, for a fleet in which an agent is old or does not respond.
+async fn clients_of_nodes(
+    api: &Api,
+    failures: &mut String,
+) -> anyhow::Result<Vec<(String, UnauthenticatedClientView)>> {
     // Use the former name of the route, which agents of every release have.
     let ask = async |agent: Api| {
         agent
-            .with_token::<Vec<UnauthenticatedClientView>>(Method::GET, "/v1/strangers")
+            .with_token::<Vec<_>>(Method::GET, "/v1/strangers")
             .await
     };
+    let mut all = Vec::new();
     for (node, answer) in api.call_all(ask).await? {
-        let clients = answer.inspect_err(|error| {
-            failures += &format!("cannot list the clients of {node}: {error:#}\n")
-        });
-        for UnauthenticatedClientView {
-            stream,
-            publishes,
-            address,
-            protocol,
-            user,
-        } in clients.unwrap_or_default()
-        {
-            let does = if publishes { "publishes" } else { "watches" };
-            let user_name = if user.is_empty() {
-                "none".to_owned()
-            } else {
-                user
-            };
-            table.row(vec![
-                stream,
-                does.to_owned(),
-                address,
-                protocol,
-                node.to_string(),
-                user_name,
-            ]);
-
-            heading = Some(
-                "These clients are connected now, but may be disconnected and cannot reconnect once \
-                 authentication is required:",
-            );
+        match answer {
+            Ok(clients) => all.extend(clients.into_iter().map(|it| (node.to_string(), it))),
+            Err(error) => *failures += &format!("cannot list the clients of {node}: {error:#}\n"),
         }
     }
-
-    Ok(heading
-        .map(|heading| format!("{heading}\n\n{table}\n"))
-        .unwrap_or_default()
-        + &failures)
+    Ok(all)
 }
 
 fn confirmed() -> anyhow::Result<bool> {
@@ -212,7 +222,7 @@ mod tests {
             .await
             .expect("the fleet is listed");
         assert!(
-            output.starts_with("cannot list the clients of d1: "),
+            output.contains("\ncannot list the clients of d1: "),
             "{output}"
         );
 

@@ -71,6 +71,10 @@ pub struct SettingsView {
     pub own: Vec<String>,
 }
 
+/// The route at which `mtxfleet require-auth` lists the [`UnauthenticatedClientView`]s of the whole
+/// fleet, each after the name of its node or balancer.
+pub const UNAUTHENTICATED_PATH: &str = "/v1/control/unauthenticated";
+
 /// A connected client that has no valid credentials and would be rejected if it reconnected.
 /// `GET /v1/unauthenticated-clients` lists these clients.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

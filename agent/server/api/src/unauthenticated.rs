@@ -23,7 +23,8 @@ pub async fn list(
         .collect())
 }
 
-fn without_credentials(
+/// Describes the client if it lacks valid credentials.
+pub fn without_credentials(
     session: ClientSession,
     authenticator: &Authenticator,
 ) -> Option<UnauthenticatedClientView> {

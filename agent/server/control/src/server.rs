@@ -12,7 +12,7 @@ use axum::middleware::from_fn_with_state;
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use mtxfleet_api::host::Host;
-use mtxfleet_wire::{CLIENT_LIST_PATH, PRESENCE_PATH};
+use mtxfleet_wire::{CLIENT_LIST_PATH, PRESENCE_PATH, UNAUTHENTICATED_PATH};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::net::TcpListener;
@@ -38,6 +38,7 @@ pub(crate) fn start(control: &Arc<Control>) {
         .route(peers::PATH, post(from_agent))
         .route(CLIENT_LIST_PATH, post(from_balancer))
         .route(PRESENCE_PATH, get(presence::answer))
+        .route(UNAUTHENTICATED_PATH, get(unauthenticated))
         .route(hooks::STREAM_PATH, get(hooks::of_stream))
         .route(hooks::CLIENTS_PATH, get(hooks::of_clients))
         .fallback(|control, request| api(control, request, false));
@@ -116,6 +117,11 @@ async fn metrics(State(control): Shared, head: Parts) -> Result<String, Error> {
     )
     .await?;
     control.metrics(Query::parse(head.uri.query())).await
+}
+
+async fn unauthenticated(State(control): Shared, head: Parts) -> Answer {
+    admit(&control, &head, &[]).await?;
+    control.unauthenticated().await.map(Json)
 }
 
 async fn admit(

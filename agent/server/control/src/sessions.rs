@@ -4,6 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use mtxfleet_api::unauthenticated::without_credentials;
+use mtxfleet_mediamtx::ClientSession;
 use mtxfleet_node::server::sample::Protocol;
 use mtxfleet_tls::proof::is_proof;
 use mtxfleet_wire::{BalancerState, ClientList, ListedClient, NodeId, StreamName};
@@ -321,6 +323,22 @@ impl Control {
             .into_iter()
             .filter(|session| session.kind == kind);
         Ok(sessions.map(|session| session.item_of(list)).collect())
+    }
+
+    /// Lists the clients that lack valid credentials. The nodes cannot do that for a balancer's
+    /// viewers, who share one connection with the credentials of any of them.
+    pub(crate) async fn unauthenticated(&self) -> Reply {
+        let authenticator = &self.parts.host.settings().authenticator;
+        let sessions = self.sessions(&KINDS).await?;
+        let found = sessions.iter().filter_map(|session| {
+            let client = ClientSession::from_item(session.kind.protocol, &session.item)?;
+            let place = match &session.place {
+                Place::Node(node) => node.as_str(),
+                Place::Balancer(name) => name,
+            };
+            Some(json!([place, without_credentials(client, authenticator)?]))
+        });
+        Ok(found.collect())
     }
 
     pub(crate) async fn session(&self, kind: Kind, id: &str) -> Result<Session, Error> {

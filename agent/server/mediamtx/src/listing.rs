@@ -571,26 +571,37 @@ fn parse_paths(body: &[u8]) -> Parsed<PathSample> {
 }
 
 fn parse_clients(protocol: Protocol, body: &[u8]) -> Parsed<ClientSession> {
-    parse(body, |client: RawClient| {
-        let state = match client.state.as_deref() {
+    parse(body, |client: RawClient| Ok(client.into_session(protocol)))
+}
+
+impl ClientSession {
+    /// Reads one item of a list of MediaMTX's control API.
+    pub fn from_item(protocol: Protocol, item: &serde_json::Value) -> Option<Self> {
+        Some(RawClient::deserialize(item).ok()?.into_session(protocol))
+    }
+}
+
+impl RawClient {
+    fn into_session(self, protocol: Protocol) -> ClientSession {
+        let state = match self.state.as_deref() {
             // MediaMTX lists a WebRTC client as reading or publishing even while it refuses it.
-            _ if client.peer_connection_established == Some(false) => SessionState::Idle,
+            _ if self.peer_connection_established == Some(false) => SessionState::Idle,
             Some("idle") => SessionState::Idle,
             Some("publish") => SessionState::Publish,
             _ => SessionState::Read,
         };
-        Ok(ClientSession {
+        ClientSession {
             protocol,
-            id: client.id,
-            created: rfc3339::parse(&client.created).unwrap_or_default(),
+            id: self.id,
+            created: rfc3339::parse(&self.created).unwrap_or_default(),
             state,
-            stream: client.path,
-            query: client.query,
-            user: client.user,
-            address: client.remote_addr,
-            is_cdn: client.is_cdn,
-        })
-    })
+            stream: self.path,
+            query: self.query,
+            user: self.user,
+            address: self.remote_addr,
+            is_cdn: self.is_cdn,
+        }
+    }
 }
 
 fn parse_sessions(protocol: Protocol, body: &[u8]) -> Parsed<SessionSample> {

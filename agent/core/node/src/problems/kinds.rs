@@ -844,8 +844,9 @@ kinds! {
          your application's addresses";
     /// The client connected before the fleet started to require authentication.
     /// Impact: The client will be refused when it reconnects.
-    /// Diagnosis: The status output lists the affected clients.
-    /// $ mtxfleet status
+    /// Diagnosis: The status output lists the affected streams. For a balancer's clients, it shows the
+    /// balancer's address. This command lists the clients with their own addresses.
+    /// $ mtxfleet require-auth
     /// Fix: Create a user for the client, and enter the printed URL in the camera or player. For a
     /// viewer, use `--watch` instead of `--publish`.
     /// $ mtxfleet user add new-camera --publish NAME
