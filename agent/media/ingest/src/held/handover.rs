@@ -179,7 +179,7 @@ impl Held {
                 grant: grant.as_ref().map(SessionGrant::renewal),
                 path: handshake.path.clone(),
                 setup: setup.clone(),
-                headers: input.kept_messages(ring.end()).cloned().collect(),
+                headers: input.kept_messages(&[]).cloned().collect(),
                 chunks: input.chunks.clone(),
                 node_chunks: leg.connection.chunks.clone(),
             }),

@@ -14,8 +14,10 @@ use crate::keyframe_injector::flv;
 use crate::parameter_sets::ParameterSets;
 use crate::ring::{Ring, StartPoint};
 
-/// MediaMTX reads 2 s of an RTMP stream to find its tracks before it offers the stream (v1.20.1). A
-/// new node gets at least this much backlog, so that it offers the stream immediately.
+/// MediaMTX reads this much of an RTMP stream to find its tracks before it offers it (v1.20.1).
+const TRACK_SEARCH_MS: i32 = 2000;
+
+/// A new node gets at least this much backlog, so that it offers the stream immediately.
 const MIN_REPLAY: Duration = Duration::from_millis(2300);
 
 /// Frames are assumed to be reordered by less than this many milliseconds.
@@ -32,11 +34,11 @@ pub(crate) struct RtmpInput {
     pub chunks: ChunkReader,
     sequence_headers: BTreeMap<Track, Message>,
     metadata: BTreeMap<Track, Message>,
-    /// The last frame of each audio track, with its offset in the ring buffer.
+    /// The last frame of each audio track.
     ///
     /// MediaMTX detects most audio tracks by their frames, so a new node needs one even if the
     /// track is muted.
-    last_audio: BTreeMap<Track, (u64, Message)>,
+    last_audio: BTreeMap<Track, Message>,
     /// The latest presentation time of a video frame.
     newest: Option<u32>,
 }
@@ -49,17 +51,17 @@ impl RtmpInput {
             chunks,
             ..Self::default()
         };
-        kept.into_iter().for_each(|message| input.keep(message, 0));
+        kept.into_iter().for_each(|message| input.keep(message));
         input
     }
 
     /// Returns the metadata, sequence headers and audio frames that a new node needs before it can
-    /// start at the offset `start` in the ring buffer.
-    pub(crate) fn kept_messages(&self, start: u64) -> impl Iterator<Item = &Message> {
+    /// start. It finds the `audible` tracks in the frames that follow.
+    pub(crate) fn kept_messages(&self, audible: &[Track]) -> impl Iterator<Item = &Message> {
         let muted = self
             .last_audio
-            .values()
-            .filter(move |(at, _)| *at < start)
+            .iter()
+            .filter(|(track, _)| !audible.contains(track))
             .map(|(_, frame)| frame);
         let of_tracks = self
             .metadata
@@ -152,13 +154,12 @@ impl RtmpInput {
             _ => {}
         }
 
-        let at = buffers.ring.end();
         if message.is_media() {
             buffers.push_packets(arrived, message.encode());
         } else {
             buffers.ring.push(arrived, message.encode());
         }
-        self.keep(message, at);
+        self.keep(message);
     }
 
     /// Returns the track whose frames are the starting points for a new node. Video tracks sort
@@ -167,7 +168,7 @@ impl RtmpInput {
         self.sequence_headers.keys().next().copied()
     }
 
-    fn keep(&mut self, message: Message, at: u64) {
+    fn keep(&mut self, message: Message) {
         match Tag::from_message(&message)
             .filter(|_| message.body.len() <= MAX_KEPT_BYTES)
             .map(|tag| (tag.track, tag.content))
@@ -177,7 +178,7 @@ impl RtmpInput {
             }
             Some((track, Content::Metadata)) => _ = self.metadata.insert(track, message),
             Some((track @ Track::Audio(_), Content::Frame { .. })) => {
-                _ = self.last_audio.insert(track, (at, message))
+                _ = self.last_audio.insert(track, message)
             }
             _ => {}
         }
@@ -213,7 +214,8 @@ impl RtmpInput {
             .filter(|_| !sets.is_empty())
             .and_then(|frame| flv::with_only(sets, frame));
         let timestamp = first.map_or(self.newest.unwrap_or_default(), |message| message.timestamp);
-        let kept = self.kept_messages(position.at).map(|message| Message {
+        let audible = tracks_in_search(&backlog, timestamp);
+        let kept = self.kept_messages(&audible).map(|message| Message {
             timestamp,
             ..message.clone()
         });
@@ -226,6 +228,18 @@ impl RtmpInput {
                 .collect(),
         }
     }
+}
+
+/// Returns the tracks that have a frame while MediaMTX looks for tracks in a backlog that begins at
+/// the timestamp `start`.
+fn tracks_in_search(backlog: &[u8], start: u32) -> Vec<Track> {
+    Message::decode_all(backlog)
+        .take_while(|message| (message.timestamp.wrapping_sub(start) as i32) < TRACK_SEARCH_MS)
+        .filter_map(|message| {
+            let tag = Tag::from_message(&message)?;
+            matches!(tag.content, Content::Frame { .. }).then_some(tag.track)
+        })
+        .collect()
 }
 
 #[cfg(test)]

@@ -161,8 +161,12 @@ fn muted_audio_track_is_announced_by_its_last_frame() {
         publisher.replay()[3..5],
         at(17_000, &[AUDIO_FRAME, KEYFRAME])
     );
+
+    // Audio that resumes 3 s into the replay is too late for MediaMTX to find the track.
     publisher.send(8, AUDIO_FRAME);
-    assert_eq!(publisher.replay()[3..4], at(17_000, &[KEYFRAME]));
+    assert_eq!(publisher.replay()[3..4], at(17_000, &[AUDIO_FRAME]));
+    publisher.send_video_until(22_000, 1000);
+    assert_eq!(publisher.replay()[3..4], at(19_000, &[KEYFRAME]));
 }
 
 #[test]
@@ -201,10 +205,7 @@ fn next_process_builds_the_same_replay() {
         unreachable!()
     };
 
-    let kept = input
-        .kept_messages(old.buffers.ring.begin())
-        .cloned()
-        .collect();
+    let kept = input.kept_messages(&[]).cloned().collect();
     let mut new = Publisher::with(RtmpInput::new(input.chunks.clone(), kept), old.time);
     old.buffers
         .ring
