@@ -99,6 +99,8 @@ pub struct Cameras {
     desired_pulls: Option<DesiredPulls>,
     /// Cameras pulled here that deliver nothing, with the time at which each stopped.
     silent: BTreeMap<StreamName, Mono>,
+    /// The silent cameras whose time has been restarted, because they answered a probe.
+    answered: BTreeSet<StreamName>,
     /// Cameras that are reported as unreachable, with the last reported reason.
     unreachable: BTreeMap<StreamName, Option<CameraFault>>,
     probes: CameraProbes,
@@ -597,6 +599,8 @@ impl Cameras {
                 .chain(desired_pulls.probing.iter().filter(is_down))
                 .cloned(),
         );
+
+        self.answered.retain(|it| self.silent.contains_key(it));
 
         let over = |(stream, since): (&StreamName, &Mono)| {
             let timeout = if is_connected(stream) {

@@ -244,10 +244,14 @@ impl Cameras {
             }
             answer => answer,
         };
-        if self.probes.answered(now, stream, hash, answer) && !self.unreachable.contains_key(stream)
+        // Give MediaMTX the full timeout before the camera is reported as unreachable. Do so only
+        // once, because a camera can answer every probe and still send no video.
+        if self.probes.answered(now, stream, hash, answer)
+            && !self.unreachable.contains_key(stream)
+            && let Some(since) = self.silent.get_mut(stream)
+            && self.answered.insert(stream.clone())
         {
-            // Give MediaMTX the full timeout before the camera is reported as unreachable.
-            self.silent.remove(stream);
+            *since = now;
         }
 
         if camera.hash != hash {

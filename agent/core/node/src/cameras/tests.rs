@@ -795,6 +795,25 @@ fn connected_camera_without_data_is_reported() {
 }
 
 #[test]
+fn camera_that_keeps_reconnecting_without_data_is_reported() {
+    let mut site = Site::in_service("");
+    let hung = site.paths.first().expect("some").clone();
+    site.mute.insert(hung.clone());
+    for round in 0..20 {
+        site.advance(3);
+        // MediaMTX gives up on the connection, and the camera answers the probe that follows.
+        let mut sample = site.sample();
+        let path = sample.paths.iter_mut().find(|it| it.name == hung.as_str());
+        path.expect("pulled").available = false;
+        site.apply(Event::Server(Ok(sample)));
+        site.apply(Event::Tick);
+
+        let unreachable = site.world.node.cameras.report().unreachable;
+        assert!(round < 12 || unreachable.first == [hung.clone()], "{round}");
+    }
+}
+
+#[test]
 fn disconnected_camera_is_probed_immediately_and_reconnected() {
     let mut site = Site::in_service("");
     site.advance(1);
