@@ -49,10 +49,7 @@ pub fn clients(record: &DrainRecord, balancers: &[BalancerRecord]) -> String {
 
     let disconnected = [
         (cameras(|end| *end == CameraEnd::NotSeenElsewhere), "camera"),
-        (
-            viewers_cut.saturating_add(record.viewers_disconnected),
-            "viewer",
-        ),
+        (record.viewers_disconnected, "viewer"),
         (workers_cut, "worker"),
         (record.readers_disconnected, "other RTSP reader"),
     ];
@@ -63,7 +60,10 @@ pub fn clients(record: &DrainRecord, balancers: &[BalancerRecord]) -> String {
         == 1;
     // These readers stay connected while their camera reconnects.
     let waiting = [(viewers_waiting, "viewer"), (workers_waiting, "worker")];
+    // A balancer keeps its viewers when its own connection to a node is closed.
+    let interrupted = [(viewers_cut, "viewer")];
     let any_disconnected = reconnected > 0
+        || viewers_cut > 0
         || disconnected
             .iter()
             .chain(&waiting)
@@ -80,6 +80,7 @@ pub fn clients(record: &DrainRecord, balancers: &[BalancerRecord]) -> String {
         sentence(&moved, "moved"),
         sentence(&[(reconnected, "camera")], "had to reconnect"),
         sentence(&waiting, "had to wait for a camera"),
+        sentence(&interrupted, "had to wait for the balancer to reconnect"),
         sentence(
             &[(record.viewers_left, "viewer")],
             "left before the deadline",
@@ -262,6 +263,16 @@ mod tests {
         assert_eq!(
             summary(&[leg], 0, 2),
             "2 viewers had to wait for a camera. Losses are unknown for 1 connection."
+        );
+    }
+
+    #[test]
+    fn viewers_of_a_disconnected_balancer_are_not_reported_as_disconnected() {
+        let mut leg = moved(BALANCER, None);
+        leg["how"] = json!(LegEnd::Disconnected);
+        assert_eq!(
+            summary(&[leg], 0, 2),
+            "2 viewers had to wait for the balancer to reconnect. Losses are unknown for 1 connection."
         );
     }
 
