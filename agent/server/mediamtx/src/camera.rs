@@ -60,9 +60,12 @@ pub async fn probe(camera: &Camera) -> Result<(), CameraFault> {
                 .wrap(stream)
                 .await
                 .map_err(|error| handshake_fault(&error))?;
-            Conversation::new(stream, url, camera.credentials())
-                .try_stream(transport)
-                .await
+            let conversation = Conversation::new(stream, url, camera.credentials());
+            match conversation.try_stream(transport).await {
+                // With TLS, UDP needs SRTP, which MediaMTX offers but this probe does not.
+                Err(CameraFault::NoUdp) => Ok(()),
+                answer => answer,
+            }
         } else {
             Conversation::new(stream, url, camera.credentials())
                 .try_stream(transport)
