@@ -15,6 +15,7 @@ use crate::reply::Error;
 use crate::{Control, lock};
 
 const DEFAULTS_MAX_AGE: Duration = Duration::from_secs(10);
+pub(crate) const DELETE_AFTER: &str = "recordDeleteAfter";
 
 #[derive(Default)]
 pub(crate) struct Cache {
@@ -29,7 +30,7 @@ pub(crate) struct Configured {
     /// Includes the implicit catch-all path.
     pub paths: Paths,
     /// The keys of `[recording]` and `[[recording.camera]]`, under MediaMTX's names.
-    retentions: Paths,
+    pub retentions: Paths,
 }
 
 impl Control {
@@ -85,13 +86,11 @@ impl Control {
             )
             .await?;
         let mut defaults: Fields = serde_json::from_value(answer).map_err(Error::unavailable)?;
+        let overrides = self.overrides().unwrap_or_default();
+        let mut hooks = overrides.settings().map("pathDefaults").to_json();
+        show_default_retention(&mut defaults, &hooks);
+
         // MediaMTX has the adapted hooks, but an application knows the original ones.
-        let mut hooks = self
-            .overrides()
-            .unwrap_or_default()
-            .settings()
-            .map("pathDefaults")
-            .to_json();
         hooks.retain(|key, _| key.starts_with("runOn"));
         defaults.extend(hooks.clone());
         defaults.extend(keys::with_current_names(hooks));
@@ -166,6 +165,15 @@ impl Configured {
         fields.insert("name".to_owned(), name.into());
         fields
     }
+}
+
+/// A node's MediaMTX shows zero, which means forever, because the agent deletes in its place.
+pub(crate) fn show_default_retention(defaults: &mut Fields, overrides: &Fields) {
+    let own = overrides.get(DELETE_AFTER).and_then(Value::as_str);
+    let retention = own
+        .and_then(duration)
+        .unwrap_or(mediamtx_config::DEFAULT_RETENTION);
+    defaults.insert(DELETE_AFTER.to_owned(), show_duration(retention).into());
 }
 
 /// Formats a duration as MediaMTX does, such as `1d2h0m0s`. Zero is empty.

@@ -13,7 +13,7 @@ use mtxfleet_wire::NodeId;
 use serde::{Deserialize, Serialize};
 use toml_edit::{DocumentMut, Table, value};
 
-use crate::configured::Configured;
+use crate::configured::{Configured, DELETE_AFTER};
 use crate::reply::Error;
 
 const TRANSPORT: &str = "rtspTransport";
@@ -82,6 +82,17 @@ impl Edit {
             self.fields.remove(TRANSPORT);
         }
 
+        // The default retention is only a buffer. Storing it would shorten an earlier retention that
+        // still protects recordings, and overrule one that the fleet gets later.
+        if self.fields.get(DELETE_AFTER) == built_in.get(DELETE_AFTER)
+            && !configured
+                .retentions
+                .effective(name)
+                .contains_key(DELETE_AFTER)
+        {
+            self.fields.remove(DELETE_AFTER);
+        }
+
         for (key, value) in &self.fields {
             let is_known = keys::all().any(|known| known == key);
             keys::check_supported(key, value).map_err(|why| {
@@ -140,6 +151,10 @@ impl Edit {
 
     /// Applies the edit to `paths`, which show the current settings. Nothing changes if it fails.
     pub(crate) fn apply(&self, paths: &mut Paths, is_on_network: bool) -> Result<(), Error> {
+        let inherited = match self.name {
+            Some(_) => paths.defaults.clone(),
+            None => Fields::new(),
+        };
         let fields = match (&self.name, self.verb) {
             (None, _) => &mut paths.defaults,
             (Some(name), Verb::Add) if paths.paths.contains_key(name) => {
@@ -160,21 +175,35 @@ impl Edit {
             (Some(name), _) => paths.paths.entry(name.clone()).or_default(),
         };
 
+        let is_tied = |own: &Fields| {
+            let mut all = inherited.clone();
+            all.extend(own.clone());
+            needs_node(&all, is_on_network)
+        };
+        let was_tied = self.verb != Verb::Add && is_tied(fields);
+        // The API does not show the pin, so an application cannot send it back.
+        let pin = fields.get(NODE_KEY).cloned();
         if self.verb == Verb::Replace {
             fields.clear();
         }
-        let needed_node = needs_node(fields, is_on_network);
         fields.extend(
             self.fields
                 .clone()
                 .into_iter()
                 .filter(|(key, _)| !is_retention(key)),
         );
-        match (needed_node, needs_node(fields, is_on_network), &self.node) {
-            _ if self.fields.contains_key(NODE_KEY) => {}
-            (false, true, Some(node)) => _ = fields.entry(NODE_KEY).or_insert(node.as_str().into()),
-            (true, false, _) => _ = fields.remove(NODE_KEY),
-            _ => {}
+
+        if self.fields.contains_key(NODE_KEY) {
+            return Ok(());
+        }
+        if is_tied(fields) {
+            let is_new =
+                (!was_tied || self.verb == Verb::Replace) && !inherited.contains_key(NODE_KEY);
+            let here = self.node.as_ref().filter(|_| is_new);
+            let node = pin.or_else(|| Some(here?.as_str().into()));
+            fields.extend(node.map(|node| (NODE_KEY.to_owned(), node)));
+        } else if was_tied {
+            fields.remove(NODE_KEY);
         }
         Ok(())
     }

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use toml_edit::DocumentMut;
 
 use crate::changes::has_ended;
-use crate::configured::Configured;
+use crate::configured::{Configured, show_default_retention};
 use crate::edit::{Edit, Verb};
 use crate::reply::Error;
 
@@ -24,6 +24,13 @@ fn show(settings: &str) -> Value {
     configured(settings).show(&Fields::new(), "gate").into()
 }
 
+fn built_in() -> Fields {
+    let of_node = json!({ "rtspTransport": "automatic", "recordDeleteAfter": "" });
+    let mut defaults = serde_json::from_value(of_node).unwrap();
+    show_default_retention(&mut defaults, &Fields::new());
+    defaults
+}
+
 fn write(settings: &str, verb: Verb, name: &str, body: Value) -> Result<String, Error> {
     let mut current = configured(settings);
     let edit = Edit {
@@ -32,8 +39,7 @@ fn write(settings: &str, verb: Verb, name: &str, body: Value) -> Result<String, 
         fields: serde_json::from_value(body).unwrap(),
         node: "m1".parse().ok(),
     };
-    let built_in = Fields::from_iter([("rtspTransport".to_owned(), "automatic".into())]);
-    let edit = edit.checked(&current, &built_in, &[])?;
+    let edit = edit.checked(&current, &built_in(), &[])?;
     let mut document = settings.parse().unwrap();
     edit.apply(&mut current.paths, true)?;
     edit.store(&current.paths, &mut document)
@@ -194,6 +200,34 @@ fn path_is_pinned_while_its_source_is_local() {
     )
     .unwrap();
     assert_eq!([local, remote].map(|it| it.contains("m1")), [true, false]);
+}
+
+#[test]
+fn replaced_path_keeps_its_pin_and_an_inherited_command_needs_one() {
+    let pinned = "[paths.a]\nsource = 'rtsp://localhost:9/a'\nnode = 'm2'\n";
+    let body = json!({ "source": "rtsp://localhost:9/a" });
+    let replaced = write(pinned, Verb::Replace, "a", body).unwrap();
+    assert_eq!(configured(&replaced).paths.paths["a"]["node"], "m2");
+
+    let defaults = "[path_defaults]\nrunOnInit = 'ffmpeg'\n";
+    let added = write(defaults, Verb::Add, "a", json!({})).unwrap();
+    assert_eq!(configured(&added).paths.paths["a"]["node"], "m1");
+}
+
+#[test]
+fn default_retention_is_shown_but_never_stored() {
+    let shown = configured(GATE).show(&built_in(), "gate")["recordDeleteAfter"].clone();
+    assert_eq!(shown, "5m0s");
+    let written = write(
+        GATE,
+        Verb::Patch,
+        "gate",
+        json!({ "recordDeleteAfter": shown }),
+    );
+    assert!(!written.unwrap().contains("retention"));
+
+    let forever = json!({ "recordDeleteAfter": "" });
+    assert!(write("", Verb::Add, "~^keep/", forever).is_err());
 }
 
 #[test]
