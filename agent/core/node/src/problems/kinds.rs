@@ -236,7 +236,7 @@ kinds! {
     /// $ systemctl restart mtxfleet
     ADDRESS_FAMILY = "address_family", Critical, 0,
         "A node listens on one IP version and advertises the other.",
-        "on NAME: mtxfleet check-config /etc/mtxfleet/agent.toml";
+        "on NAME: grep -E 'listen|advertise|seeds' /etc/mtxfleet/agent.toml";
     /// A name in [`balancer.names`](../ref/config.md#balancer) does not resolve, or resolves to an
     /// address where no load balancer runs.
     /// Impact: Cameras and viewers that use the name cannot open new connections.

@@ -146,6 +146,18 @@ fn helm_change(remedy: &str) -> Option<&'static str> {
 mod tests {
     use super::*;
 
+    /// A problem is recognised by its remedy, so a shared one would get another problem's advice.
+    #[test]
+    fn remedy_that_changes_helm_values_belongs_to_one_problem() {
+        for kind in kinds::ALL
+            .iter()
+            .filter(|it| helm_change(it.remedy).is_some())
+        {
+            let sharing = kinds::ALL.iter().filter(|it| it.remedy == kind.remedy);
+            assert_eq!(Vec::from_iter(sharing.map(|it| it.id)), [kind.id]);
+        }
+    }
+
     #[test]
     fn remedies_name_only_pods_and_files_that_exist() {
         let release = Release {
