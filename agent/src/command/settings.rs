@@ -128,8 +128,7 @@ async fn edit(api: &Api, file: Option<PathBuf>, force: bool, why: String) -> any
             None => None,
         };
         let new = file.resolve(&current, base.as_deref(), force)?;
-        note_kept_access(&text, &new);
-        super::client_addresses::note_first_balancers(&text, &new);
+        note_side_effects(&current, &new);
         let removals = file::describe_removals(&current, &new);
         submit(api, &text, new_request(from, new, why, Vec::new())).await?;
         eprint!("{}", removals.unwrap_or_default());
@@ -148,8 +147,7 @@ async fn edit(api: &Api, file: Option<PathBuf>, force: bool, why: String) -> any
             return print_text("No changes.\n");
         }
 
-        note_kept_access(&text, &new);
-        super::client_addresses::note_first_balancers(&text, &new);
+        note_side_effects(&current, &new);
         let began = Instant::now();
         let request = new_request(from.clone(), new, why.clone(), Vec::new());
         let saving = async {
@@ -178,6 +176,18 @@ async fn edit(api: &Api, file: Option<PathBuf>, force: bool, why: String) -> any
         if exit::code_for(&error) != Some(Exit::Refused) || !confirm_retry(&error)? {
             return Err(error.context(format!("your edits are saved in {}", file.keep())));
         }
+    }
+}
+
+fn note_side_effects(current: &SettingsView, new: &str) {
+    note_kept_access(&current.text, new);
+    super::client_addresses::note_first_balancers(&current.text, new);
+    for key in file::overridden_tokens(current, new) {
+        eprintln!(
+            "warning: the old http.{key} stays valid, and the new one has no effect, on each node \
+             whose agent.toml sets it, as this one does. On Kubernetes and AWS, that is every \
+             node; see \"Rotate a token\" in the manual."
+        );
     }
 }
 

@@ -169,6 +169,21 @@ pub(super) fn removes_token(current: &SettingsView, new: &str) -> bool {
     had_token == Some(true) && has_token == Some(false) && !has_own_token
 }
 
+/// Returns the tokens in `[http]` that `new` changes, although the node's own file overrides them.
+pub(super) fn overridden_tokens(current: &SettingsView, new: &str) -> Vec<&'static str> {
+    let [old, new] = [current.text.as_str(), new].map(|text| {
+        let mut settings = text.parse::<toml::Table>().ok()?;
+        settings.remove("http")
+    });
+    let mut keys = vec!["token", "worker_token"];
+    keys.retain(|key| {
+        let [old, new] = [&old, &new].map(|http| http.as_ref()?.get(key));
+        let name = format!("http.{key}");
+        old != new && current.own.iter().any(|own| own.starts_with(&name))
+    });
+    keys
+}
+
 #[cfg(test)]
 mod tests {
     use mtxfleet_wire::{SettingsId, SettingsVersion, UnixMillis};
@@ -205,6 +220,17 @@ mod tests {
             assert!(resolve(false).is_err(), "{input}");
             assert_eq!(resolve(true).unwrap(), input);
         }
+    }
+
+    #[test]
+    fn new_token_that_the_node_overrides_is_named() {
+        let current = SettingsView {
+            own: vec!["http.token_file".to_owned()],
+            ..settings("1-a", ANNA)
+        };
+        let new = "[http]\ntoken = 'b'\nworker_token = 'c'\n";
+        assert_eq!(overridden_tokens(&current, new), ["token"]);
+        assert!(overridden_tokens(&current, BOB).is_empty());
     }
 
     #[test]
