@@ -252,6 +252,18 @@ class Up(unittest.TestCase):
         self.assertEqual(self.gaps(viewer), [])
         self.assertIs(self.holder([first, copy]), first)
 
+    def test_join_that_timed_out_can_be_repeated(self):
+        first, second = self.boot(1, OLD_SERVER), self.boot(2)
+        first.run("mtxfleet up /etc/mediamtx/mediamtx.yml --yes", within=120)
+        # Protocol 17 is UDP, which carries the gossip.
+        second.run("ip rule add ipproto 17 blackhole")
+        second.run("! mtxfleet up --join -", first.run("mtxfleet invite"), within=180)
+        self.assertIsNone(second.tries("systemctl is-active mediamtx mediamtx@distribution"))
+
+        second.run("ip rule delete ipproto 17 blackhole")
+        second.run("mtxfleet up --join -", first.run("mtxfleet invite"), within=120)
+        self.wait_in_service([first, second])
+
     def test_upgrade_keeps_services_whose_files_are_mistyped(self):
         first, second = fleet = [self.boot(1, OLD_SERVER), self.boot(2, release="trixie")]
         first.run(f"mtxfleet up /etc/mediamtx/mediamtx.yml --address {FLOATING} --yes", within=120)

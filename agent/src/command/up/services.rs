@@ -83,6 +83,8 @@ pub(super) struct Services {
     drain_within: Option<Duration>,
     started: Vec<&'static str>,
     has_renamed_unit: bool,
+    /// Whether any MediaMTX that runs is ours. An agent starts its own if it finds none.
+    owns_servers: bool,
 }
 
 impl Services {
@@ -91,6 +93,7 @@ impl Services {
             drain_within,
             started: Vec::new(),
             has_renamed_unit: false,
+            owns_servers: false,
         }
     }
 
@@ -147,6 +150,7 @@ impl Supervisor for Services {
         let units: &[&str] = match part {
             Part::Agents => {
                 self.prepare(plan).await?;
+                self.owns_servers = plan.is_new && plan.previous.is_none();
                 if plan.former_address.is_some() {
                     systemctl(&["stop", "mediamtx", "mediamtx@distribution"]).await?;
                 }
@@ -211,7 +215,7 @@ impl Supervisor for Services {
             _ = systemctl(&["kill", "--signal=KILL", unit]).await;
         }
         // Before it stopped, an agent may have requested a restart of its MediaMTX.
-        if self.started.contains(&SERVER_UNITS[0]) {
+        if self.owns_servers || self.started.contains(&SERVER_UNITS[0]) {
             _ = systemctl(&["stop", "mediamtx-restart"]).await;
             _ = systemctl(&[&["stop"], &SERVER_UNITS[..]].concat()).await;
         }
