@@ -239,6 +239,9 @@ class MistypedAddress(NetworkCase):
         self.assertIn(f"http://{self.address}:8780/", second.up("--address", self.address).process.output())
         wait_for("one address", lambda: not re.search(rf"{typo}\b", first.mtxfleet("status")), 60, 1)
         wait_for("gossip", lambda: all(count_active_machines(host) == 2 for host in self.fleet))
+        # A balancer is active before it has reported that its machine can take the address.
+        holder = self.holder()
+        wait_for("a standby", lambda: holder.tries(f"{holder.program} drain {holder.name} --balancer --dry-run"))
         self.move()
 
 
