@@ -16,6 +16,8 @@ use crate::command::init::host::{has_address, has_units};
 use crate::command::init::old_server::{KEPT_UNIT, Manager, UNIT_DIR};
 
 const SHUTDOWN_UNIT: &str = "mtxfleet-drain-at-shutdown";
+/// `TimeoutStopSec` of that unit.
+const MAX_SHUTDOWN_DRAIN: Duration = Duration::from_secs(30 * 60);
 const PRESET_DIR: &str = "/etc/systemd/system-preset";
 const SERVER_UNITS: [&str; 2] = ["mediamtx", "mediamtx@distribution"];
 const ADDRESS_UNITS: [&str; 2] = ["mtxfleet-address", "mtxfleet-socket-mover"];
@@ -100,15 +102,21 @@ impl Services {
     async fn prepare(&self, plan: &Plan) -> anyhow::Result<()> {
         let directory = Path::new(UNIT_DIR).join(format!("{SHUTDOWN_UNIT}.service.d"));
         let file = directory.join("mtxfleet-up.conf");
+        if self.drain_within > Some(MAX_SHUTDOWN_DRAIN) {
+            eprintln!(
+                "warning: systemd ends the drain at shutdown after 30 minutes, so --drain-within is limited to that"
+            );
+        }
         // `up --if-moved` runs in a sandbox that cannot write these files.
         if self.drain_within.is_some() || !file.exists() {
+            let limit = self
+                .drain_within
+                .unwrap_or(DEFAULT_DRAIN_TIME)
+                .min(MAX_SHUTDOWN_DRAIN);
             fs::create_dir_all(&directory)?;
             fs::write(
                 file,
-                format!(
-                    "[Service]\nEnvironment=DRAIN_WITHIN={}s\n",
-                    self.drain_within.unwrap_or(DEFAULT_DRAIN_TIME).as_secs()
-                ),
+                format!("[Service]\nEnvironment=DRAIN_WITHIN={}s\n", limit.as_secs()),
             )?;
 
             // The package's preset disables this unit, and `systemctl preset-all` would apply that.
