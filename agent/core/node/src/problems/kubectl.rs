@@ -126,7 +126,7 @@ fn helm_change(remedy: &str) -> Option<&'static str> {
         ),
         (
             &kinds::SETTINGS_DIFFER,
-            "these keys in settings.extra instead of nodes.config",
+            "these keys in settings.extra instead of nodes.config, and tokens only in the Secret with the credentials",
         ),
         (
             &kinds::OWN_SETTINGS_DIFFER,
