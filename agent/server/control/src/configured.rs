@@ -87,10 +87,11 @@ impl Control {
             .await?;
         let mut defaults: Fields = serde_json::from_value(answer).map_err(Error::unavailable)?;
         let overrides = self.overrides().unwrap_or_default();
-        let mut hooks = overrides.settings().map("pathDefaults").to_json();
-        show_default_retention(&mut defaults, &hooks);
+        let own_defaults = overrides.settings().map("pathDefaults").to_json();
+        show_default_retention(&mut defaults, &own_defaults);
 
         // MediaMTX has the adapted hooks, but an application knows the original ones.
+        let mut hooks = own_defaults;
         hooks.retain(|key, _| key.starts_with("runOn"));
         defaults.extend(hooks.clone());
         defaults.extend(keys::with_current_names(hooks));
