@@ -4,6 +4,7 @@
 enabled: true
 
 # Replace "mtxfleet" in names and labels, or the whole prefix of names. Do not change them after the installation.
+# The prefix is cut to 32 characters, which must differ between the releases in a namespace.
 nameOverride: ""
 fullnameOverride: ""
 
