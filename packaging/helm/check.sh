@@ -60,7 +60,7 @@ check --set autoscaling.enabled=true,autoscaling.ingestion.headroom=0.3
 check --set autoscaling.enabled=true,podMonitor.enabled=true,keepSecrets=true,webrtc.enabled=true,balancer.tlsSecret=tls \
     --set archive.url=https://s3.example/recordings,archive.accessKey=key,archive.existingSecret=archive \
     --set-json 'settings.users=[{"name": "gate", "password": "a\"<b", "publish": ["gate/*"]}]' \
-    --set-json 'settings.cameras=[{"name": "yard", "url": "rtsp://camera.example/1", "record": false}]' \
+    --set-json 'settings.cameras=[{"name": "yard", "url": "rtsp://camera.example/1", "record": false}, {"name": "hall", "url": "srt://camera.example:8890"}]' \
     --set-json 'nodes.config={"log": {"format": "json"}, "mediamtx": {"rtmp": "0.0.0.0:1935"}}'
 
 digest=sha256:$(sha256sum </dev/null | cut -c1-64)
