@@ -117,6 +117,29 @@ async fn each_response_maps_to_a_fault() {
 }
 
 #[tokio::test]
+async fn camera_with_tls_may_refuse_udp_without_srtp() {
+    mtxfleet_sys::tls::install_crypto();
+    let identity = mtxfleet_tls::Identity::from_seed(&[1; 32]);
+    let (plain, _task) = mock_camera(vec![described(), status("461 Unsupported Transport")]).await;
+    let plain = url::Url::parse(&plain).expect("valid");
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("bound");
+    let url = format!("rtsps://{}/live", listener.local_addr().expect("bound"));
+    let acceptor = tokio_rustls::TlsAcceptor::from(identity.server());
+    tokio::spawn(async move {
+        let (client, _) = listener.accept().await?;
+        let mut client = acceptor.accept(client).await?;
+        let mut camera = tokio::net::TcpStream::connect(plain.authority()).await?;
+        tokio::io::copy_bidirectional(&mut client, &mut camera).await
+    });
+
+    let keys = format!(
+        "transport = \"udp\"\nfingerprint = \"{}\"",
+        identity.fingerprint()
+    );
+    assert_eq!(probe(&camera(&url, &keys)).await, Ok(()));
+}
+
+#[tokio::test]
 async fn credentials_are_tried_once_with_the_requested_scheme() {
     let challenge = "RTSP/1.0 401 Unauthorized\r\nWWW-Authenticate: Basic realm=\"x\"\r\n\
                      WWW-Authenticate: Digest realm=\"x\", nonce=\"1\"\r\n\r\n";
