@@ -5,6 +5,7 @@
 use std::fs::File;
 use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
@@ -14,12 +15,16 @@ use futures::{Stream, TryStreamExt as _};
 use md5::{Digest as _, Md5};
 use reqwest::{Body, Method, RequestBuilder, Response, StatusCode};
 use tokio::io::{AsyncReadExt as _, AsyncSeekExt as _};
+use tokio::sync::Notify;
+use tokio::time::timeout;
 
 use super::{ErrorResponse, GET, STALL, Storage, StorageError, element};
 
 /// The part size. A day of video at 50 Mbit/s needs about 8,000 parts.
 pub(super) const PART: u64 = 64 << 20;
-/// The timeout for one part, which allows for a link as slow as 1 Mbit/s.
+/// How long a request may go without progress. A part has no limit on its total time, because
+/// concurrent uploads share the link. After the last read from disk, a slow link still needs minutes
+/// to empty the socket's buffer.
 const PUT_TIMEOUT: Duration = Duration::from_secs(600);
 /// The number of bytes read from disk at a time.
 const CHUNK_SIZE: u64 = 256 << 10;
@@ -154,18 +159,24 @@ impl Storage {
             } else {
                 None
             };
+            let progress = Arc::new(Notify::new());
             let with = |request: RequestBuilder| {
                 let request = sum
                     .iter()
                     .fold(request, |request, sum| request.header("content-md5", sum));
-                let body = Body::wrap_stream(pieces(file.to_owned(), begin, length));
+                let progress = Arc::clone(&progress);
+                let body = pieces(file.to_owned(), begin, length)
+                    .inspect_ok(move |_| progress.notify_one());
                 request
                     .header("content-length", length)
-                    .timeout(PUT_TIMEOUT)
-                    .body(body)
+                    .body(Body::wrap_stream(body))
             };
 
-            match self.call(PUT, Method::PUT, url, with).await {
+            let answer = tokio::select! {
+                answer = self.call(PUT, Method::PUT, url, with) => answer,
+                error = stalled(&progress) => Err(error),
+            };
+            match answer {
                 Err(StorageError::Refused(_, refusal))
                     if refusal.status == StatusCode::BAD_REQUEST && !has_sum =>
                 {
@@ -202,6 +213,12 @@ impl Storage {
             .await
             .map_err(|error| super::unreachable_error(PUT, error))
     }
+}
+
+/// Returns once `progress` has not been notified for [`PUT_TIMEOUT`].
+async fn stalled(progress: &Notify) -> StorageError {
+    while timeout(PUT_TIMEOUT, progress.notified()).await.is_ok() {}
+    StorageError::Unreachable(PUT, "the upload makes no progress".to_owned())
 }
 
 fn unexpected_response(what: &str) -> StorageError {

@@ -290,6 +290,60 @@ async fn multipart_works_if_empty_posts_need_a_length() {
 }
 
 #[tokio::test]
+async fn upload_times_out_only_without_progress() {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    // Each step exceeds the buffers of the sockets, so the client must read from disk in it.
+    const STEP: u64 = 16 << 20;
+    const LENGTH: u64 = 4 * STEP;
+    _ = rustls::crypto::ring::default_provider().install_default();
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}/recordings", listener.local_addr().unwrap());
+    let keys = Keys::Fixed {
+        id: "id".to_owned(),
+        secret: "secret".to_owned(),
+    };
+    let storage = Storage::new(&url.parse().unwrap(), "us-east-1".to_owned(), keys, || {
+        UnixMillis(1_577_836_800_000)
+    })
+    .unwrap();
+    let segment = tempfile::NamedTempFile::new().unwrap();
+    segment.as_file().set_len(LENGTH).unwrap();
+
+    let slow_store = async {
+        let (mut socket, _) = listener.accept().await.unwrap();
+        let mut buffer = vec![0; STEP as usize];
+        for step in 0..LENGTH / STEP {
+            if step > 0 {
+                tokio::time::pause();
+                tokio::time::advance(Duration::from_secs(400)).await;
+                tokio::time::resume();
+            }
+            _ = socket.read_exact(&mut buffer).await;
+        }
+        _ = socket
+            .write_all(
+                b"HTTP/1.1 200 OK\r\netag: \"1\"\r\ncontent-length: 0\r\nconnection: close\r\n\r\n",
+            )
+            .await;
+        socket
+    };
+    let upload = || storage.put("cam1/day", segment.path(), LENGTH);
+
+    let (slow, _socket) = tokio::join!(upload(), slow_store);
+    slow.expect("it took 20 minutes, but never paused for 10");
+    tokio::select! {
+        stalled = upload() => assert!(stalled.unwrap_err().to_string().contains("no progress")),
+        () = async {
+            let (mut socket, _) = listener.accept().await.unwrap();
+            socket.read_u8().await.unwrap();
+            tokio::time::pause();
+            tokio::time::sleep(Duration::from_secs(3_600)).await;
+        } => panic!("the upload still waits for a store that reads nothing"),
+    }
+}
+
+#[tokio::test]
 async fn throttled_part_is_retried() {
     assert_multipart_succeeds(Bucket {
         is_busy: true,
