@@ -72,7 +72,17 @@ impl TokenVerifier {
         let Some(token) = Token::parse(&request.token) else {
             return false;
         };
-        if !self.keys(&token).await.verifies(&token) {
+        // A provider may replace a key and keep its ID, so only the signature shows that a token's
+        // key is known.
+        let cached = Arc::clone(&self.known.lock().await.keys);
+        let is_known = cached.verifies(&token);
+        let keys = self.keys(is_known).await;
+        let is_signed = if keys == cached {
+            is_known
+        } else {
+            keys.verifies(&token)
+        };
+        if !is_signed {
             return false;
         }
 
@@ -92,10 +102,9 @@ impl TokenVerifier {
     }
 
     /// Returns the keys, refreshing them first if necessary. Concurrent callers wait for the same
-    /// refresh.
-    async fn keys(&self, token: &Token<'_>) -> Arc<KeySet> {
+    /// refresh. `is_known` says whether the cached keys verify the caller's token.
+    async fn keys(&self, is_known: bool) -> Arc<KeySet> {
         let mut known = self.known.lock().await;
-        let is_known = known.keys.has_key_for(token);
         let after = match (known.failed, is_known) {
             (true, _) => RETRY_DELAY,
             (false, true) => REFRESH_INTERVAL,

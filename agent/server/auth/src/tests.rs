@@ -250,13 +250,14 @@ fn proxy_environment_variables_are_ignored() {
 #[tokio::test]
 async fn key_set_is_refreshed_for_a_new_key() {
     let pair = |seed: u8| Ed25519KeyPair::from_seed_unchecked(&[seed; 32]).unwrap();
+    let id = |seed: u8| (seed % 10).to_string();
     let set = |seed: u8| {
         let x = URL_SAFE_NO_PAD.encode(pair(seed).public_key());
-        json!({"keys": [{"kty": "OKP", "crv": "Ed25519", "kid": seed.to_string(), "x": x}]})
+        json!({"keys": [{"kty": "OKP", "crv": "Ed25519", "kid": id(seed), "x": x}]})
     };
     let token = |seed: u8| {
         let claims = json!({"mediamtx_permissions": [{"action": "read", "path": "cam1"}]});
-        let parts = [json!({"alg": "EdDSA", "kid": seed.to_string()}), claims];
+        let parts = [json!({"alg": "EdDSA", "kid": id(seed)}), claims];
         let text = parts
             .map(|part| URL_SAFE_NO_PAD.encode(part.to_string()))
             .join(".");
@@ -303,6 +304,13 @@ async fn key_set_is_refreshed_for_a_new_key() {
     };
     pass(11).await;
     assert!(allows("read", "cam1", 2).await && !allows("read", "cam1", 1).await);
+
+    // The provider replaces the key twice, and keeps its ID.
+    for (new, old) in [(12, 2), (2, 12)] {
+        *published.lock().await = set(new);
+        pass(3).await;
+        assert!(allows("read", "cam1", new).await && !allows("read", "cam1", old).await);
+    }
 
     // A key is removed, and the client that triggers the refresh disconnects before it completes.
     let mut answer = published.lock().await;

@@ -53,12 +53,6 @@ impl KeySet {
         self.0.is_empty()
     }
 
-    pub(super) fn has_key_for(&self, token: &Token<'_>) -> bool {
-        self.0
-            .iter()
-            .any(|key| token.key_id.as_ref().is_none_or(|id| key.id == *id))
-    }
-
     /// A token with a key ID must be signed by the first key that has this ID. Any key may sign a
     /// token without one.
     pub(super) fn verifies(&self, token: &Token<'_>) -> bool {
