@@ -33,7 +33,11 @@ impl RequireAuth {
         let current = api.settings(None).await?;
         let mut settings = document(&current)?;
         let was_open = is_open(&current, &settings)? || remove_open_entries(&mut settings);
-        let report = unauthenticated_clients(&api).await?;
+        let mut report = unauthenticated_clients(&api).await?;
+        let auth_server = settings.get("access").and_then(|access| access.get("http"));
+        if auth_server.is_some() && !report.is_empty() {
+            report += "Your authentication server may still admit clients without credentials.\n";
+        }
         let shown = if report.is_empty() {
             "All connected clients are authenticated, or in a network that needs no credentials.\n"
         } else {

@@ -33,7 +33,9 @@ pub fn watch(
         let mut earlier = Vec::new();
         while !found.is_closed() {
             tokio::time::sleep(POLL_INTERVAL).await;
-            if authenticator.allows_anonymous() {
+            // An authentication server may admit a client by its address alone. The clients that it
+            // refuses are reported as `login_refused`.
+            if authenticator.allows_anonymous() || authenticator.has_auth_server() {
                 cameras.clear();
                 found.send_replace(Vec::new());
                 continue;

@@ -5,6 +5,7 @@ use mtxfleet_auth::{AuthRequest, Authenticator};
 use mtxfleet_config_reader::FLEET_USER;
 use mtxfleet_mediamtx::{ClientSession, MediaMtx};
 use mtxfleet_node::server::sample::{Protocol, ServerProblem, SessionState};
+use mtxfleet_tls::proof::is_proof;
 use mtxfleet_wire::{UnauthenticatedClientView, split_ticket_user};
 
 /// Lists the currently connected clients that lack valid credentials.
@@ -29,10 +30,11 @@ pub fn without_credentials(
     authenticator: &Authenticator,
 ) -> Option<UnauthenticatedClientView> {
     let publishes = session.state == SessionState::Publish;
-    // MediaMTX's session list does not show the `Authorization: Bearer` header. Assume that every
-    // HLS or WebRTC client may have sent a token in it.
-    let unlisted_token =
-        matches!(session.protocol, Protocol::Hls | Protocol::WebRtc).then(|| "unlisted".to_owned());
+    // MediaMTX's session list shows neither the `Authorization: Bearer` header of an HLS or WebRTC
+    // client, nor the session grant with which a balancer reads for its viewers.
+    let may_have_token = matches!(session.protocol, Protocol::Hls | Protocol::WebRtc)
+        || !publishes && session.query.split('&').any(is_proof);
+    let unlisted_token = may_have_token.then(|| "unlisted".to_owned());
     let question = AuthRequest {
         ip: session.ip().map(|ip| ip.to_string()).unwrap_or_default(),
         user: split_ticket_user(&session.user).0.to_owned(),
@@ -43,6 +45,9 @@ pub fn without_credentials(
             .unwrap_or_default(),
         action: if publishes { "publish" } else { "read" }.to_owned(),
         path: session.stream,
+        rest: [("query".to_owned(), session.query.into())]
+            .into_iter()
+            .collect(),
         ..AuthRequest::default()
     };
 
@@ -83,8 +88,17 @@ mod tests {
             http: Some("http://127.0.0.1:1/".parse().unwrap()),
             ..closed.clone()
         };
-        let [closed, external] =
-            [closed, external].map(|access| Authenticator::new(Some(&access), Vec::new()).unwrap());
+        let tokens = Access {
+            tokens: Some(mtxfleet_auth::JwtSettings {
+                jwks: "http://127.0.0.1:1/".parse().unwrap(),
+                claim: "permissions".to_owned(),
+                issuer: None,
+                audience: None,
+            }),
+            ..closed.clone()
+        };
+        let [closed, external, tokens] = [closed, external, tokens]
+            .map(|access| Authenticator::new(Some(&access), Vec::new()).unwrap());
         let is_reported = |authenticator: &Authenticator, protocol, query: &str| {
             let session = ClientSession {
                 protocol,
@@ -104,13 +118,17 @@ mod tests {
             (Protocol::Rtsp, "worker=a&token=x"),
             (Protocol::Rtmp, "jwt=x"),
             (Protocol::Hls, ""),
+            (Protocol::Rtsp, "balancer=m1&mtxfleet-own=0f"),
         ] {
+            assert!(!is_reported(&tokens, protocol, query), "{query}");
             assert!(
                 !is_reported(&external, protocol, query) && is_reported(&closed, protocol, query),
                 "{query}"
             );
         }
-        assert!(is_reported(&external, Protocol::Rtsp, "worker=token"));
+        assert!(is_reported(&tokens, Protocol::Rtsp, "worker=token"));
+        assert!(!is_reported(&external, Protocol::Rtmp, "key=x"));
+        assert!(is_reported(&external, Protocol::Rtmp, ""));
         assert!(!is_reported(&closed, Protocol::Hls, "cdn"));
     }
 }

@@ -194,12 +194,18 @@ impl Authenticator {
     /// The password is not checked.
     ///
     /// If an authentication server or JSON Web Tokens are configured, the user cannot be looked up
-    /// here. Any request with a user name or a token then returns true.
+    /// here. Any request with a user name or a token then returns true. An authentication server
+    /// may also take any query parameter for a key.
     pub fn knows(&self, request: &AuthRequest) -> bool {
         let rules = self.rules();
         let has_credentials = !request.user.is_empty() || !request.token.is_empty();
         let is_elsewhere = (rules.http.is_some() || rules.tokens.is_some()) && has_credentials;
-        is_elsewhere || self.has_user(request)
+        let may_have_key = rules.http.is_some() && !request.text("query").is_empty();
+        is_elsewhere || may_have_key || self.has_user(request)
+    }
+
+    pub fn has_auth_server(&self) -> bool {
+        self.rules().http.is_some()
     }
 
     fn has_user(&self, request: &AuthRequest) -> bool {

@@ -842,7 +842,8 @@ kinds! {
          authentication.",
         "on NAME: mtxfleet reload, after you limit applications.anonymous_api in agent.toml to \
          your application's addresses";
-    /// The client connected before the fleet started to require authentication.
+    /// The client connected before the fleet started to require authentication. This problem is not
+    /// reported if you use an authentication server.
     /// Impact: The client will be refused when it reconnects.
     /// Diagnosis: The status output lists the affected streams. For a balancer's clients, it shows the
     /// balancer's address. This command lists the clients with their own addresses.
