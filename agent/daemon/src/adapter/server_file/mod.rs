@@ -79,6 +79,9 @@ pub struct ServerFileWriter {
     /// True if the file was written while MediaMTX was not responding. MediaMTX starts watching the
     /// file only once it has started, so it may have missed that write.
     needs_rewrite: bool,
+    /// True if the last write failed, as on a full disk. The agent still applies the retentions of
+    /// that write, instead of those in the file.
+    has_unwritten_expiry: bool,
     /// True if the file had the configured users after the last sync, even if other settings were
     /// deferred.
     has_users: bool,
@@ -138,6 +141,7 @@ impl ServerFileWriter {
             own_settings: None,
             down: 0,
             needs_rewrite: false,
+            has_unwritten_expiry: false,
             has_users: false,
             disk: None,
             upgrade: None,
@@ -260,9 +264,11 @@ impl ServerFileWriter {
         self.warnings.clear();
         let config = self.config();
         let old = read_existing(&self.file).await?;
-        self.mediamtx
-            .expiry
-            .send_replace(old.as_ref().and_then(Document::expiry).cloned());
+        if !std::mem::take(&mut self.has_unwritten_expiry) {
+            self.mediamtx
+                .expiry
+                .send_replace(old.as_ref().and_then(Document::expiry).cloned());
+        }
         let disk = self.disk.as_ref().map(|disk| *disk.borrow());
         let is_paused = disk.is_some_and(|disk| disk.is_full);
         self.mediamtx.is_paused.store(is_paused, Ordering::Relaxed);
@@ -439,10 +445,15 @@ impl ServerFileWriter {
             dropped.extend(old_paths);
             document.paths().for_each(|kept| _ = dropped.remove(kept));
         });
-        self.mediamtx
-            .expiry
-            .send_replace(document.expiry().cloned());
-        self.write(text).await?;
+        // After a failed write, this is the update of the users, which has the file's retentions.
+        if !self.has_unwritten_expiry {
+            self.mediamtx
+                .expiry
+                .send_replace(document.expiry().cloned());
+        }
+        let written = self.write(text).await;
+        self.has_unwritten_expiry |= written.is_err();
+        written?;
         self.needs_rewrite = !matches!(server_state, ServerState::Up(_));
         Ok(if deferred.is_empty() {
             SyncOutcome::Written

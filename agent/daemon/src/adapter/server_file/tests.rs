@@ -312,6 +312,35 @@ async fn file_that_crashed_mediamtx_is_rewritten_with_its_cameras() {
     );
 }
 
+#[tokio::test]
+async fn retention_does_not_alternate_while_the_file_cannot_be_written() {
+    mtxfleet_sys::tls::install_crypto();
+    let fixture = Fixture::with("/no/such/program".into()).expect("a configuration");
+    let (pulls, _events) = Pulls::start(Arc::clone(&fixture.mediamtx), None);
+    let mut writer = ServerFileWriter {
+        pulls: None,
+        disk: Some(watch::channel(DiskState::default()).1),
+        ..fixture.writer(&pulls)
+    };
+    let mut expiry = fixture.mediamtx.expiry.subscribe();
+    fixture.settings("pathDefaults: {recordDeleteAfter: 720h}\n");
+    writer.sync().await.expect("written");
+    let written = expiry.borrow_and_update().clone();
+
+    std::fs::create_dir(fixture.dir.path().join("mediamtx.yml.new")).expect("created");
+    fixture.settings("pathDefaults: {recordDeleteAfter: 168h}\n");
+    writer
+        .sync()
+        .await
+        .expect_err("the temporary name is taken");
+    assert_ne!(*expiry.borrow_and_update(), written);
+    tokio::select! {
+        biased;
+        _ = expiry.wait_for(|expiry| *expiry == written) => panic!("the old retention has returned"),
+        outcome = writer.sync() => assert!(outcome.is_err()),
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn users_are_updated_even_if_other_settings_are_invalid() {
     mtxfleet_sys::tls::install_crypto();
