@@ -233,10 +233,9 @@ pub(super) fn differences(old: &toml::Table, new: &toml::Table) -> Vec<Change> {
         };
         let (verb, details) = match (old.get(entry), new.get(entry)) {
             (old, new) if old == new => return None,
-            (Some(_), Some(_)) if entry.1.ends_with("token") => (
-                "change",
-                "the fleet will accept both the backup's token and the current one",
-            ),
+            (Some(old), Some(new)) if entry.1.ends_with("token") => {
+                ("change", effect_on_tokens(old, new))
+            }
             (Some(_), Some(_)) => ("change", risk),
             (None, _) => ("add", risk),
             (_, None) => ("remove", ""),
@@ -255,6 +254,22 @@ pub(super) fn differences(old: &toml::Table, new: &toml::Table) -> Vec<Change> {
         .into_iter()
         .filter_map(change)
         .collect()
+}
+
+/// Describes the change of a key that has one token or a list of tokens.
+fn effect_on_tokens(old: &[&Value], new: &[&Value]) -> &'static str {
+    let [old, new] = [old, new].map(|values| {
+        let tokens = values.iter().flat_map(|value| match value {
+            Value::Array(list) => list.as_slice(),
+            one => std::slice::from_ref(*one),
+        });
+        BTreeSet::from_iter(tokens.filter_map(Value::as_str))
+    });
+    if new.is_superset(&old) {
+        "the fleet will accept both the restored token and the current one"
+    } else {
+        "the fleet will no longer accept the tokens that the restored version lacks"
+    }
 }
 
 /// Indexes settings by kind and name. A user can have several entries.
@@ -388,6 +403,15 @@ mod tests {
         let closed = toml::Table::new();
         assert!(details(&closed, &open).contains("without authentication"));
         assert_eq!(details(&open, &closed), "");
+    }
+
+    #[test]
+    fn preview_says_whether_a_token_is_revoked() {
+        let one = "http.token = 'new'".parse().expect("TOML");
+        let both = "http.token = ['new', 'old']".parse().expect("TOML");
+        let details = |old, new| differences(old, new).remove(0).details;
+        assert!(details(&one, &both).contains("accept both"));
+        assert!(details(&both, &one).contains("no longer accept"));
     }
 
     #[test]
