@@ -52,6 +52,42 @@ pub fn raise_with_default(
     Ok(())
 }
 
+/// Returns a warning if a camera has a new name in `new`, and a shorter retention under that name.
+pub fn rename_warning(old: &DocumentMut, new: &DocumentMut) -> Option<String> {
+    let [before, after] = [old, new].map(Retentions::from_settings);
+    let [old_urls, new_urls] = [old, new].map(urls_by_name);
+    let removed = old_urls
+        .iter()
+        .filter(|(name, _)| !new_urls.contains_key(*name));
+    let former_names: HashMap<_, _> = removed.map(|(name, url)| (*url, *name)).collect();
+
+    let mut names = Vec::new();
+    for (name, url) in &new_urls {
+        if let Some(former) = former_names.get(url)
+            && !old_urls.contains_key(name)
+            && after.get(Some(name)) < before.get(Some(former))
+        {
+            names.push(*name);
+        }
+    }
+    names.sort_unstable();
+    (!names.is_empty()).then(|| {
+        format!(
+            "the retention of a camera does not follow its new name, so new recordings of {names} will be \
+             deleted sooner. To keep them, add the new name to [[recording.camera]] with \
+             `mtxfleet settings edit`.",
+            names = abbreviate(&names)
+        )
+    })
+}
+
+fn urls_by_name(settings: &DocumentMut) -> HashMap<&str, &str> {
+    let cameras = (0..).map_while(|index: usize| settings.get("camera")?.get(index));
+    cameras
+        .filter_map(|camera| Some((camera.get("name")?.as_str()?, camera.get("url")?.as_str()?)))
+        .collect()
+}
+
 impl Retentions {
     pub fn from_settings(settings: &DocumentMut) -> Self {
         let read = |table: &Item| match table.get("retention")?.as_str()? {
@@ -193,6 +229,22 @@ mod tests {
         assert!(warning.contains("to door."), "{warning}");
         assert_eq!(day.override_warning(&week), None);
         assert_eq!(month.override_warning(&month), None);
+    }
+
+    #[test]
+    fn renamed_camera_that_loses_its_retention_is_named() {
+        let settings = |camera: &str, long_term: &str| {
+            let text = format!(
+                "camera = [{{ name = '{camera}', url = 'rtsp://camera/1' }}]\n[recording]\n\
+                 retention = '7d'\ncamera = [{{ name = '{long_term}', retention = '90d' }}]"
+            );
+            text.parse().expect("TOML")
+        };
+        let old = settings("gate", "gate");
+        let warning = rename_warning(&old, &settings("site/gate", "gate"));
+        assert!(warning.expect("a warning").contains("of site/gate "));
+        assert_eq!(rename_warning(&old, &settings("yard", "yard")), None);
+        assert_eq!(rename_warning(&old, &old), None);
     }
 
     #[test]

@@ -2,6 +2,7 @@
 //! retention also use this module, to say what will be deleted.
 
 use anyhow::ensure;
+use mtxfleet_import::retentions::{Retentions, rename_warning};
 use mtxfleet_wire::{ExpireCommand, Liveness, NodeId, PendingDeletion, Role};
 
 use super::api::{AgentAccess, Api};
@@ -67,16 +68,15 @@ impl Expire {
 
 /// Prints what will be deleted, if a change from the settings `old` to `new` concerns a retention.
 pub(super) async fn warn_after_change(api: &Api, old: &str, new: &str) {
-    let [old, new] = [old, new].map(|text| {
-        text.parse()
-            .ok()
-            .map(|it| mtxfleet_import::retentions::Retentions::from_settings(&it))
-    });
-    if let (Some(old), Some(new)) = (&old, &new) {
-        let warnings = [old.removal_warning(new), old.override_warning(new)];
-        for warning in warnings.into_iter().flatten() {
-            eprintln!("warning: {warning}");
-        }
+    let [before, after] = [old, new].map(|text| text.parse().unwrap_or_default());
+    let [old, new] = [&before, &after].map(Retentions::from_settings);
+    let warnings = [
+        old.removal_warning(&new),
+        old.override_warning(&new),
+        rename_warning(&before, &after),
+    ];
+    for warning in warnings.into_iter().flatten() {
+        eprintln!("warning: {warning}");
     }
     if old != new {
         warn(ask(api, true).await.unwrap_or_default());
