@@ -255,6 +255,11 @@ fn option(key: &str, text: &str, header: &Header) -> Result<Option<Value>, Strin
         _ if ["", "-", "n/a", "default"].contains(&lower.as_str()) => return Ok(None),
         "transport" => lower.into(),
         "fingerprint" => normalize_fingerprint(text).into(),
+        "retention" if text.ends_with('M') => {
+            return Err(format!(
+                "{key}: {text:?} could mean months or minutes; use days, as in 180d"
+            ));
+        }
         "retention" | "segment_duration" => {
             let words = [
                 ("days", "d"),

@@ -408,6 +408,15 @@ fn columns_that_a_spreadsheet_lacks_keep_their_values() {
 }
 
 #[test]
+fn six_months_are_not_read_as_six_minutes() {
+    let file = |retention| format!("name,url,retention\ngate,rtsp://10.0.0.8/1,{retention}\n");
+    for retention in ["6M", "6 M", "6 months"] {
+        import("", file(retention)).expect_err(retention);
+    }
+    import("", file("180D")).expect("valid");
+}
+
+#[test]
 fn export_has_no_formula_and_no_secret_from_a_url_and_imports_unchanged() {
     let file =
         "name,url,user,password\n-gate,rtsp://10.0.0.9/live?password=s3cret&ch=1,=1+1,@s3cret\n";
@@ -553,7 +562,7 @@ fn path_that_is_not_recording_keeps_its_own_retention() {
 }
 
 #[test]
-fn preview_warns_of_private_directories_and_of_a_cdn() {
+fn preview_warns_of_what_behaves_differently_in_a_fleet() {
     for (file, warning, is_expected) in [
         (
             "paths: {a: {source: 'unix+mpegts:///tmp/a.sock'}}",
@@ -568,6 +577,26 @@ fn preview_warns_of_private_directories_and_of_a_cdn() {
         (
             "paths: {a: {source: 'rtmp://camera/tmp/a'}}",
             "PrivateTmp",
+            false,
+        ),
+        (
+            "paths: {a: {runOnReady: 'ffmpeg -i rtsp://localhost:8554/$MTX_PATH a.mp4'}}",
+            "fixed port",
+            true,
+        ),
+        (
+            "paths: {a: {runOnDemand: 'ffmpeg -i rtsp://localhost:$RTSP_PORT/b a.mp4'}}",
+            "another stream",
+            true,
+        ),
+        (
+            "paths: {a: {runOnReady: 'ffmpeg -i rtsp://localhost:$RTSP_PORT/$MTX_PATH rtsp://localhost:$RTSP_PORT/b'}}",
+            "A hook ",
+            false,
+        ),
+        (
+            "paths: {a: {runOnDemand: 'ffmpeg -i rtsp://localhost:8554/b rtsp://localhost:8554/$MTX_PATH'}}",
+            "A hook ",
             false,
         ),
         ("hlsCDNSecret: secret", "CDN", true),

@@ -1,5 +1,7 @@
 //! Carries over paths, hooks and the control API when the fleet takes a server's place.
 
+use std::collections::BTreeSet;
+
 use mediamtx_config::Map;
 use mtxfleet_paths::keys::{self, lists};
 use mtxfleet_paths::{Fields, NODE_KEY, Paths};
@@ -102,6 +104,12 @@ pub(super) fn import(root: &Map, old: &[Path<'_>], listeners: &Listeners, source
                 .to_owned(),
         );
     }
+    let warnings = BTreeSet::from_iter(
+        paths
+            .values()
+            .flat_map(|(key, value)| input_warnings(key, value)),
+    );
+    source.notes.extend(warnings.into_iter().map(str::to_owned));
     if paths.values().any(|(key, value)| uses_tmp(key, value)) {
         source.notes.push(
             "A source or hook uses /tmp or /var/tmp. With the package, each MediaMTX has private \
@@ -152,6 +160,34 @@ pub(super) fn import(root: &Map, old: &[Path<'_>], listeners: &Listeners, source
             ));
         }
     }
+}
+
+/// Returns a warning for each RTSP input of a hook's ffmpeg that behaves differently in a fleet.
+fn input_warnings(key: &str, value: &serde_json::Value) -> Vec<&'static str> {
+    let command = value.as_str().filter(|_| key.starts_with("runOn"));
+    let words = Vec::from_iter(command.unwrap_or_default().split_whitespace());
+    let inputs = words.windows(2).filter(|pair| pair[0] == "-i");
+    let warning = |url: &str| {
+        let (host, stream) = url
+            .trim_matches(['"', '\''])
+            .strip_prefix("rtsp://")?
+            .split_once('/')?;
+        let is_local = host.contains("localhost") || host.contains("127.0.0.1");
+        let is_own_stream = ["$MTX_PATH", "${MTX_PATH}"].contains(&stream.split('?').next()?);
+        match (host.contains("RTSP_PORT"), is_own_stream) {
+            (false, true) if is_local => Some(
+                "A hook reads $MTX_PATH at a fixed port. The balancer keeps that connection open \
+                 after the stream ends, so ffmpeg does not exit or complete its file. Use \
+                 localhost:$RTSP_PORT instead.",
+            ),
+            (true, false) if stream.contains('$') || key == "runOnDemand" => Some(
+                "A hook seems to read another stream at $RTSP_PORT. Once a second machine has joined, \
+                 that port has only some of the streams. Use the number of the old RTSP port instead.",
+            ),
+            _ => None,
+        }
+    };
+    inputs.filter_map(|pair| warning(pair[1])).collect()
 }
 
 fn uses_tmp(key: &str, value: &serde_json::Value) -> bool {
