@@ -57,6 +57,9 @@ balancer() { render --show-only templates/balancer.yaml "$@"; }
 
 check
 check --set autoscaling.enabled=true,autoscaling.ingestion.headroom=0.3
+check --set autoscaling.enabled=true \
+    --set-json 'autoscaling.distribution.schedule=[{"name": "match", "cron": "0 18 * * 6", "duration": "6h", "min": 3}]'
+grep -qxF '[[distribution.schedule]]' "$work/settings/settings.toml" || fail "the settings lack the schedule"
 check --set autoscaling.enabled=true,podMonitor.enabled=true,keepSecrets=true,webrtc.enabled=true,balancer.tlsSecret=tls \
     --set archive.url=https://s3.example/recordings,archive.accessKey=key,archive.existingSecret=archive \
     --set-json 'settings.users=[{"name": "gate", "password": "a\"<b", "publish": ["gate/*"]}]' \

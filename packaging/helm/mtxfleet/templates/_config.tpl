@@ -83,8 +83,14 @@ redis://{{ include "mtxfleet.name" . }}-redis.{{ .Release.Namespace }}.svc.{{ .V
 {{- end }}
 
 [{{ $role }}]
+{{- $policy := get $.Values.autoscaling $role | default dict }}
 {{- /* `helm --set` passes a fraction as a string. */}}
-{{- regexReplaceAll `= "(-?\d+\.\d+)"` (include "mtxfleet.tomlKeys" (get $.Values.autoscaling $role)) "= $1" }}
+{{- regexReplaceAll `= "(-?\d+\.\d+)"` (include "mtxfleet.tomlKeys" (omit $policy "schedule")) "= $1" }}
+{{- range $policy.schedule }}
+
+[[{{ $role }}.schedule]]
+{{- include "mtxfleet.tomlKeys" . }}
+{{- end }}
 {{- end }}
 {{- end }}
 {{- if regexMatch `(?m)^\s*\[\s*access\s*\]` $settings.extra }}
