@@ -89,8 +89,22 @@ impl Control {
             .streams
             .iter()
             .filter(|(node, _)| *node == now.node.node && is_in(&now.node, NodeState::Draining));
+        // A busy node reports a deleted camera for many seconds. Only a publisher can return
+        // without a path of its own.
+        let is_deleted = |stream: &str| {
+            let revocations = &self.parts.host.settings().revocations;
+            let has_ended = revocations.ledger().end_noticed(stream).is_some();
+            has_ended
+                && self
+                    .configured()
+                    .is_ok_and(|newest| !newest.paths.paths.contains_key(stream))
+        };
+        let reports = own.flat_map(|(_, reports)| reports.iter());
+        let returning =
+            Vec::from_iter(reports.filter(|it| it.pushed || !is_deleted(it.name.as_str())));
         self.expect(
-            own.flat_map(|(_, reports)| reports.iter())
+            returning
+                .iter()
                 .map(|it| it.name.to_string())
                 .filter(|it| !self.has_just_ended(it)),
             RECONNECT_TIME,
