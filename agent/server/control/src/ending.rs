@@ -72,7 +72,7 @@ impl Control {
         let was_published = lock(&self.published).contains_key(name);
         Some(Running {
             was_published,
-            had_just_ended: self.has_just_ended(name),
+            had_just_ended: self.time_since_end(name).is_some_and(|it| it < LOAD_TIME),
             name: edit.name.clone(),
             settings: self.configured().ok()?,
             starts: if is_unused {
@@ -145,11 +145,10 @@ impl Control {
         lock(&self.last_deletion).is_some_and(|last| last.elapsed() < BULK_INTERVAL)
     }
 
-    pub(crate) fn has_just_ended(&self, stream: &str) -> bool {
+    /// Returns how long ago this node learned that the stream has ended, if it has.
+    pub(crate) fn time_since_end(&self, stream: &str) -> Option<Duration> {
         let ledger = self.parts.host.settings().revocations.ledger();
-        ledger
-            .end_noticed(stream)
-            .is_some_and(|at| Clock::wall().since(at) < LOAD_TIME)
+        ledger.end_noticed(stream).map(|at| Clock::wall().since(at))
     }
 
     /// Waits briefly until this node's MediaMTX has the newest sources of these names. Returns

@@ -13,6 +13,7 @@ use mtxfleet_paths::is_pulled;
 use mtxfleet_wire::{Liveness, MemberView, NodeState, Presence, Role, StreamName};
 use tokio::time::Instant;
 
+use crate::changes::LOAD_TIME;
 use crate::peers::{has_role, is_in};
 use crate::reply::{Error, Query};
 use crate::server::Shared;
@@ -89,31 +90,48 @@ impl Control {
             .streams
             .iter()
             .filter(|(node, _)| *node == now.node.node && is_in(&now.node, NodeState::Draining));
-        // A busy node reports a deleted camera for many seconds. Only a publisher can return
-        // without a path of its own.
-        let is_deleted = |stream: &str| {
-            let revocations = &self.parts.host.settings().revocations;
-            let has_ended = revocations.ledger().end_noticed(stream).is_some();
-            has_ended
-                && self
-                    .configured()
-                    .is_ok_and(|newest| !newest.paths.paths.contains_key(stream))
-        };
-        let reports = own.flat_map(|(_, reports)| reports.iter());
-        let returning =
-            Vec::from_iter(reports.filter(|it| it.pushed || !is_deleted(it.name.as_str())));
-        self.expect(
-            returning
-                .iter()
-                .map(|it| it.name.to_string())
-                .filter(|it| !self.has_just_ended(it)),
-            RECONNECT_TIME,
-        );
+        let returning = own.flat_map(|(_, reports)| reports.iter()).filter(|it| {
+            let name = it.name.as_str();
+            let has_path = || {
+                let newest = self.configured();
+                newest.is_ok_and(|newest| newest.paths.paths.contains_key(name))
+            };
+            self.time_since_end(name)
+                .is_none_or(|elapsed| can_return_after_end(elapsed, it.pushed, has_path()))
+        });
+        self.expect(returning.map(|it| it.name.to_string()), RECONNECT_TIME);
     }
 
     fn expect(&self, streams: impl Iterator<Item = String>, time: Duration) {
         let mut expected = lock(&self.expected);
         expected.retain(|_, until| Instant::now() < *until);
         expected.extend(streams.map(|stream| (stream, Instant::now() + time)));
+    }
+}
+
+/// Whether a stream can reach another node, `elapsed` after its path was deleted or got another
+/// source. Until every node has loaded that change, the stream is assumed to be the old one.
+///
+/// A slow node can report the old stream for longer than that. A publisher may then match a
+/// pattern, but a pulled camera needs a path with its name.
+fn can_return_after_end(elapsed: Duration, is_pushed: bool, has_path: bool) -> bool {
+    elapsed >= LOAD_TIME && (is_pushed || has_path)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn deleted_camera_is_not_expected_however_long_it_is_reported() {
+        for (elapsed, is_pushed, has_path, can_return) in [
+            (Duration::ZERO, true, true, false),
+            (LOAD_TIME * 10, false, false, false),
+            (LOAD_TIME, true, false, true),
+            (LOAD_TIME, false, true, true),
+        ] {
+            let answer = can_return_after_end(elapsed, is_pushed, has_path);
+            assert_eq!(answer, can_return, "{elapsed:?} {is_pushed} {has_path}");
+        }
     }
 }
