@@ -15,6 +15,7 @@ from tests.lab.waiting import wait_for
 HOUR = 3600
 DAY = 24 * HOUR
 RETENTION = '\n[recording]\nretention = "30d"\n[[recording.camera]]\nname = "vault"\nretention = "forever"\n'
+CAMERA = '[[camera]]\nname = "reset"\nurl = "rtsp://{}:9/main"\nabsolute_timestamp = true\n'
 AGES = {"gate": (HOUR, 23 * HOUR, 25 * HOUR, 7 * DAY, 29 * DAY), "vault": (25 * HOUR, 400 * DAY)}
 
 
@@ -40,9 +41,11 @@ class Keeping(Case):
         machine = Foreground(self, 1)
         machine.environment.update(MTX_RECORDDELETEAFTER="1h", RTSP_RECORDDELETEAFTER="1h")
         machine.up()
-        (settings := self.directory / "settings.toml").write_text(machine.mtxfleet("settings", "show") + RETENTION)
+        settings = self.directory / "settings.toml"
+        settings.write_text(machine.mtxfleet("settings", "show") + RETENTION + CAMERA.format(machine.address))
         machine.mtxfleet("settings", "edit", "--from", settings)
         wait_for("the retention", lambda: "# retention 30d" in (machine.files / "mediamtx.yml").read_text())
+        wait_for("the camera", lambda: ":9/main" in (machine.files / "mediamtx.yml").read_text())
 
         model = segments.encode()
 
@@ -50,6 +53,8 @@ class Keeping(Case):
             return segments.write(machine.files / "recordings" / stream, model, int(time.time()) - age, range(1))[0]
 
         files = [record(stream, age) for stream, ages in AGES.items() for age in ages]
+        # Its camera's clock is years behind, but the file was written just now.
+        files.append(record("reset", 2000 * DAY))
         processes = children(machine)
         self.assertEqual(len(processes), 5, processes)
         starts = server_starts(machine)

@@ -473,6 +473,8 @@ pub(super) struct ConfiguredPath {
     pub(super) record_delete_after: String,
     #[serde(default)]
     pub(super) record_segment_duration: String,
+    #[serde(default)]
+    pub(super) use_absolute_timestamp: bool,
     publish_user: Option<IgnoredAny>,
     publish_pass: Option<IgnoredAny>,
     #[serde(rename = "publishIPs")]

@@ -18,6 +18,8 @@ const STOCK_RETENTION: Retention = Retention::For(Duration::from_secs(86_400));
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rule {
     pub records: bool,
+    /// Whether the names and headers of the files have the camera's time instead of the machine's.
+    pub has_camera_times: bool,
     pub retention: Retention,
     /// Whether MediaMTX leaves the deletion of expired files to the agent.
     pub agent_expires: bool,
@@ -112,6 +114,7 @@ impl MediaMtx {
             if overridden_stream(path).is_some() {
                 let rule = Rule {
                     records: false,
+                    has_camera_times: false,
                     retention: *retention,
                     agent_expires: true,
                     is_own: true,
@@ -144,6 +147,7 @@ impl MediaMtx {
                 path.name,
                 Rule {
                     records: path.record == Some(true),
+                    has_camera_times: path.record == Some(true) && path.use_absolute_timestamp,
                     retention,
                     agent_expires: by_agent.is_some(),
                     is_own,
@@ -204,6 +208,7 @@ mod tests {
         ];
         let rule = |seconds| Rule {
             records: true,
+            has_camera_times: false,
             retention: kept(seconds),
             agent_expires: true,
             is_own: true,

@@ -25,6 +25,28 @@ pub(crate) struct Dated {
     /// Whether the files with later names were recorded later.
     pub is_in_order: bool,
     pub bytes: u64,
+    /// The modification time, if it is credible.
+    written: Option<UnixMillis>,
+}
+
+impl Dated {
+    /// Moves the period so that it ends no earlier than the last write, because a camera's clock can
+    /// be behind by any amount. `is_in_order` then refers to the order of writing.
+    pub(crate) fn correct_camera_time(&mut self) {
+        let (Some(recorded), Some(written)) = (&mut self.recorded, self.written) else {
+            self.is_in_order = false;
+            return;
+        };
+        self.is_in_order = recorded.end.since(written) <= CLOCK_TOLERANCE;
+        let lag = written.0.saturating_sub(recorded.end.0);
+        *recorded = UnixMillis(recorded.start.0 + lag)..UnixMillis(recorded.end.0 + lag);
+    }
+}
+
+/// Whether a file was written later than its name can explain in any time zone.
+pub(super) fn is_backdated(name: &Name, written: UnixMillis) -> bool {
+    name.as_utc()
+        .is_some_and(|named| written.since(named) > 2 * MAX_SEGMENT)
 }
 
 pub(super) fn is_credible(time: UnixMillis, now: UnixMillis) -> bool {
@@ -65,5 +87,6 @@ pub(super) fn date(path: &Path, name: &Name, now: UnixMillis) -> Option<Dated> {
         recorded: Some(recorded),
         is_in_order,
         bytes: metadata.len(),
+        written,
     })
 }

@@ -134,7 +134,11 @@ impl<'a> Deletion<'a> {
                 awaits_upload,
             };
             if decide(&first, entry, self.conditions) >= required {
-                lists.push(self.disk.oldest(stream, after, MAX_FILES));
+                lists.push(if entry.has_camera_times {
+                    self.disk.first_written(stream, after, MAX_FILES)
+                } else {
+                    self.disk.oldest(stream, after, MAX_FILES)
+                });
             }
         }
 
@@ -166,7 +170,10 @@ impl<'a> Deletion<'a> {
     fn next(&self, queue: &mut Queue<'_>) -> Option<Candidate> {
         while queue.failures < MAX_FAILURES {
             let name = queue.names.pop_front()?;
-            let dated = self.disk.date(queue.stream, &name, self.conditions.now);
+            let mut dated = self.disk.date(queue.stream, &name, self.conditions.now);
+            if queue.entry.has_camera_times {
+                dated.correct_camera_time();
+            }
             let file = File {
                 recorded: dated.recorded,
                 awaits_upload: queue.awaits_upload,

@@ -21,12 +21,16 @@ pub(super) struct Expiry<'a> {
 impl Expiry<'_> {
     pub(super) fn update(&self, ledger: &mut Ledger, now: UnixMillis) {
         let stored = self.streams.keys().map(ToString::to_string);
-        let observe = |name: &str| Observation {
-            setting: self.setting(name),
-            oldest: StreamName::new(name)
-                .ok()
-                .and_then(|name| Some(self.streams.get(&name)?.oldest)),
-            former: self.rules.for_stream(name).and_then(|rule| rule.former),
+        let observe = |name: &str| {
+            let rule = self.rules.for_stream(name);
+            Observation {
+                setting: self.setting(name),
+                oldest: StreamName::new(name)
+                    .ok()
+                    .and_then(|name| Some(self.streams.get(&name)?.oldest)),
+                former: rule.and_then(|rule| rule.former),
+                has_camera_times: rule.is_some_and(|rule| rule.has_camera_times),
+            }
         };
         ledger.update(
             &stored.chain(self.rules.with_own_retention()).collect(),
@@ -82,9 +86,10 @@ impl Expiry<'_> {
         let longer = known.filter(|known| {
             known.longest_hold().max(Some(known.current.retention)) > Some(retention)
         });
-        longer
-            .is_none()
-            .then_some(Entry::new(Setting { retention, origin }))
+        longer.is_none().then_some(Entry {
+            has_camera_times: rule.has_camera_times,
+            ..Entry::new(Setting { retention, origin })
+        })
     }
 }
 

@@ -31,6 +31,10 @@ pub(crate) struct Entry {
     pub current: Setting,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub holds: Vec<Hold>,
+    /// Whether MediaMTX has ever dated this stream's files by the camera's clock. It stays set,
+    /// because those files remain when the option or the camera is removed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_camera_times: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,6 +73,7 @@ pub(crate) struct Observation {
     pub oldest: Option<UnixMillis>,
     /// The retention of a path that was removed before 0.3.0, and the time of the removal.
     pub former: Option<(Retention, UnixMillis)>,
+    pub has_camera_times: bool,
 }
 
 impl Setting {
@@ -116,6 +121,7 @@ impl Entry {
         Self {
             current,
             holds: Vec::new(),
+            has_camera_times: false,
         }
     }
 
@@ -214,10 +220,10 @@ impl Ledger {
             let seen = observe(&name);
             if let Some(setting) = seen.setting {
                 let adopted = || adopt(template.as_ref(), setting, seen, now);
-                self.streams
-                    .entry(name)
-                    .or_insert_with(adopted)
-                    .change_to(setting, now);
+                let is_stream = name != OTHER_STREAMS;
+                let entry = self.streams.entry(name).or_insert_with(adopted);
+                entry.change_to(setting, now);
+                entry.has_camera_times |= is_stream && seen.has_camera_times;
             }
         }
 

@@ -377,6 +377,7 @@ fn old_recordings_without_a_ledger_are_not_deleted_immediately() {
             setting: Some(setting(settings)),
             oldest: Some(wall(0)),
             former,
+            ..Observation::default()
         };
         let mut ledger = Ledger::default();
         [20 * DAY, 21 * DAY].map(|now| {
@@ -424,4 +425,21 @@ fn announced_deadline_is_not_that_of_a_corrected_mistake() {
         ledger.streams[OTHER_STREAMS].next_deadline(),
         Some(wall(9 * HOUR + DAY))
     );
+}
+
+#[test]
+fn ledger_remembers_camera_times_after_the_option_is_removed() {
+    let mut ledger = Ledger::default();
+    for (stream, has_camera_times) in [("gate", true), ("yard", false)] {
+        let seen = Observation {
+            setting: Some(setting([Some(DAY), None])),
+            has_camera_times,
+            ..Observation::default()
+        };
+        let streams = ["gate", stream].map(str::to_owned).into();
+        ledger.update(&streams, |_| seen, wall(0));
+        ledger = serde_json::from_value(serde_json::to_value(&ledger).unwrap()).unwrap();
+    }
+    assert!(ledger.streams["gate"].has_camera_times);
+    assert!(!ledger.streams["yard"].has_camera_times);
 }

@@ -214,3 +214,42 @@ fn foreign_and_misdated_files_disturb_nothing() {
     });
     assert_eq!(left[0], [4, 5]);
 }
+
+/// Both streams have the camera's time. `a` also has files from a clock that was reset to 2020.
+#[test]
+fn files_with_a_reset_camera_clock_expire_by_their_last_write() {
+    let entry = Entry {
+        has_camera_times: true,
+        ..entry(2 * HOUR)
+    };
+    let left = remaining(&entry, |deletion, _| {
+        let (disk, stream) = (deletion.disk, &deletion.streams[0].0);
+        let set_modified = |path: &PathBuf, written: UnixMillis| {
+            let file = fs::File::open(path).unwrap();
+            file.set_modified(UNIX_EPOCH + Duration::from_millis(written.0))
+                .unwrap();
+        };
+        for name in disk.oldest(stream, None, 6).unwrap() {
+            let end = UnixMillis(name.as_utc().unwrap().0 + 1_000);
+            set_modified(&disk.path(stream, &name), end);
+        }
+
+        // The second reset gave the newer file the earlier name.
+        let reset = [(0, 5), (1, 1)].map(|(second, hour)| {
+            let name = format!("a/2020-01-01_00-00-0{second}-000000.mp4");
+            let nanos = (1_577_836_800 + second) * 1_000_000_000;
+            let path = disk.root().join(name);
+            let bytes = as_segment(&numbered_frames(&[0, 1]), 9, 0, nanos, nanos);
+            fs::write(&path, bytes).unwrap();
+            set_modified(&path, time(hour * FRAMES_PER_HOUR));
+            path
+        });
+        let first = disk.first_written(stream, None, 1).unwrap();
+        assert_eq!(first[0].as_utc(), Some(time(0)));
+
+        deletion.expire();
+        assert_eq!(reset.map(|path| path.exists()), [true, false]);
+    });
+    // The modification times of `b` are years after hour 6, so they do not count.
+    assert_eq!(left, [[4, 5], [4, 5]]);
+}
