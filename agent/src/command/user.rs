@@ -212,9 +212,9 @@ async fn remove(access: &AgentAccess, name: &str) -> anyhow::Result<()> {
 
 async fn rotate_password(access: &AgentAccess, name: &str, keep: &str) -> anyhow::Result<()> {
     let api = Api::new(access)?;
-    let keep = units::duration(keep)
-        .map_err(anyhow::Error::msg)
-        .context("--keep")?;
+    let keep = units::duration(keep).ok().with_context(|| {
+        format!("--keep: {keep:?} is not a number with a unit; write for example 30m, 2h or 7d")
+    })?;
     let secret = new_password()?;
     let hash = password::hash(&secret)?;
     let end = UnixMillis(Clock::wall().0 + keep.as_millis() as u64);
@@ -488,6 +488,9 @@ fn stream_pattern(text: &str) -> Result<String, &'static str> {
             "no stream's name starts or ends with a slash; write for example gate or 'gate/*'",
         );
     }
+    if !text.starts_with('~') && text.contains(',') {
+        return Err("no stream's name contains a comma; repeat the option for each stream");
+    }
     Ok(text.to_owned())
 }
 
@@ -495,6 +498,12 @@ fn stream_pattern(text: &str) -> Result<String, &'static str> {
 mod tests {
     use super::*;
     use crate::command::settings_change::tests::{agent, agent_reporting};
+
+    #[test]
+    fn list_of_streams_is_refused_but_a_comma_in_an_expression_is_not() {
+        assert!(stream_pattern("gate,yard").is_err_and(|why| why.contains("repeat the option")));
+        assert!(stream_pattern("~^cam[0-9]{1,3}$").is_ok());
+    }
 
     #[test]
     fn new_password_of_an_expired_user_is_reported_as_useless() {
