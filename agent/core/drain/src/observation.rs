@@ -2,6 +2,7 @@
 //! load balancer polls and gossip.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use mtxfleet_wire::{
     Bitrate, CameraSource, Candidate, LegId, Mono, NodeId, StreamName, UnixMillis, WorkerId,
@@ -68,6 +69,8 @@ pub struct Archived {
     pub sampled_at: Mono,
     /// The number of recordings that have not been uploaded yet.
     pub left: u32,
+    /// How long ago the oldest of them was last written.
+    pub longest_wait: Duration,
     /// The reason why uploads are failing.
     pub why: Option<String>,
 }

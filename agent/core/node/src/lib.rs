@@ -740,15 +740,11 @@ impl Node {
             sizing: &self.sizing,
             health: &self.health,
         };
-        let archive_fails = self
-            .archived
-            .as_ref()
-            .and_then(|archived| archived.why.as_deref());
         self.problems.find_own(
             view!(self, now),
             parts,
             &self.publishing.balancers,
-            archive_fails,
+            self.archived.as_ref(),
             self.roster.problems(now.mono, &self.fleet),
         );
         self.problems.update(view!(self, now), parts, &mut self.out);

@@ -863,6 +863,7 @@ fn archived(at: Duration, left: u32) -> Option<Archived> {
         sampled_at: Mono(at),
         left,
         why: (left > 0).then(|| "403".to_owned()),
+        ..Archived::default()
     })
 }
 

@@ -459,6 +459,17 @@ kinds! {
     ARCHIVE_FAILS = "archive_fails", Warning, 30,
         "Recordings cannot be uploaded to the archive.",
         "on NAME: journalctl --unit mtxfleet --since -10min";
+    /// A finished segment has waited for its upload for more than ten minutes, and that has been
+    /// so for five minutes. This is expected after an outage, or if you have just added the archive.
+    /// Impact: The waiting recordings have only one copy, and a drain waits for them. If the backlog
+    /// keeps growing, they are lost when the disk fills up.
+    /// Diagnosis: Check whether the number of files falls. If it rises, the connection to the
+    /// archive is slower than this node's cameras together.
+    /// $ mtxfleet status
+    /// Fix: Provide more upload bandwidth, or lower the cameras' bit rates.
+    ARCHIVE_BEHIND = "archive_behind", Warning, 300,
+        "Uploads to the archive are behind.",
+        "mtxfleet status, to see whether the backlog shrinks";
     /// The nodes on this machine are in contact only with each other.
     /// Impact: These nodes are not part of the fleet, so they share no streams or settings with it.
     /// Diagnosis: Check that the seed addresses belong to running nodes.

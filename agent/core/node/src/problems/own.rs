@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use mtxfleet_drain::Archived;
 use mtxfleet_leader::{Member, Note};
 use mtxfleet_wire::{
     DrainView, HealthReport, LegEnd, LegOutcome, Mono, NodeState, Phase, ProblemReport, Role,
@@ -29,14 +30,13 @@ const UNRESPONSIVE_REPORTED_FOR: Duration = Duration::from_secs(3_600);
 const MAX_REASON_BYTES: usize = 400;
 
 impl ProblemTracker {
-    /// Collects this node's own problems for the next load report. `archive_fails` is the archive's
-    /// upload error, if any.
+    /// Collects this node's own problems for the next load report.
     pub(crate) fn find_own(
         &mut self,
         view: View<'_>,
         of: Parts<'_>,
         balancers: &Balancers,
-        archive_fails: Option<&str>,
+        archived: Option<&Archived>,
         missing_machines: Vec<ProblemReport>,
     ) {
         let me = &view.settings.id;
@@ -77,7 +77,7 @@ impl ProblemTracker {
             // The seeds may be on machines that the operator has removed.
             && view.fleet.me().peer.load.iter().all(|load| load.forgotten.is_empty());
         found.extend(is_apart.then(|| kinds::SEEDS_SILENT.found(me, "")));
-        found.extend(archive_fails.map(|why| kinds::ARCHIVE_FAILS.found(me, why)));
+        found.extend(archived.and_then(|it| super::recordings::uploads(me, it)));
         found.extend(of.rebalancing.problem.clone());
         found.extend(super::recordings::temporary(view));
         found.extend(disk(view, &of.health.report));
@@ -326,7 +326,6 @@ fn unresponsive_workers<'a>(drain: &'a DrainView, view: View<'_>) -> BTreeSet<&'
 mod tests {
     use std::sync::Arc;
 
-    use mtxfleet_drain::Archived;
     use mtxfleet_leader::Peer;
 
     use super::*;
@@ -432,6 +431,30 @@ mod tests {
             found,
             ["me (1.0 GiB free at /recordings, 5.0 GiB required)"]
         );
+    }
+
+    #[test]
+    fn backlog_of_uploads_is_reported_without_an_error() {
+        let waits = |minutes| {
+            let archived = Archived {
+                left: 90,
+                longest_wait: Duration::from_mins(minutes),
+                ..Archived::default()
+            };
+            move |world: &mut World| drop(world.apply(Event::Archived(archived.clone())))
+        };
+        let mut world = World::serving(Role::Ingestion);
+        let mut after = |seconds, minutes| {
+            reported(&mut world, &kinds::ARCHIVE_BEHIND, seconds, &waits(minutes))
+        };
+        assert_eq!(after(400, 9), [] as [&str; 0]);
+        // A restarted agent counts every file until it has compared it with the archive.
+        assert_eq!(after(200, 9_000), [] as [&str; 0]);
+        assert_eq!(
+            after(200, 45),
+            ["me (90 files to upload, the oldest from 45 minutes ago)"]
+        );
+        assert_eq!(after(10, 0), [] as [&str; 0]);
     }
 
     #[test]

@@ -1,15 +1,19 @@
-//! Detects the problems of recordings that show only when nodes are compared: different retentions,
-//! different `own.yml` files, and nodes that cannot be scaled in.
+//! Detects the problems that put recordings at risk: late uploads, temporary storage, different
+//! retentions, different `own.yml` files, and nodes that cannot be scaled in.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use mediamtx_config::Retention;
+use mtxfleet_drain::Archived;
 use mtxfleet_leader::Member;
-use mtxfleet_wire::{NodeId, NodeState, ProblemReport, RecordingReport, Role};
+use mtxfleet_wire::{NodeId, NodeState, ProblemReport, RecordingReport, Role, counted};
 
 use super::{Supervisor, kinds};
 use crate::View;
+
+/// Uploads are behind if a finished file has waited for this long.
+const MAX_UPLOAD_WAIT: Duration = Duration::from_secs(600);
 
 /// Returns all current problems that concern recordings or differing MediaMTX overrides.
 pub(super) fn problems(view: View<'_>) -> Vec<ProblemReport> {
@@ -49,6 +53,19 @@ pub(super) fn temporary(view: View<'_>) -> Option<ProblemReport> {
     let retention = view.server.own_file.retentions.longest()?;
     (is_temporary && retention.is_long_term()).then(|| {
         kinds::RECORDINGS_TEMPORARY.found(&settings.id, format!("the retention is {retention}"))
+    })
+}
+
+/// Reports this node if its uploads to the archive fail or do not keep up.
+pub(super) fn uploads(me: &NodeId, archived: &Archived) -> Option<ProblemReport> {
+    if let Some(why) = &archived.why {
+        return Some(kinds::ARCHIVE_FAILS.found(me, why));
+    }
+    (archived.longest_wait >= MAX_UPLOAD_WAIT).then(|| {
+        let files = counted(archived.left as usize, "file");
+        let minutes = archived.longest_wait.as_secs() / 60;
+        let why = format!("{files} to upload, the oldest from {minutes} minutes ago");
+        kinds::ARCHIVE_BEHIND.found(me, why)
     })
 }
 

@@ -64,17 +64,23 @@ async fn recordings_are_uploaded_once_and_play_after_local_deletion() {
         std::fs::write(stream_dir.join(format!("{number}.mp4")), segment(number)).expect("a file");
     }
     std::fs::write(stream_dir.join("empty.mp4"), []).expect("a file");
+    let hour = Duration::from_secs(3_600);
+    std::fs::File::open(stream_dir.join("0.mp4"))
+        .and_then(|file| file.set_modified(file.metadata()?.modified()? - hour))
+        .expect("a file");
     store.bucket().refuses = true;
 
     let mut events = archive.upload_by(dir.path().to_owned(), SOON);
     let denied = "s3:ListBucket: the object store returned 403 Forbidden AccessDenied";
     until(&mut events, |archived| {
-        archived.left == 5 && archived.why.as_deref() == Some(denied)
+        archived.left == 5
+            && archived.why.as_deref() == Some(denied)
+            && archived.longest_wait >= hour
     })
     .await;
     store.bucket().refuses = false;
     until(&mut events, |archived| {
-        archived.left == 0 && archived.why.is_none()
+        archived.left == 0 && archived.why.is_none() && archived.longest_wait.is_zero()
     })
     .await;
     assert_eq!(store.bucket().puts, 5);

@@ -198,7 +198,10 @@ impl Uploads {
             // Count an unreadable directory as one recording that is left to upload. A drain then
             // does not terminate the machine while the directory's contents are unknown.
             let unlisted = disk.unlisted();
-            let left = (disk.all().filter(|file| !file.is_saved).count() + unlisted.len()) as u32;
+            let waiting = || disk.all().filter(|file| !file.is_saved);
+            let left = (waiting().count() + unlisted.len()) as u32;
+            let oldest = waiting().map(|file| file.written).min();
+            let longest_wait = oldest.map_or(Duration::ZERO, |it| Clock::wall().since(it));
             drop(disk);
 
             let why = storage_error.or(unlisted.into_iter().next()).or(file_error);
@@ -211,6 +214,7 @@ impl Uploads {
                 .send(Event::Archived(Archived {
                     sampled_at: scanned_at,
                     left,
+                    longest_wait,
                     why,
                 }))
                 .await
