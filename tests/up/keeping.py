@@ -15,7 +15,7 @@ from tests.lab.waiting import wait_for
 HOUR = 3600
 DAY = 24 * HOUR
 RETENTION = '\n[recording]\nretention = "30d"\n[[recording.camera]]\nname = "vault"\nretention = "forever"\n'
-CAMERA = '[[camera]]\nname = "reset"\nurl = "rtsp://{}:9/main"\nabsolute_timestamp = true\n'
+CAMERA_CLOCK = "[paths.reset]\nuseAbsoluteTimestamp = true\n"
 AGES = {"gate": (HOUR, 23 * HOUR, 25 * HOUR, 7 * DAY, 29 * DAY), "vault": (25 * HOUR, 400 * DAY)}
 
 
@@ -42,10 +42,10 @@ class Keeping(Case):
         machine.environment.update(MTX_RECORDDELETEAFTER="1h", RTSP_RECORDDELETEAFTER="1h")
         machine.up()
         settings = self.directory / "settings.toml"
-        settings.write_text(machine.mtxfleet("settings", "show") + RETENTION + CAMERA.format(machine.address))
+        settings.write_text(machine.mtxfleet("settings", "show") + RETENTION + CAMERA_CLOCK)
         machine.mtxfleet("settings", "edit", "--from", settings)
         wait_for("the retention", lambda: "# retention 30d" in (machine.files / "mediamtx.yml").read_text())
-        wait_for("the camera", lambda: ":9/main" in (machine.files / "mediamtx.yml").read_text())
+        wait_for("the path", lambda: "useAbsoluteTimestamp: true" in (machine.files / "mediamtx.yml").read_text())
 
         model = segments.encode()
 
