@@ -128,6 +128,8 @@ struct Running {
     streams: io::Result<BTreeMap<StreamName, StoredStream>>,
     live_since: BTreeMap<StreamName, Instant>,
     unrecorded: Vec<StreamName>,
+    /// The streams whose recordings keep restarting, each with the number of recent restarts.
+    restarts: BTreeMap<StreamName, usize>,
     failure: Option<String>,
     /// What was deleted to free space, and when that last happened.
     deleted_early: Option<(Deleted, Instant)>,
@@ -155,6 +157,7 @@ impl Keeper {
             streams: Ok(BTreeMap::new()),
             live_since: BTreeMap::new(),
             unrecorded: Vec::new(),
+            restarts: BTreeMap::new(),
             failure: None,
             deleted_early: None,
         };
@@ -301,9 +304,17 @@ impl Running {
             );
             kinds::RECORDINGS_DELETED_EARLY.found(node, what)
         }));
-        let unrecorded = self.unrecorded.iter().take(ProblemReport::MAX_PER_NODE / 2);
+        let unrecorded = self
+            .unrecorded
+            .iter()
+            .map(|stream| kinds::STREAM_NOT_RECORDED.found(stream, format!("on {node}")));
+        let interrupted = self.restarts.iter().map(|(stream, count)| {
+            kinds::RECORDING_INTERRUPTED.found(stream, format!("{count} restarts on {node}"))
+        });
         problems.extend(
-            unrecorded.map(|stream| kinds::STREAM_NOT_RECORDED.found(stream, format!("on {node}"))),
+            unrecorded
+                .chain(interrupted)
+                .take(ProblemReport::MAX_PER_NODE / 2),
         );
         self.keeper.problems.send_replace(problems);
     }

@@ -415,6 +415,19 @@ kinds! {
         "MediaMTX is not recording a live stream.",
         "on the node that has NAME: journalctl --unit mediamtx --grep recorder";
     /// Impact: Recordings may stay on the disk beyond their retention, and fill it.
+    /// The recording has restarted at least three times within ten minutes. MediaMTX restarts it
+    /// whenever the camera's timestamps differ from the machine's clock by more than 5 seconds.
+    /// Impact: Each restart loses about 2 seconds of the recording, plus the video up to the next
+    /// keyframe. If the timestamps run fast, `mtxfleet recordings` does not show these gaps.
+    /// Diagnosis: MediaMTX logs the reason on the stream's ingestion node. "Detected drift" means
+    /// that the camera's timestamps run too fast or too slowly, or that its video stalls. If there
+    /// is no error, the camera keeps reconnecting.
+    /// $ journalctl --unit mediamtx --grep recorder
+    /// Fix: Set the camera to a frame rate that it really delivers, or update its firmware. If the
+    /// video stalls, lower its bit rate or repair its network link.
+    RECORDING_INTERRUPTED = "recording_interrupted", Warning, 0,
+        "MediaMTX keeps restarting a stream's recording.",
+        "on the node that has NAME: journalctl --unit mediamtx --grep recorder";
     /// Diagnosis: `mtxfleet status` shows the error. The agent must be able to read the directory,
     /// and MediaMTX to delete from it.
     /// $ ls -ld /var/lib/mediamtx/recordings

@@ -193,6 +193,7 @@ mod tests {
             &kinds::OTHER_KEY,
             &kinds::OTHER_CLUSTER,
             &kinds::STREAM_NOT_RECORDED,
+            &kinds::RECORDING_INTERRUPTED,
         ] {
             assert!(!translate(kind).contains(" NAME"), "{}", kind.id);
         }

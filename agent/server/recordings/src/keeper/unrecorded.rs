@@ -1,5 +1,6 @@
-//! Notices live streams that MediaMTX is not recording.
+//! Notices live streams that MediaMTX is not recording, or whose recording keeps restarting.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,10 +11,15 @@ use mtxfleet_wire::{StreamName, UnixMillis};
 use tokio::time::Instant;
 
 use super::Running;
+use crate::disk::{Disk, Selection};
 
 /// A stream that was live for this long must have recordings of a third of that time. Some cameras
 /// send one frame every 20 s, and MediaMTX writes a frame only after the next two.
 const LIVE_WINDOW: Duration = Duration::from_secs(50);
+/// A recording is reported if it restarts [`MIN_RESTARTS`] times within this time while its stream
+/// stays live. One restart can be due to a changed setting or a stall of the camera.
+const RESTART_WINDOW: Duration = Duration::from_secs(600);
+const MIN_RESTARTS: usize = 3;
 
 impl Running {
     pub(super) fn follow_live_streams(&mut self) {
@@ -33,6 +39,8 @@ impl Running {
         self.live_since = live.into_iter().map(since).collect();
         self.unrecorded
             .retain(|stream| self.live_since.contains_key(stream));
+        self.restarts
+            .retain(|stream, _| self.live_since.contains_key(stream));
     }
 
     pub(super) fn find_unrecorded(&mut self, rules: &Rules) {
@@ -69,11 +77,64 @@ impl Running {
             .filter(|stream| is_unrecorded(stream).unwrap_or_else(|_| self.server_lacks(stream)))
             .cloned()
             .collect();
+
+        let frequent = |(stream, since): (&StreamName, &Instant)| {
+            let window = since.elapsed().min(RESTART_WINDOW);
+            let count = count_restarts(disk, stream, Clock::wall(), window).ok()?;
+            (count >= MIN_RESTARTS).then(|| (stream.clone(), count))
+        };
+        self.restarts = self.live_since.iter().filter_map(frequent).collect();
     }
 
     /// MediaMTX may be able to use a directory that the agent cannot read, so it has to be asked.
     fn server_lacks(&self, stream: &StreamName) -> bool {
         let (mediamtx, stream) = (Arc::clone(&self.keeper.mediamtx), stream.clone());
         self.call(async move { mediamtx.lacks_recordings(&stream).await }) == Some(true)
+    }
+}
+
+/// Counts how often the recording restarted in the `window` before `now`. A listing cannot show
+/// that: if the camera's timestamps run fast, the runs overlap although frames are missing.
+fn count_restarts(
+    disk: &Disk,
+    stream: &StreamName,
+    now: UnixMillis,
+    window: Duration,
+) -> io::Result<usize> {
+    let start = UnixMillis(now.0.saturating_sub(window.as_millis() as u64));
+    let heads = disk.segments(stream, Selection::Between(start..now))?;
+    let recent = heads.into_iter().filter(|head| head.start >= start);
+    let runs: BTreeSet<String> = recent.map(|head| head.run).collect();
+    Ok(runs.len().saturating_sub(1))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::disk::tests::{Fixture, time};
+
+    #[test]
+    fn restarts_are_counted_even_if_the_runs_overlap() {
+        let fixture = Fixture::new();
+        let [fast, good] = ["fast", "good"].map(|name| StreamName::new(name).unwrap());
+        for index in 0..5 {
+            let first = u32::from(index) * 100;
+            fixture.write(&fast, index, 0, first..first + 125);
+            fixture.write(&good, 0, index.into(), first..first + 100);
+        }
+
+        let count = |stream, seconds| {
+            count_restarts(
+                &fixture.disk,
+                stream,
+                time(500),
+                Duration::from_secs(seconds),
+            )
+            .unwrap()
+        };
+        assert_eq!(
+            [count(&fast, 60), count(&fast, 10), count(&good, 60)],
+            [4, 1, 0]
+        );
     }
 }
