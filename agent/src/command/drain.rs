@@ -181,6 +181,9 @@ pub(super) fn describe_preview(
             .collect();
         let how = match (leg.reason, to.is_empty()) {
             _ if preview.pinned.contains(&leg.stream) => "would lose the stream".to_owned(),
+            _ if preview.single_connection.contains(&leg.stream) => {
+                "would have a gap until another node has connected to the camera".to_owned()
+            }
             (MoveReason::CameraLeaves, _) if !is_held(&leg.stream) => {
                 "would lose the stream until the camera has reconnected".to_owned()
             }
@@ -206,6 +209,10 @@ pub(super) fn describe_preview(
         let how = match camera.source {
             _ if preview.pinned.contains(&camera.stream) => {
                 "is pinned to this node, and would stop"
+            }
+            _ if preview.single_connection.contains(&camera.stream) => {
+                "accepts only one connection, so it would move with a gap, and again when this \
+                 node returns"
             }
             CameraSource::Pulled => {
                 "would move to another node, which connects to the camera before this node \
@@ -429,6 +436,22 @@ mod tests {
         for line in ["1 viewer of gate via lb", "1 viewer of yard via lb"] {
             assert_eq!(text.matches(line).count(), 1, "{text}");
         }
+    }
+
+    #[test]
+    fn dry_run_promises_no_overlap_for_a_single_connection() {
+        let view = json!({
+            "drain": "m1.1", "node": "m1", "started": 1, "seconds_in_phase": 0.0, "seconds_left": 0.0,
+            "waiting_for": [], "phases": [], "legs": [], "viewers": 0,
+            "cameras": [{ "stream": "gate", "source": "pulled", "how": "here" }],
+        });
+        let view = serde_json::from_value(view).expect("valid");
+        let describe = |single: &[&str]| {
+            let preview = json!({ "legs": [], "readers": 0, "viewer_window": 0.0, "single_connection": single });
+            describe_preview(&view, &serde_json::from_value(preview).expect("valid"), &[])
+        };
+        assert!(describe(&[]).contains("before this node disconnects"));
+        assert!(describe(&["gate"]).contains("gate accepts only one connection"));
     }
 
     #[test]

@@ -148,6 +148,14 @@ impl Cameras {
         self.placed.get(stream) == Some(node)
     }
 
+    pub(super) fn has_single_connection(&self, stream: &StreamName) -> bool {
+        let listed = self
+            .inventory
+            .as_ref()
+            .and_then(|it| it.cameras.get(stream));
+        listed.is_some_and(|camera| camera.single_connection)
+    }
+
     /// Counts the unreachable cameras that are assigned to `node`. They count as load, because they
     /// need capacity when they come back. One that another node delivers already counts there.
     pub(super) fn unreachable_count(&self, node: &NodeId, fleet: &Fleet) -> u32 {

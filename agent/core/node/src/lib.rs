@@ -347,9 +347,12 @@ impl Node {
                 .state_reported(now.mono, &poller, state),
             Event::WorkerReport { report, via } => self.worker_reported(report, via),
             Event::DrainRequested { ticket, order } if order.dry_run => {
-                let answer = self
-                    .drain
-                    .dry_run(&order, &self.observation(now), self.view(now));
+                let answer = self.drain.dry_run(
+                    &order,
+                    &self.observation(now),
+                    &self.cameras,
+                    self.view(now),
+                );
                 self.out.push(Effect::Answer { ticket, answer });
             }
             Event::DrainRequested { ticket, mut order } => {

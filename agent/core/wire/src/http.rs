@@ -482,6 +482,9 @@ pub struct DrainPreview {
     /// The streams that would stop, because their source is tied to this machine.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pinned: Vec<StreamName>,
+    /// The pulled cameras that would have a gap, because they accept only one connection.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub single_connection: Vec<StreamName>,
     /// How long viewers have to leave before they are disconnected, in seconds.
     pub viewer_window: f64,
 }

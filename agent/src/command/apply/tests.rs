@@ -78,6 +78,7 @@ impl Node {
             readers: 0,
             readers_elsewhere: 0,
             pinned: self.pinned.clone(),
+            single_connection: Vec::new(),
             viewer_window: 0.0,
         };
         let id = DrainId::new("dry-run").expect("valid");

@@ -5,6 +5,7 @@ use mtxfleet_wire::{DrainCommand, DrainPreview, DrainRefusal, DrainView, Role};
 
 use super::OwnDrain;
 use crate::View;
+use crate::cameras::Cameras;
 use crate::cameras::readers::readers_through;
 
 impl OwnDrain {
@@ -14,6 +15,7 @@ impl OwnDrain {
         &self,
         order: &DrainCommand,
         seen: &Observation,
+        cameras: &Cameras,
         view: View<'_>,
     ) -> Result<DrainView, DrainRefusal> {
         if let Some(refusal) = self.refuses(order, view) {
@@ -34,6 +36,7 @@ impl OwnDrain {
                 _ => None,
             });
 
+        let own_cameras = seen.ingestion.iter().flat_map(|side| &side.cameras);
         let preview = DrainPreview {
             legs: notified.flatten().collect(),
             readers: seen.readers.len() as u32,
@@ -41,11 +44,13 @@ impl OwnDrain {
                 .ingestion
                 .as_ref()
                 .map_or(0, |side| readers_through(view, &side.cameras)),
-            pinned: seen
-                .ingestion
-                .iter()
-                .flat_map(|side| &side.cameras)
+            pinned: own_cameras
+                .clone()
                 .filter(|camera| camera.is_pinned)
+                .map(|camera| camera.stream.clone())
+                .collect(),
+            single_connection: own_cameras
+                .filter(|camera| cameras.has_single_connection(&camera.stream))
                 .map(|camera| camera.stream.clone())
                 .collect(),
             viewer_window: settings.viewer_window.as_secs_f64(),

@@ -275,6 +275,27 @@ fn single_connection_camera_is_released_first() {
 }
 
 #[test]
+fn dry_run_names_the_single_connection_cameras() {
+    for (option, has_gap) in [("single_connection = true\n", true), ("", false)] {
+        let mut site = Site::in_service(option);
+        let order = DrainCommand {
+            dry_run: true,
+            ..DrainCommand::default()
+        };
+        let ticket = Ticket(1);
+        let effects = site.world.apply(Event::DrainRequested { ticket, order });
+        let preview = effects.into_iter().find_map(|effect| match effect {
+            Effect::Answer { answer, .. } => answer.ok()?.outlook,
+            _ => None,
+        });
+
+        let named = BTreeSet::from_iter(preview.expect("a preview").single_connection);
+        site.paths.retain(|_| has_gap);
+        assert_eq!((named.is_empty(), named), (!has_gap, site.paths));
+    }
+}
+
+#[test]
 fn drain_notifies_workers_before_releasing_single_connection_camera() {
     let mut site = Site::in_service("single_connection = true\n");
     let before = site.paths.clone();
