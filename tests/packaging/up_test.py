@@ -333,6 +333,19 @@ class Up(unittest.TestCase):
         for machine in fleet:
             self.assertNotIn("not drained", machine.run("journalctl --unit mtxfleet-drain-before@mediamtx"))
 
+    def test_drain_after_a_stop_does_not_promise_to_last(self):
+        first, second = fleet = [self.boot(1, OLD_SERVER), self.boot(2)]
+        first.run(f"mtxfleet up /etc/mediamtx/mediamtx.yml --address {FLOATING} --yes", within=120)
+        second.run("mtxfleet up --join -", first.run("mtxfleet invite"), within=120)
+        self.wait_in_service(fleet)
+
+        second.run("systemctl stop mediamtx", within=120)
+        output = second.run("mtxfleet drain --machine 2>&1", within=120)
+        self.assertIn("returns to service when MediaMTX starts", output)
+        self.assertNotIn("until you run", output)
+        second.run("systemctl start mediamtx", within=120)
+        wait_for("a lasting drain", lambda: "until you run" in (second.tries("mtxfleet drain --machine") or ""), 120)
+
     def test_vpn_stops_after_the_drain(self):
         machine = self.boot(1, OLD_SERVER)
         machine.run("mtxfleet up /etc/mediamtx/mediamtx.yml --yes", within=120)

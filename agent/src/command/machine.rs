@@ -191,7 +191,19 @@ impl Machine {
                 .await?;
         }
 
-        if json {
+        let mut stays_out = true;
+        for node in &self.nodes {
+            if unit::is_drained_until_start(&node.agent).await {
+                stays_out = false;
+                eprintln!(
+                    "warning: node {} was drained because its MediaMTX was stopped, so it returns \
+                     to service when MediaMTX starts. To keep it out of service, run this command \
+                     again after that start.",
+                    node.id
+                );
+            }
+        }
+        if json || !stays_out {
             return Ok(());
         }
         print_text(format!(

@@ -125,6 +125,12 @@ async fn drain(api: &Api, marker: &Path) -> anyhow::Result<()> {
     timeout(DRAIN_TIME + REPORT_TIME, watch(api, view, false)).await?
 }
 
+/// Whether [`Unit::before_stop`] has drained the node, so that [`Unit::after_start`] will return it.
+pub(super) async fn is_drained_until_start(agent: &Api) -> bool {
+    let record = agent.drain().await.ok().flatten().and_then(|it| it.record);
+    record.is_some_and(|record| record.reason == REASON)
+}
+
 /// Whether another ingestion node is draining, or is drained because its MediaMTX was stopped.
 async fn is_another_restarting(api: &Api) -> bool {
     let Ok(fleet) = api.fleet().await else {
