@@ -13,6 +13,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{Condition, NodeView};
 
+const EXCEPTIONS: &str = ", apart from the orchestrator and protected nodes";
+
 /// The reason why a node was chosen to be drained.
 // This is not an error type. `thiserror` only derives `Display`, which keeps each message next to
 // its variant.
@@ -25,8 +27,13 @@ pub enum VictimReason {
     OlderImage { version: String },
     #[error("its zone {zone} has {nodes} nodes, more than its share")]
     CrowdedZone { zone: String, nodes: u32 },
-    #[error("it has the fewest readers or cameras to move ({to_move})")]
-    Cheapest { to_move: u32 },
+    #[error("it has the fewest readers or cameras to move ({to_move}){}", if *.has_exceptions { EXCEPTIONS } else { "" })]
+    Cheapest {
+        to_move: u32,
+        /// Whether a node in service has fewer, but is protected or is the orchestrator.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        has_exceptions: bool,
+    },
 }
 
 /// Chooses up to `count` nodes to drain, best choice first. Returns fewer if not enough nodes are
@@ -79,8 +86,15 @@ pub fn choose(nodes: &[NodeView], count: u32) -> Vec<(NodeId, VictimReason)> {
         } else {
             // The engine does not shrink while metrics are missing, so this node has reported its
             // load.
+            let to_move = best.to_move().unwrap_or(u32::MAX);
+            let has_exceptions = nodes.iter().any(|node| {
+                node.condition == Condition::Serving
+                    && !gone.contains(&&node.node)
+                    && node.to_move().is_some_and(|fewer| fewer < to_move)
+            });
             VictimReason::Cheapest {
-                to_move: best.to_move().unwrap_or(u32::MAX),
+                to_move,
+                has_exceptions,
             }
         };
 
@@ -190,13 +204,23 @@ mod tests {
         );
         assert_eq!(
             order[2],
-            "cheap: it has the fewest readers or cameras to move (1)"
+            "cheap: it has the fewest readers or cameras to move (1), apart from the orchestrator \
+             and protected nodes"
         );
         assert!(order[7].starts_with("leader"), "{order:?}");
         assert_eq!(
             order.len(),
             8,
             "protected and draining nodes are never chosen: {order:?}"
+        );
+    }
+
+    #[test]
+    fn reason_names_no_exception_if_no_remaining_node_has_fewer_clients() {
+        let order = order(&[node("a", "1", "a", 1), node("b", "1", "a", 2)]);
+        assert_eq!(
+            order[1],
+            "b: it has the fewest readers or cameras to move (2)"
         );
     }
 

@@ -9,7 +9,10 @@ const RUN: RunId = RunId(99);
 
 /// Builds a plan from the orchestrator `b`.
 fn plan(epoch: u64, number: u64, drains: &[&str]) -> Plan {
-    let why = mtxfleet_leader::engine::victim::VictimReason::Cheapest { to_move: 0 };
+    let why = mtxfleet_leader::engine::victim::VictimReason::Cheapest {
+        to_move: 0,
+        has_exceptions: false,
+    };
     Plan {
         id: PlanId { epoch, number },
         run: RUN,
