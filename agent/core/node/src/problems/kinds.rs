@@ -143,7 +143,8 @@ kinds! {
     /// Impact: The clients of the [floating address](floating-address.md) cannot connect, unless a
     /// balancer that cannot report still has the address.
     /// Diagnosis: A machine takes the address only while its balancer is in service and keepalived
-    /// runs. A router that uses the same VRRP router ID can also keep it from doing so.
+    /// runs. A router that uses the same VRRP router ID can also keep it from doing so. If
+    /// `mtxfleet status` also reports [other_key](#other_key), that host may have the address.
     /// $ journalctl --unit mtxfleet-address --since -10min
     /// Fix: Return a drained machine to service, or start the missing services with `mtxfleet up`.
     ADDRESS_UNHELD = "address_unheld", Critical, 15,
@@ -414,7 +415,6 @@ kinds! {
     STREAM_NOT_RECORDED = "stream_not_recorded", Warning, 0,
         "MediaMTX is not recording a live stream.",
         "on the node that has NAME: journalctl --unit mediamtx --grep recorder";
-    /// Impact: Recordings may stay on the disk beyond their retention, and fill it.
     /// The recording has restarted at least three times within ten minutes. MediaMTX restarts it
     /// whenever the camera's timestamps differ from the machine's clock by more than 5 seconds.
     /// Impact: Each restart loses about 2 seconds of the recording, plus the video up to the next
@@ -428,6 +428,7 @@ kinds! {
     RECORDING_INTERRUPTED = "recording_interrupted", Warning, 0,
         "MediaMTX keeps restarting a stream's recording.",
         "on the node that has NAME: journalctl --unit mediamtx --grep recorder";
+    /// Impact: Recordings may stay on the disk beyond their retention, and fill it.
     /// Diagnosis: `mtxfleet status` shows the error. The agent must be able to read the directory,
     /// and MediaMTX to delete from it.
     /// $ ls -ld /var/lib/mediamtx/recordings
@@ -729,12 +730,13 @@ kinds! {
         "A TLS certificate has expired or expires soon.",
         "on NAME: certbot renew, if you use certbot; otherwise replace the certificate file";
     /// The host sends gossip messages that are encrypted with a different `cluster.key`.
-    /// Impact: The host cannot join this fleet. The other nodes are not affected.
+    /// Impact: The host cannot join this fleet. If it is a machine of the fleet that missed a key
+    /// rotation, it still admits the users that it last knew, and it can take the floating address.
     /// Diagnosis: `mtxfleet status` shows the host's address. If the host is yours, it was probably
     /// reinstalled and generated a new key. Compare this checksum on both machines.
     /// $ sha256sum /etc/mtxfleet/cluster.key
     /// Fix: If the host is not yours, or runs a separate fleet, block its access to UDP ports 7946 and 8946.
-    /// If it started a new fleet by mistake, purge the package there, install it, and [join the
+    /// If it missed a rotation, or started a new fleet by mistake, purge the package there, install it, and [join the
     /// machine](backup.md#replace-one-failed-machine). That deletes its own users and cameras, but no recordings.
     /// If a node has only lost its key, [copy the key](backup.md#recover-a-lost-key-or-token). On Kubernetes,
     /// restart the ingestion and distribution Deployments, so that all pods use the Secret's key.
