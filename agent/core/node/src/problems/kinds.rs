@@ -473,8 +473,8 @@ kinds! {
     ARCHIVE_FAILS = "archive_fails", Warning, 30,
         "Recordings cannot be uploaded to the archive.",
         "on NAME: journalctl --unit mtxfleet --since -10min";
-    /// A finished segment has waited for its upload for more than ten minutes, and that has been
-    /// so for five minutes. This is expected after an outage, or if you have just added the archive.
+    /// The oldest segment that the archive lacks is more than 10 minutes old. This is expected after
+    /// an outage, or if you have just added the archive.
     /// Impact: The waiting recordings have only one copy, and a drain waits for them. If the backlog
     /// keeps growing, they are lost when the disk fills up.
     /// Diagnosis: Check whether the number of files falls. If it rises, the connection to the
