@@ -210,8 +210,14 @@ impl GroupScaler {
                 .members
                 .iter()
                 .filter(|seat| seat.is_drained)
-                .filter_map(|seat| seat.instance.clone());
-            self.drained = present_since(&self.drained, goal.decided, drained);
+                .filter_map(|seat| seat.instance.as_ref());
+            // A node that terminates its instance leaves gossip before the listing shows that.
+            let gone = self.drained.keys().filter(|id| {
+                let is_listed = self.launches.age(goal.decided, id).is_some();
+                let mut members = goal.members.iter();
+                is_listed && members.all(|seat| seat.instance.as_ref() != Some(id))
+            });
+            self.drained = present_since(&self.drained, goal.decided, drained.chain(gone).cloned());
         }
         self.goal = goal;
     }

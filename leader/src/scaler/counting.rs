@@ -75,14 +75,9 @@ impl GroupScaler {
             // may have happened since this listing. Counting that instance could launch one
             // instance too many. Leaving it out launches one too few at worst, and only until the
             // next listing.
-            let ends = |id: &InstanceId| {
-                self.drained
-                    .get(id)
-                    .is_some_and(|since| now.since(*since) < SELF_TERMINATION_TIMEOUT)
-            };
             let staying = group
                 .present()
-                .filter(|instance| !ends(&instance.id))
+                .filter(|instance| !self.may_terminate_itself(now, &instance.id))
                 .count() as u32;
 
             return Some(staying + self.pending(now, group) + missing);
@@ -187,5 +182,12 @@ impl GroupScaler {
         self.launches
             .age(now, instance)
             .is_some_and(|age| age < until)
+            && !self.may_terminate_itself(now, instance)
+    }
+
+    fn may_terminate_itself(&self, now: Mono, instance: &InstanceId) -> bool {
+        self.drained
+            .get(instance)
+            .is_some_and(|since| now.since(*since) < SELF_TERMINATION_TIMEOUT)
     }
 }

@@ -498,6 +498,26 @@ fn terminated_but_listed_instance_is_not_adopted() {
 }
 
 #[test]
+fn drained_instance_that_has_left_gossip_is_not_launching() {
+    let mut world = World::new(2);
+    world.want = Some(3);
+    world.seconds(30);
+    let mut goal = world.goal().unwrap();
+    let newest = goal.members.last_mut().unwrap();
+    (newest.is_drained, newest.counted, newest.serves) = (true, false, false);
+    world.scaler.set_goal(Some(goal.clone()));
+
+    goal.members.pop();
+    let known = [id("i-1"), id("i-2")].into();
+    world.scaler.set_goal(Some(goal));
+    assert_eq!(world.scaler.launching(world.mono(), &known).len(), 0);
+
+    // An instance that stays in the group is probably rebooting.
+    world.now += 30;
+    assert_eq!(world.scaler.launching(world.mono(), &known).len(), 1);
+}
+
+#[test]
 fn non_cloud_nodes_reduce_the_requested_size() {
     let mut world = World::new(1);
     world.fixed = 3;
