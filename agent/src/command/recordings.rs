@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use anyhow::ensure;
 use mtxfleet_archive::Archive;
-use mtxfleet_recordings::timeline::Timeline;
+use mtxfleet_recordings::timeline::{Timeline, hidden_restarts};
 use mtxfleet_sys::clock::Clock;
 use mtxfleet_wire::{RecordingsView, StreamName, UnixMillis};
 
@@ -70,8 +70,8 @@ pub(super) async fn list(
         .await?)
 }
 
-/// Returns one line for each source that did not list its recordings, and for the first damaged
-/// files.
+/// Returns one line for each source that did not list its recordings, for the first damaged files,
+/// and for losses that the listing cannot show.
 pub(super) fn warnings(view: &RecordingsView) -> String {
     const MAX_LISTED: usize = 5;
     let mut lines = String::new();
@@ -91,6 +91,14 @@ pub(super) fn warnings(view: &RecordingsView) -> String {
         lines += &format!(
             "More files are damaged; `mtxfleet recordings {} --json` lists them.\n",
             view.stream
+        );
+    }
+    let restarts = hidden_restarts(&view.spans).len();
+    if restarts > 0 {
+        lines += &format!(
+            "The recording restarted {} while its timestamps were ahead of the clock. A few \
+             seconds may be missing at each restart.\n",
+            mtxfleet_wire::counted(restarts, "time")
         );
     }
     lines
@@ -176,7 +184,8 @@ fn describe(
             .sum(),
     );
     let missing = match gaps.len() {
-        0 => "no gaps".to_owned(),
+        0 if hidden_restarts(&view.spans).is_empty() => "no gaps".to_owned(),
+        0 => "possibly with gaps".to_owned(),
         count => {
             let total = length(gaps.iter().map(|gap| gap.end.since(gap.start)).sum());
             format!(
@@ -192,4 +201,26 @@ fn describe(
         table = table.table,
         warnings = warnings(view)
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn overlapping_runs_of_one_node_are_not_called_complete() {
+        let described = |second_node: &str| {
+            let view = serde_json::json!({"stream": "door", "spans": [
+                {"node": "m1", "start": 1_000_000, "seconds": 33.0},
+                {"node": second_node, "start": 1_030_000, "seconds": 30.0},
+            ]});
+            let local = LocalTime::of_machine(UnixMillis(2_000_000)).unwrap();
+            describe(&serde_json::from_value(view).unwrap(), None, None, &local)
+        };
+
+        let restarted = described("m1");
+        assert!(!restarted.contains("no gaps"), "{restarted}");
+        assert!(restarted.contains("restarted 1 time while"), "{restarted}");
+        assert!(described("m2").contains("no gaps"));
+    }
 }

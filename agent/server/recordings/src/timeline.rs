@@ -1,6 +1,7 @@
 //! Combines the recorded time spans of all nodes and the archive into one timeline. Playback uses
 //! it to choose a source for each part of a clip, and `mtxfleet recordings` prints it.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -148,19 +149,56 @@ impl Timeline {
     }
 }
 
+/// Returns the times at which a node's recording restarted before its previous end. That happens if
+/// the timestamps ran ahead of the clock, and it hides the frames that the restart lost.
+pub fn hidden_restarts(spans: &[RecordedSpan]) -> Vec<UnixMillis> {
+    let mut spans: Vec<&RecordedSpan> = spans.iter().collect();
+    spans.sort_by_key(|span| span.start);
+
+    let mut ends: BTreeMap<&NodeId, UnixMillis> = BTreeMap::new();
+    let mut restarts = Vec::new();
+    for same_start in spans.chunk_by(|a, b| a.start == b.start) {
+        for span in same_start {
+            let end = ends.entry(&span.node).or_default();
+            // Nodes that share a volume all list its files, which overlap after every move.
+            if same_start.len() == 1 && end.since(span.start) > GAP_TOLERANCE {
+                restarts.push(span.start);
+            }
+            *end = span.end().max(*end);
+        }
+    }
+    restarts
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Describes the timeline from 100 s to 200 s. Spans are given as source, start and end in
-    /// seconds.
-    fn timeline(spans: &[(&str, u64, u64)]) -> String {
+    /// Spans are given as source, start and end in seconds.
+    fn recorded(spans: &[(&str, u64, u64)]) -> Vec<RecordedSpan> {
         let span = |&(node, start, end): &(&str, u64, u64)| RecordedSpan {
             node: NodeId::new(node).expect("valid"),
             start: UnixMillis(start * 1_000),
             seconds: (end - start) as f64,
         };
-        let spans: Vec<_> = spans.iter().map(span).collect();
+        spans.iter().map(span).collect()
+    }
+
+    #[test]
+    fn only_an_overlap_on_one_disk_hides_a_restart() {
+        let fast = recorded(&[("a", 0, 33), ("a", 30, 63), ("a", 70, 80)]);
+        assert_eq!(hidden_restarts(&fast), [UnixMillis(30_000)]);
+
+        let moved = [("a", 0, 40), ("b", 30, 60)];
+        let shared = [("a", 0, 40), ("b", 0, 40), ("a", 30, 60), ("b", 30, 60)];
+        for spans in [&moved[..], &shared] {
+            assert_eq!(hidden_restarts(&recorded(spans)), [], "{spans:?}");
+        }
+    }
+
+    /// Describes the timeline from 100 s to 200 s.
+    fn timeline(spans: &[(&str, u64, u64)]) -> String {
+        let spans = recorded(spans);
         let Timeline { pieces, gaps } =
             Timeline::covering(&spans, UnixMillis(100_000)..UnixMillis(200_000));
         let parts = pieces

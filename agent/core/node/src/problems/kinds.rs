@@ -418,7 +418,7 @@ kinds! {
     /// The recording has restarted at least three times within ten minutes. MediaMTX restarts it
     /// whenever the camera's timestamps differ from the machine's clock by more than 5 seconds.
     /// Impact: Each restart loses about 2 seconds of the recording, plus the video up to the next
-    /// keyframe. If the timestamps run fast, `mtxfleet recordings` does not show these gaps.
+    /// keyframe. If the timestamps run fast, `mtxfleet recordings` cannot measure these gaps.
     /// Diagnosis: MediaMTX logs the reason on the stream's ingestion node. "Detected drift" means
     /// that the camera's timestamps run too fast or too slowly, or that its video stalls. If there
     /// is no error, the camera keeps reconnecting.
