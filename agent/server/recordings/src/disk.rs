@@ -3,6 +3,7 @@
 //! A month of one camera is 86,400 files. Their names are kept in memory, and only the files near a
 //! requested time are opened.
 
+mod camera_times;
 mod dating;
 mod directory;
 mod names;
@@ -131,35 +132,6 @@ impl Disk {
                 .take(count)
                 .collect())
         })
-    }
-
-    /// Like [`Self::oldest`], but by modification time, for files that have a camera's time.
-    pub(crate) fn first_written(
-        &self,
-        stream: &StreamName,
-        after: Option<UnixMillis>,
-        count: usize,
-    ) -> io::Result<Vec<Name>> {
-        // A clock that was reset puts any number of new files in front of the oldest ones. Other
-        // names are roughly in order, so the search can end after enough of those.
-        let mut found = Vec::new();
-        let mut in_order = 0;
-        for name in self.oldest(stream, None, usize::MAX)? {
-            let Ok(metadata) = self.path(stream, &name).symlink_metadata() else {
-                continue;
-            };
-            let written = modified(&metadata);
-            if Some(written) > after {
-                in_order += usize::from(!dating::is_backdated(&name, written));
-                found.push((written, name));
-            }
-            if in_order == count {
-                break;
-            }
-        }
-
-        found.sort_unstable();
-        Ok(found.into_iter().take(count).map(|it| it.1).collect())
     }
 
     /// Returns up to `count` files whose names have an absurd date, in the order of their writing.

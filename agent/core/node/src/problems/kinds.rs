@@ -411,9 +411,10 @@ kinds! {
     /// Fix: Correct the permissions of the recording directory, or change the codec that the log
     /// names. With GStreamer, send AAC through `rtpmp4gpay`. If the log names no error, check that
     /// the camera sends video, with regular IDR frames, and that the directory is not in `/tmp` or
-    /// `/var/tmp`.
+    /// `/var/tmp`. With `absolute_timestamp`, also check the camera's clock, because the fleet does
+    /// not list files with a date before 2010 or after next year.
     STREAM_NOT_RECORDED = "stream_not_recorded", Warning, 0,
-        "MediaMTX is not recording a live stream.",
+        "A live stream is missing from the recordings.",
         "on the node that has NAME: journalctl --unit mediamtx --grep recorder";
     /// The recording has restarted at least three times within ten minutes. MediaMTX restarts it
     /// whenever the camera's timestamps differ from the machine's clock by more than 5 seconds.

@@ -30,16 +30,24 @@ pub(crate) struct Dated {
 }
 
 impl Dated {
-    /// Moves the period so that it ends no earlier than the last write, because a camera's clock can
-    /// be behind by any amount. `is_in_order` then refers to the order of writing.
-    pub(crate) fn correct_camera_time(&mut self) {
+    /// Moves the period to the time of writing, because a camera's clock can be wrong by any amount.
+    /// `is_in_order` then refers to the order of writing.
+    pub(crate) fn correct_camera_time(&mut self, now: UnixMillis) {
         let (Some(recorded), Some(written)) = (&mut self.recorded, self.written) else {
             self.is_in_order = false;
             return;
         };
-        self.is_in_order = recorded.end.since(written) <= CLOCK_TOLERANCE;
-        let lag = written.0.saturating_sub(recorded.end.0);
-        *recorded = UnixMillis(recorded.start.0 + lag)..UnixMillis(recorded.end.0 + lag);
+
+        // A later end is kept unless it is in the future, because a file server's clock may be the
+        // one that is wrong.
+        let end = if recorded.end > now {
+            written
+        } else {
+            recorded.end.max(written)
+        };
+        let length = recorded.end.0.saturating_sub(recorded.start.0);
+        self.is_in_order = end.since(written) <= CLOCK_TOLERANCE;
+        *recorded = UnixMillis(written.0.saturating_sub(length))..end;
     }
 }
 
@@ -79,7 +87,10 @@ pub(super) fn date(path: &Path, name: &Name, now: UnixMillis) -> Option<Dated> {
         }
         // MediaMTX wrote this with the time of a camera whose clock is wrong.
         Some(file) if file.head.is_numbered() && name.fits(file.head.start) => {
-            (written?..written?, true)
+            let (start, end) = (file.head.start, file.tail().ok().and_then(|tail| tail.end));
+            let length = end.unwrap_or(start).since(start).min(MAX_SEGMENT);
+            let start = written?.0.saturating_sub(length.as_millis() as u64);
+            (UnixMillis(start)..written?, true)
         }
         _ => return None,
     };

@@ -109,6 +109,10 @@ impl Names {
         }
     }
 
+    pub(super) fn all(&self) -> Vec<Name> {
+        (0..self.len()).map(|at| self.get(at)).collect()
+    }
+
     pub(super) fn position(&self, name: &Name) -> Option<usize> {
         match name {
             Name::Other(name) => self.other.binary_search(name).ok(),

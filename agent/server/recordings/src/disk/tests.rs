@@ -59,7 +59,12 @@ impl Fixture {
         )
     }
 
-    fn write_bytes(&self, stream: &StreamName, start: UnixMillis, bytes: &[u8]) -> PathBuf {
+    pub(crate) fn write_bytes(
+        &self,
+        stream: &StreamName,
+        start: UnixMillis,
+        bytes: &[u8],
+    ) -> PathBuf {
         let name = start
             .to_rfc3339()
             .replace('T', "_")

@@ -50,6 +50,8 @@ struct Queue<'a> {
     stream: &'a StreamName,
     entry: &'a Entry,
     names: VecDeque<Name>,
+    /// The files that started by this time belong to another queue.
+    after: Option<UnixMillis>,
     awaits_upload: bool,
     required: Decision,
     failures: usize,
@@ -126,23 +128,31 @@ impl<'a> Deletion<'a> {
         awaits_upload: bool,
     ) -> Vec<Queue<'a>> {
         let removed = entry.holds.iter().filter(|hold| hold.deadline.is_none());
-        let mut lists = vec![self.disk.misdated(stream, MAX_FILES)];
+        let mut lists = Vec::new();
+        let oldest = if entry.has_camera_times {
+            // A camera's times do not show which file is the oldest.
+            UnixMillis(0)
+        } else {
+            lists.push((None, self.disk.misdated(stream, MAX_FILES)));
+            *oldest
+        };
         for after in removed.map(|hold| Some(hold.ended)).chain([None]) {
-            let start = after.map_or(*oldest, |time| UnixMillis(time.0.saturating_add(1)));
+            let start = after.map_or(oldest, |time| UnixMillis(time.0.saturating_add(1)));
             let first = File {
                 recorded: Some(start..start),
                 awaits_upload,
             };
             if decide(&first, entry, self.conditions) >= required {
-                lists.push(if entry.has_camera_times {
+                let names = if entry.has_camera_times {
                     self.disk.first_written(stream, after, MAX_FILES)
                 } else {
                     self.disk.oldest(stream, after, MAX_FILES)
-                });
+                };
+                lists.push((after, names));
             }
         }
 
-        let queue = |list: std::io::Result<Vec<Name>>| {
+        let queue = |(after, list): (_, std::io::Result<Vec<Name>>)| {
             let mut names = list
                 .map_err(|error| self.failure = Some(error.to_string()))
                 .ok()?;
@@ -158,6 +168,7 @@ impl<'a> Deletion<'a> {
                 stream,
                 entry,
                 names: names.into(),
+                after,
                 awaits_upload,
                 required,
                 failures: 0,
@@ -172,8 +183,9 @@ impl<'a> Deletion<'a> {
             let name = queue.names.pop_front()?;
             let mut dated = self.disk.date(queue.stream, &name, self.conditions.now);
             if queue.entry.has_camera_times {
-                dated.correct_camera_time();
+                dated.correct_camera_time(self.conditions.now);
             }
+            let start = dated.recorded.as_ref().map(|recorded| recorded.start);
             let file = File {
                 recorded: dated.recorded,
                 awaits_upload: queue.awaits_upload,
@@ -185,7 +197,7 @@ impl<'a> Deletion<'a> {
                     bytes: dated.bytes,
                 });
             }
-            if dated.is_in_order {
+            if dated.is_in_order && start > queue.after {
                 break;
             }
         }

@@ -93,6 +93,20 @@ impl Expiry<'_> {
     }
 }
 
+/// Replaces the start of each stream whose files have a camera's time with the time of writing.
+pub(super) fn correct_camera_times(
+    disk: &Disk,
+    ledger: &Ledger,
+    streams: &mut BTreeMap<StreamName, StoredStream>,
+) {
+    for (stream, stored) in streams {
+        let entry = ledger.streams.get(stream.as_str());
+        if entry.is_some_and(|entry| entry.has_camera_times) {
+            stored.oldest = disk.earliest_write(stream).unwrap_or(stored.oldest);
+        }
+    }
+}
+
 /// Estimates which of today's files are overdue when their grace period ends, or at `time`.
 pub(super) fn pending(
     disk: &Disk,
@@ -111,7 +125,12 @@ pub(super) fn pending(
         let at = time.unwrap_or(deadline);
 
         for period in entry.lost_by_shortening(at) {
-            let Ok((files @ 1.., total)) = disk.count(stream, period.clone()) else {
+            let counted = if entry.has_camera_times {
+                disk.count_written(stream, period.clone())
+            } else {
+                disk.count(stream, period.clone())
+            };
+            let Ok((files @ 1.., total)) = counted else {
                 continue;
             };
             let mut pending = PendingDeletion {

@@ -10,7 +10,7 @@ use mtxfleet_sys::clock::Clock;
 use mtxfleet_wire::{ExpireCommand, KeptRecordings, PendingDeletion, StreamName};
 use tokio::time::Instant;
 
-use super::expiry::{Expiry, pending};
+use super::expiry::{Expiry, correct_camera_times, pending};
 use super::{INHERITS_FOR, Running};
 use crate::retention::ledger::Entry;
 
@@ -70,6 +70,9 @@ impl Running {
     pub(super) fn survey(&mut self) {
         self.streams = self.keeper.disk.stored();
         self.entries.clear();
+        if let (Ok(streams), Ok(ledger)) = (&mut self.streams, &self.ledger) {
+            correct_camera_times(&self.keeper.disk, ledger, streams);
+        }
         let Ok(streams) = &self.streams else {
             _ = self.keeper.stored.blocking_send(None);
             return;

@@ -10,7 +10,8 @@ use mtxfleet_mp4::fixtures::{as_segment, numbered_frames};
 
 use super::*;
 use crate::disk::tests::{Fixture, time};
-use crate::retention::ledger::{Hold, Origin, Setting};
+use crate::keeper::expiry::{correct_camera_times, pending};
+use crate::retention::ledger::{Hold, Ledger, Origin, Setting};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 const FRAMES_PER_HOUR: u32 = 90_000;
@@ -39,21 +40,14 @@ impl Server for Fixture {
     }
 }
 
-/// Returns the hours whose files remain. `delete` also gets the size of a file.
-fn remaining(entry: &Entry, delete: impl FnOnce(&mut Deletion<'_>, u64)) -> [Vec<usize>; 2] {
-    let fixture = Fixture::new();
-    let streams = ["a", "b"].map(|name| (StreamName::new(name).unwrap(), time(0), entry.clone()));
-    let files = streams.each_ref().map(|(stream, ..)| {
-        [0, 1, 2, 3, 4, 5].map(|hour| {
-            let first = u32::from(hour) * FRAMES_PER_HOUR;
-            fixture.write(stream, hour, 0, first..first + 25)
-        })
-    });
-
-    let mut deletion = Deletion {
+fn deletion<'a>(
+    fixture: &'a Fixture,
+    streams: &'a [(StreamName, UnixMillis, Entry)],
+) -> Deletion<'a> {
+    Deletion {
         disk: &fixture.disk,
-        server: &fixture,
-        streams: &streams,
+        server: fixture,
+        streams,
         conditions: Conditions {
             now: time(6 * FRAMES_PER_HOUR),
             is_confirmed: true,
@@ -65,7 +59,21 @@ fn remaining(entry: &Entry, delete: impl FnOnce(&mut Deletion<'_>, u64)) -> [Vec
         },
         failure: None,
         lost: BTreeMap::new(),
-    };
+    }
+}
+
+/// Returns the hours whose files remain. `delete` also gets the size of a file.
+fn remaining(entry: &Entry, delete: impl FnOnce(&mut Deletion<'_>, u64)) -> [Vec<usize>; 2] {
+    let fixture = Fixture::new();
+    let streams = ["a", "b"].map(|name| (StreamName::new(name).unwrap(), time(0), entry.clone()));
+    let files = streams.each_ref().map(|(stream, ..)| {
+        [0, 1, 2, 3, 4, 5].map(|hour| {
+            let first = u32::from(hour) * FRAMES_PER_HOUR;
+            fixture.write(stream, hour, 0, first..first + 25)
+        })
+    });
+
+    let mut deletion = deletion(&fixture, &streams);
     delete(&mut deletion, files[0][0].metadata().unwrap().len());
     assert_eq!(deletion.failure, None);
     files.map(|files| (0..6).filter(|hour| files[*hour].exists()).collect())
@@ -252,4 +260,89 @@ fn files_with_a_reset_camera_clock_expire_by_their_last_write() {
     });
     // The modification times of `b` are years after hour 6, so they do not count.
     assert_eq!(left, [[4, 5], [4, 5]]);
+}
+
+/// Writes a file at each of the hours 0 to 5 for a camera whose clock is wrong by `offset` seconds.
+fn with_camera_clock(offset: i64) -> (Fixture, StreamName, [PathBuf; 6]) {
+    let (fixture, stream) = (Fixture::new(), StreamName::new("a").unwrap());
+    let files = [0, 1, 2, 3, 4, 5].map(|hour| {
+        let start = time(hour * FRAMES_PER_HOUR).0;
+        let shown = UnixMillis(start.saturating_add_signed(offset * 1_000));
+        let nanos = shown.0 as i64 * 1_000_000;
+        let frames = numbered_frames(&Vec::from_iter(0..25));
+        let bytes = as_segment(&frames, 0, hour.into(), nanos, nanos);
+        let path = fixture.write_bytes(&stream, shown, &bytes);
+        let written = UNIX_EPOCH + Duration::from_millis(start + 1_000);
+        fs::File::open(&path)
+            .unwrap()
+            .set_modified(written)
+            .unwrap();
+        path
+    });
+    (fixture, stream, files)
+}
+
+/// In seconds. The first and the last give names with an absurd date.
+const CLOCK_OFFSETS: [i64; 6] = [
+    -8_000 * 86_400,
+    -700 * 86_400,
+    0,
+    40,
+    200 * 86_400,
+    30_000 * 86_400,
+];
+
+#[test]
+fn wrong_camera_clock_does_not_change_what_is_deleted() {
+    let after_a_removal = Entry {
+        // The file of hour 1 was being written at the removal.
+        holds: vec![Hold {
+            setting: entry(720 * HOUR).current,
+            ended: time(FRAMES_PER_HOUR + 10),
+            deadline: None,
+        }],
+        ..entry(2 * HOUR)
+    };
+
+    for (entry, expected) in [
+        (entry(2 * HOUR), &[4, 5][..]),
+        (after_a_removal, &[0, 1, 4, 5]),
+    ] {
+        for offset in CLOCK_OFFSETS {
+            let (fixture, stream, files) = with_camera_clock(offset);
+            let oldest = fixture.disk.stored().unwrap()[&stream].oldest;
+            let entry = Entry {
+                has_camera_times: true,
+                ..entry.clone()
+            };
+            deletion(&fixture, &[(stream, oldest, entry)]).expire();
+            let left = Vec::from_iter((0..6).filter(|hour| files[*hour].exists()));
+            assert_eq!(left, expected, "{offset} s");
+        }
+    }
+}
+
+#[test]
+fn wrong_camera_clock_does_not_change_what_is_announced() {
+    let now = time(6 * FRAMES_PER_HOUR);
+    let shortened = Entry {
+        holds: vec![Hold {
+            setting: entry(720 * HOUR).current,
+            ended: now,
+            deadline: Some(now),
+        }],
+        has_camera_times: true,
+        ..entry(2 * HOUR)
+    };
+    let mut ledger = Ledger::default();
+    ledger.streams.insert("a".to_owned(), shortened);
+
+    for offset in CLOCK_OFFSETS {
+        let (fixture, stream, _) = with_camera_clock(offset);
+        let mut streams = fixture.disk.stored().unwrap();
+        correct_camera_times(&fixture.disk, &ledger, &mut streams);
+        assert_eq!(streams[&stream].oldest, time(25), "{offset} s");
+        let announced = pending(&fixture.disk, &ledger, &streams, None);
+        assert_eq!(announced.map(|it| it.files), Some(4), "{offset} s");
+    }
 }
