@@ -131,7 +131,7 @@ async fn accompany(hook: ClientHook, left: oneshot::Receiver<()>) {
 
 /// As MediaMTX does, this splits the command before it replaces variables.
 fn spawn(command: &str, environment: &BTreeMap<String, String>) -> Option<Child> {
-    let words = shlex::split(command).or_else(|| {
+    let words = split(command).or_else(|| {
         eprintln!("a hook has unbalanced quotes");
         None
     })?;
@@ -148,6 +148,14 @@ fn spawn(command: &str, environment: &BTreeMap<String, String>) -> Option<Child>
         .spawn()
         .inspect_err(|error| eprintln!("cannot run a hook: {error}"))
         .ok()
+}
+
+/// Splits a command into words as MediaMTX does, which knows no comments and ignores a line break
+/// after a backslash.
+fn split(command: &str) -> Option<Vec<String>> {
+    // No argument can contain a NUL, so it can stand in for the character that starts a comment.
+    let words = shlex::split(&command.replace("\\\n", "").replace('#', "\0"))?;
+    Some(words.iter().map(|word| word.replace('\0', "#")).collect())
 }
 
 /// Replaces `$NAME` and `${NAME}`.
@@ -183,4 +191,15 @@ fn client() -> reqwest::Result<reqwest::Client> {
 
 async fn fetch<T: DeserializeOwned>(request: reqwest::RequestBuilder) -> reqwest::Result<T> {
     request.send().await?.error_for_status()?.json().await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn continued_lines_and_hash_signs_give_the_words_of_mediamtx() {
+        let words = split("notify \\\n  #alerts 'a # b'").unwrap();
+        assert_eq!(words, ["notify", "#alerts", "a # b"]);
+    }
 }
