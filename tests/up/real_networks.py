@@ -387,6 +387,27 @@ class ClientAddresses(NetworkCase):
         edit(r'^name = "viewer"', f'name = "viewer"\nnetworks = ["{self.subnet}254"]')
         self.assertTrue(plays(self.url("viewer", "door")))
 
+    def test_first_address_of_a_machine_is_listed_too(self):
+        self.enterContext(switch())
+        first, second = self.fleet = [Namespaced(self, number) for number in (1, 2)]
+        primaries = [host.address for host in self.fleet]
+        for host in self.fleet:
+            host.address += "5"
+            host.run(f"ip address add {host.address}{self.mask} dev eth0")
+        second.join(first.up())
+
+        def is_listed(address):
+            return re.search(rf'(?m)^balancers = .*"{address}[/"]', first.mtxfleet("settings", "show"))
+
+        user = {"user": "any", "ips": [f"{self.subnet}0/25"], "permissions": [{"action": "read"}]}
+        (file := self.directory / "mediamtx.yml").write_text(json.dumps({"authInternalUsers": [user]}, indent=1))
+        self.assertIn(f'"{primaries[0]}/32"', first.mtxfleet("import", file, "--yes"))
+        wait_for("the other machine's first address", lambda: is_listed(primaries[1]))
+
+        second.interrupt()
+        self.assertIn(f"still lists {primaries[1]}/32,", first.mtxfleet("forget", "m2"))
+        self.assertFalse(is_listed(second.address))
+
 
 class OneWay(NetworkCase):
     def test_machine_that_receives_nothing_is_dead_and_refuses_writes(self):

@@ -67,13 +67,20 @@ impl Forget {
             if knew > 0 { done } else { String::new() },
         )?;
         if let Some(address) = answered.iter().find_map(|agent| agent.address.as_ref())
-            && client_addresses::forget(&api, address).await?
+            && let Some(others) = client_addresses::forget(&api, address).await?
         {
             eprintln!(
                 "Removed {address} from access.balancers. MediaMTX trusts any host with that address \
                  until you run `mtxfleet apply`, with --force if only one machine is left. If {name} \
                  returns, it adds itself again, which needs another `mtxfleet apply`."
             );
+            for other in others {
+                eprintln!(
+                    "WARNING: access.balancers still lists {other}, which no machine advertises. If \
+                     {name} had that address too, remove it with `mtxfleet settings edit` before you \
+                     run `mtxfleet apply`. Any host with that address can claim to be any client."
+                );
+            }
         }
         ensure!(
             failed.is_empty(),

@@ -1,7 +1,7 @@
 //! Detects this machine's name, reachable address and cloud instance, and what the packaged
 //! systemd units can access.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, ToSocketAddrs as _, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, ToSocketAddrs as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
@@ -91,18 +91,8 @@ pub(crate) fn address(seeds: &[&str]) -> anyhow::Result<IpAddr> {
     }
 }
 
-/// Returns the source address that the kernel picks for `seed`. Connecting a UDP socket sends no
-/// packets.
 fn address_towards(seed: &str) -> Option<IpAddr> {
-    let seed = seed.to_socket_addrs().ok()?.next()?;
-    let any: IpAddr = if seed.is_ipv4() {
-        Ipv4Addr::UNSPECIFIED.into()
-    } else {
-        Ipv6Addr::UNSPECIFIED.into()
-    };
-    let socket = UdpSocket::bind((any, 0)).ok()?;
-    socket.connect(seed).ok()?;
-    socket.local_addr().ok().map(|own| own.ip())
+    mtxfleet_sys::network::address_towards(seed.to_socket_addrs().ok()?.next()?)
 }
 
 fn is_reachable(ip: &IpAddr) -> bool {

@@ -9,6 +9,7 @@ use mediamtx_config::Network;
 use mtxfleet_config::ClusterKey;
 use mtxfleet_config::edit::item_at;
 use mtxfleet_import::backup::{self, Backup};
+use mtxfleet_sys::network::primary_address;
 use mtxfleet_tls::Identity;
 use mtxfleet_wire::{BalancerView, FleetView, ForgetCommand, Forgotten, Liveness, NodeId, Role};
 use serde::{Deserialize, Serialize};
@@ -459,9 +460,12 @@ pub(super) async fn take_back(plan: &Plan, api: &Api) -> anyhow::Result<()> {
     for (_, answer) in api.call_all(ask).await? {
         answer?;
     }
-    client_addresses::forget(api, &plan.machine.advertise)
-        .await
-        .map(drop)
+    let advertised = &plan.machine.advertise;
+    client_addresses::forget(api, advertised).await?;
+    if let Some(primary) = advertised.parse().ok().and_then(primary_address) {
+        client_addresses::forget(api, &primary.to_string()).await?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]

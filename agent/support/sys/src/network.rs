@@ -1,6 +1,6 @@
 //! Asks the kernel about this machine's addresses and connections.
 
-use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
 use if_addrs::IfAddr;
 
@@ -17,6 +17,27 @@ pub fn has_address(address: IpAddr) -> bool {
     };
     UdpSocket::bind((address, 0)).is_ok()
         && (address.is_loopback() || address.is_unspecified() || is_assigned())
+}
+
+/// Returns the source address that the kernel picks for `peer`. Connecting a UDP socket sends no
+/// packets.
+pub fn address_towards(peer: SocketAddr) -> Option<IpAddr> {
+    let any: IpAddr = if peer.is_ipv4() {
+        Ipv4Addr::UNSPECIFIED.into()
+    } else {
+        Ipv6Addr::UNSPECIFIED.into()
+    };
+    let socket = UdpSocket::bind((any, 0)).ok()?;
+    socket.connect(peer).ok()?;
+    socket.local_addr().ok().map(|own| own.ip())
+}
+
+/// If `own` is a secondary address of this machine, returns the first one in its subnet. The
+/// machine's connections come from that address.
+pub fn primary_address(own: IpAddr) -> Option<IpAddr> {
+    const ANY_PORT: u16 = 1;
+    address_towards((own, ANY_PORT).into())
+        .filter(|first| *first != own && !first.is_loopback() && has_address(own))
 }
 
 /// Returns the name of the interface that has this address.
