@@ -629,6 +629,33 @@ fn origin_that_a_wildcard_of_the_other_port_covers_is_kept() {
 }
 
 #[test]
+fn origins_of_the_metrics_narrow_the_shared_list() {
+    let file = "api: yes\nmetrics: yes\nmetricsAllowOrigins: ['https://a']\npaths:\n  all:\n";
+    let source = crate::read(file.as_bytes(), &Default::default()).expect("valid");
+    assert_eq!(source.applications.origins, ["https://a"]);
+    let notes = source.notes.join("\n");
+    assert!(notes.contains("and metricsAllowOrigins differ"), "{notes}");
+}
+
+#[test]
+fn access_settings_that_the_fleet_lacks_are_explained() {
+    for (settings, expected, is_reported) in [
+        ("authJWTInHTTPQuery: yes", "Authorization header", true),
+        ("authJWTInHTTPQuery: no", "authJWTInHTTPQuery", false),
+        (
+            "metrics: yes\nmetricsTrustedProxies: [127.0.0.1]",
+            "all clients of that proxy",
+            true,
+        ),
+    ] {
+        let file = format!("{settings}\npaths:\n  all:\n");
+        let source = crate::read(file.as_bytes(), &Default::default()).expect("valid");
+        let skipped = source.skipped.join("\n");
+        assert_eq!(skipped.contains(expected), is_reported, "{skipped}");
+    }
+}
+
+#[test]
 fn ports_that_share_their_origins_get_the_narrower_list() {
     for (list, wanted) in [("['https://a']", &["https://a"][..]), ("[]", &[])] {
         let file = format!(

@@ -136,7 +136,11 @@ pub(super) fn import(root: &Map, old: &[Path<'_>], listeners: &Listeners, source
     }
 
     let players = [("hls", listeners.hls), ("webrtc", listeners.webrtc)];
-    let servers = [("api", listeners.api), ("playback", listeners.playback)];
+    let servers = [
+        ("api", listeners.api),
+        ("playback", listeners.playback),
+        ("metrics", listeners.metrics),
+    ];
     source
         .settings
         .extend(origins(root, players).map(|all| ("access.origins", all.into_iter().collect())));
@@ -147,16 +151,16 @@ pub(super) fn import(root: &Map, old: &[Path<'_>], listeners: &Listeners, source
         .collect();
     source.applications.paths = paths;
 
-    for (pair, key) in [(players, "access"), (servers, "applications")] {
-        if pair.iter().all(|(_, listener)| listener.is_some())
-            && origins(root, [pair[0]]) != origins(root, [pair[1]])
-        {
+    for (group, key) in [(&players[..], "access"), (&servers, "applications")] {
+        let enabled = || group.iter().copied().filter(|it| it.1.is_some());
+        let shared = origins(root, enabled());
+        if enabled().any(|listener| origins(root, [listener]) != shared) {
+            let keys = Vec::from_iter(enabled().map(|(name, _)| format!("{name}AllowOrigins")));
             source.notes.push(format!(
-                "{}AllowOrigins and {}AllowOrigins differ, but the fleet has one list for both. \
-                 It allows only {:?}. Add other sites to {key}.origins.",
-                pair[0].0,
-                pair[1].0,
-                origins(root, pair).unwrap_or_default()
+                "{} differ, but the fleet has one list for them. It allows only {:?}. Add other \
+                 sites to {key}.origins.",
+                keys.join(" and "),
+                shared.unwrap_or_default()
             ));
         }
     }

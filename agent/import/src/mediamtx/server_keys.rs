@@ -17,7 +17,8 @@ const CONVERTED: &str = "paths pathDefaults record recordPath recordFormat recor
      rtcpAddress rtmp rtmpDisable rtmpAddress hls hlsDisable hlsAddress hlsAllowOrigin \
      hlsAllowOrigins webrtc webrtcDisable webrtcAddress webrtcAllowOrigin webrtcAllowOrigins \
      webrtcLocalUDPAddress webrtcLocalTCPAddress webrtcAdditionalHosts webrtcICEUDPMuxAddress \
-     webrtcICETCPMuxAddress webrtcICEHostNAT1To1IPs srt srtAddress moq metrics metricsAddress";
+     webrtcICETCPMuxAddress webrtcICEHostNAT1To1IPs srt srtAddress moq metrics metricsAddress \
+     metricsAllowOrigin metricsAllowOrigins";
 
 /// These keys go into the overrides of every node.
 const COPIED: &str = "logLevel logStructured sysLogPrefix dumpPackets readTimeout writeTimeout udpReadBufferSize \
@@ -29,7 +30,7 @@ const COPIED: &str = "logLevel logStructured sysLogPrefix dumpPackets readTimeou
 
 /// These keys only refine a feature that is reported as a whole.
 const DETAILS: &str = "logFile apiServerKey apiServerCert metricsServerKey \
-     metricsServerCert metricsAllowOrigin metricsAllowOrigins metricsTrustedProxies pprofAddress \
+     metricsServerCert metricsTrustedProxies pprofAddress \
      pprofEncryption pprofServerKey pprofServerCert pprofAllowOrigin pprofAllowOrigins \
      pprofTrustedProxies playbackServerKey playbackServerCert rtspsAddress multicastIPRange \
      multicastRTPPort multicastRTCPPort srtpAddress srtcpAddress multicastSRTPPort \
@@ -60,12 +61,15 @@ const REPORTED: [(&str, Differs, &str); 7] = [
     (
         "authHTTPFingerprint authJWTJWKSFingerprint",
         is_set,
-        "Add the server's certificate to each machine's trust store.",
+        "Add the server's certificate to each machine's trust store, or all clients are refused. \
+         It must name the server in subjectAltName. A self-signed one also needs \
+         basicConstraints=CA:FALSE, which `openssl req -x509` does not set by default.",
     ),
     (
         "authJWTInHTTPQuery",
-        |value| !is_set(value),
-        "The fleet accepts a token in the query.",
+        is_set,
+        "The fleet accepts a token in the query only over RTSP and RTMP. HTTP clients must send it \
+         in the Authorization header.",
     ),
     (
         "authMethods rtspAuthMethods",

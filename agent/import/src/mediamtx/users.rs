@@ -138,6 +138,11 @@ fn import_metrics_account(root: &Map, account: &Account<'_>, source: &mut Source
                 .map(str::to_owned),
         ),
         (user, _) if user != "any" && may("api") && is_on(root, "api") => {}
+        (user, _) if is_behind_proxy => source.skipped.push(format!(
+            "The metrics permission of {user} is not imported. Add that client's address to \
+             applications.anonymous_metrics in agent.toml, unless a proxy has the same address. \
+             The fleet ignores metricsTrustedProxies, so it would admit all clients of that proxy."
+        )),
         (user, _) => source.skipped.push(format!(
             "The metrics permission of {user} is not imported. Add that client's address to \
              applications.anonymous_metrics in agent.toml."
