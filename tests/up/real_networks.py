@@ -401,12 +401,16 @@ class ClientAddresses(NetworkCase):
 
         user = {"user": "any", "ips": [f"{self.subnet}0/25"], "permissions": [{"action": "read"}]}
         (file := self.directory / "mediamtx.yml").write_text(json.dumps({"authInternalUsers": [user]}, indent=1))
-        self.assertIn(f'"{primaries[0]}/32"', first.mtxfleet("import", file, "--yes"))
-        wait_for("the other machine's first address", lambda: is_listed(primaries[1]))
+        self.assertIn(f'"{primaries[1]}/32"', first.mtxfleet("import", file, "--yes"))
+
+        only_advertised = f'balancers = ["{first.address}", "{second.address}"]'
+        file.write_text(re.sub(r"(?m)^balancers = .*", only_advertised, first.mtxfleet("settings", "show")))
+        first.mtxfleet("settings", "edit", "--from", file)
+        wait_for("the first addresses", lambda: all(map(is_listed, primaries)), 60, 1)
 
         second.interrupt()
-        self.assertIn(f"still lists {primaries[1]}/32,", first.mtxfleet("forget", "m2"))
-        self.assertFalse(is_listed(second.address))
+        first.mtxfleet("forget", "m2")
+        self.assertEqual([bool(is_listed(it)) for it in (*primaries, second.address)], [True, False, False])
 
 
 class OneWay(NetworkCase):

@@ -319,10 +319,11 @@ impl EventLoop {
             }
             HttpRequest::Forget { stream, answer } => {
                 let was_known = self.node.remembers(self.clock.mono(), &stream);
-                let address = self.node.address_of_absent(stream.as_str());
+                let (address, primary) = self.node.addresses_of_absent(stream.as_str()).unzip();
                 self.reply_later(answer, move |node| {
                     Some(Forgotten {
                         address,
+                        primary_address: primary.flatten(),
                         node: node.id().clone(),
                         was_known,
                     })

@@ -8,7 +8,6 @@ use mediamtx_config::Network;
 use mtxfleet_config::edit::{add_balancers, balancers_in, item_at};
 use mtxfleet_import::Source;
 use mtxfleet_import::plan::Change;
-use mtxfleet_sys::network::primary_address;
 use mtxfleet_wire::{FleetView, Liveness};
 use toml_edit::DocumentMut;
 
@@ -32,9 +31,11 @@ pub(super) async fn balancers_beside_nodes(api: &Api) -> anyhow::Result<Vec<Netw
                 .iter()
                 .any(|view| view.status.balancer == member.node.as_str())
         })
-        .filter_map(|member| Some(member.facts?.rtsp.parse::<SocketAddr>().ok()?.ip()))
-        // The agents of other machines add their first addresses themselves.
-        .flat_map(|address| [address].into_iter().chain(primary_address(address)))
+        .filter_map(|member| member.facts)
+        .flat_map(|facts| {
+            let advertised = facts.rtsp.parse().ok().as_ref().map(SocketAddr::ip);
+            advertised.into_iter().chain(facts.primary_address)
+        })
         .map(Network::from)
         .filter(|address| !address.is_loopback())
         .collect())
@@ -92,37 +93,41 @@ pub(super) fn remove_balancer(settings: &mut DocumentMut, former: Network) -> an
     Ok(())
 }
 
-/// Removes a forgotten machine's address, unless its replacement has it. If it did, it returns the
-/// remaining addresses that no machine advertises, because one of them may be that machine's too.
-pub(super) async fn forget(api: &Api, host: &str) -> anyhow::Result<Option<Vec<Network>>> {
-    let Ok(ip) = host.trim_matches(['[', ']']).parse::<IpAddr>() else {
-        return Ok(None);
+/// Removes a forgotten machine's addresses, except those that a running machine has. Returns the
+/// removed ones.
+pub(super) async fn forget(
+    api: &Api,
+    host: &str,
+    primary: Option<IpAddr>,
+) -> anyhow::Result<Vec<IpAddr>> {
+    let Ok(advertised) = host.trim_matches(['[', ']']).parse::<IpAddr>() else {
+        return Ok(Vec::new());
     };
-    let mut advertised = vec![Network::from(ip)];
-    for member in api.fleet().await?.members {
-        let gossip = member.facts.and_then(|it| it.gossip.parse().ok());
-        let address = gossip.as_ref().map(SocketAddr::ip);
-        if address == Some(ip) && member.liveness == Liveness::Alive {
-            return Ok(None);
-        }
-        advertised.extend(address.map(Network::from));
+    let members = api.fleet().await?.members.into_iter();
+    let mut used = BTreeSet::new();
+    for facts in members
+        .filter(|it| it.liveness == Liveness::Alive)
+        .filter_map(|it| it.facts)
+    {
+        used.extend(facts.gossip.parse().ok().as_ref().map(SocketAddr::ip));
+        used.extend(facts.primary_address);
     }
+
     let trusted = balancers_in(&document(&api.settings(None).await?)?).unwrap_or_default();
-    if !trusted.contains(&ip.into()) {
-        return Ok(None);
+    let mut removed = Vec::from_iter([advertised].into_iter().chain(primary));
+    removed.retain(|ip| !used.contains(ip) && trusted.contains(&Network::from(*ip)));
+    if !removed.is_empty() {
+        change(
+            api,
+            &format!("balancer {advertised} removed"),
+            |_, settings| {
+                let mut addresses = removed.iter().copied();
+                addresses.try_for_each(|ip| remove_balancer(settings, ip.into()))
+            },
+        )
+        .await?;
     }
-
-    change(api, &format!("balancer {ip} removed"), |_, settings| {
-        remove_balancer(settings, ip.into())
-    })
-    .await?;
-    Ok(Some(unexplained(trusted, &advertised)))
-}
-
-/// Returns the trusted hosts that are not known to be machines of the fleet.
-fn unexplained(mut trusted: Vec<Network>, advertised: &[Network]) -> Vec<Network> {
-    trusted.retain(|it| it.is_single_address() && !it.is_loopback() && !advertised.contains(it));
-    trusted
+    Ok(removed)
 }
 
 /// Returns the addresses of the running balancers that have a machine of their own.
@@ -300,13 +305,6 @@ mod tests {
             assert_eq!(keep_if_same(&mut restored, &current), is_same);
             assert_eq!(balancers_in(&restored).unwrap(), networks(expected));
         }
-    }
-
-    #[test]
-    fn second_address_of_a_forgotten_machine_is_named() {
-        let trusted = networks("10.0.0.1 10.0.0.2 10.0.0.12 127.0.0.1 10.1.0.0/24");
-        let left = unexplained(trusted, &networks("10.0.0.12 10.0.0.1"));
-        assert_eq!(left, networks("10.0.0.2"));
     }
 
     #[test]

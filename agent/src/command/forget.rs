@@ -66,19 +66,13 @@ impl Forget {
             &answered,
             if knew > 0 { done } else { String::new() },
         )?;
-        if let Some(address) = answered.iter().find_map(|agent| agent.address.as_ref())
-            && let Some(others) = client_addresses::forget(&api, address).await?
-        {
-            eprintln!(
-                "Removed {address} from access.balancers. MediaMTX trusts any host with that address \
-                 until you run `mtxfleet apply`, with --force if only one machine is left. If {name} \
-                 returns, it adds itself again, which needs another `mtxfleet apply`."
-            );
-            for other in others {
+        if let Some(address) = answered.iter().find_map(|agent| agent.address.as_ref()) {
+            let primary = answered.iter().find_map(|agent| agent.primary_address);
+            for removed in client_addresses::forget(&api, address, primary).await? {
                 eprintln!(
-                    "WARNING: access.balancers still lists {other}, which no machine advertises. If \
-                     {name} had that address too, remove it with `mtxfleet settings edit` before you \
-                     run `mtxfleet apply`. Any host with that address can claim to be any client."
+                    "Removed {removed} from access.balancers. MediaMTX trusts any host with that \
+                     address until you run `mtxfleet apply`, with --force if only one machine is \
+                     left. If {name} returns, it adds itself again, which needs another `mtxfleet apply`."
                 );
             }
         }

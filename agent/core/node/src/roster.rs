@@ -2,6 +2,7 @@
 //! it has stopped, and does not miss one that was drained for a reboot.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use mtxfleet_leader::{Fleet, Member, Peer};
@@ -28,6 +29,8 @@ pub struct SavedRoster {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Known {
     gossip: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    primary_address: Option<IpAddr>,
     started: UnixMillis,
 }
 
@@ -108,6 +111,7 @@ impl Roster {
                     peer.node.clone(),
                     Known {
                         gossip: facts.gossip.clone(),
+                        primary_address: facts.primary_address,
                         started: facts.started,
                     },
                 );
@@ -137,12 +141,18 @@ impl Roster {
             .collect()
     }
 
-    pub(crate) fn address_of_absent(&self, fleet: &Fleet, name: &str) -> Option<String> {
+    /// Returns the advertised address, and the primary one if that differs.
+    pub(crate) fn addresses_of_absent(
+        &self,
+        fleet: &Fleet,
+        name: &str,
+    ) -> Option<(String, Option<IpAddr>)> {
         let absent = self.absent(fleet, name);
         let known = absent
             .iter()
             .find_map(|(node, _)| self.current.nodes.get(node))?;
-        Some(crate::stable_names::host(&known.gossip).to_owned())
+        let advertised = crate::stable_names::host(&known.gossip).to_owned();
+        Some((advertised, known.primary_address))
     }
 
     pub(crate) fn forget(&mut self, fleet: &Fleet, name: &str) {

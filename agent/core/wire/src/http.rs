@@ -2,6 +2,7 @@
 //! doc comments on these types become the descriptions in the OpenAPI document.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -428,6 +429,9 @@ pub struct Forgotten {
     /// The last address of the node, if a node was forgotten.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<String>,
+    /// The address from which the node's machine connected to others, if that was not `address`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub primary_address: Option<IpAddr>,
 }
 
 /// The response of `GET /v1/drain`, which describes the drain in progress or the most recent drain.

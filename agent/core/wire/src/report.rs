@@ -135,6 +135,10 @@ pub struct NodeFacts {
     /// and in earlier releases.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub webrtc_public: Option<Vec<String>>,
+    /// The address from which the node's machine connects to others, if that is not the advertised
+    /// one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub primary_address: Option<IpAddr>,
     /// The port on which an ingestion node accepts WHIP publishers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub whip_port: Option<u16>,
@@ -483,6 +487,7 @@ impl NodeFacts {
             has_control_api: false,
             permanent: false,
             webrtc_public: None,
+            primary_address: None,
             whip_port: None,
             tls: NodeTls {
                 agent: None,

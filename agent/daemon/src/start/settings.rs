@@ -48,6 +48,7 @@ pub(super) fn facts(
         has_control_api: true,
         permanent: is_permanent(config, path),
         webrtc_public: forwarded_webrtc(config),
+        primary_address: mtxfleet_sys::network::primary_address(gossip.ip()),
         whip_port: config
             .mediamtx
             .rendered

@@ -461,11 +461,10 @@ pub(super) async fn take_back(plan: &Plan, api: &Api) -> anyhow::Result<()> {
         answer?;
     }
     let advertised = &plan.machine.advertise;
-    client_addresses::forget(api, advertised).await?;
-    if let Some(primary) = advertised.parse().ok().and_then(primary_address) {
-        client_addresses::forget(api, &primary.to_string()).await?;
-    }
-    Ok(())
+    let primary = advertised.parse().ok().and_then(primary_address);
+    client_addresses::forget(api, advertised, primary)
+        .await
+        .map(drop)
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! Read-only accessors on `Node`. They build the response bodies of the HTTP API and the values for
 //! metrics.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use mtxfleet_leader::Member;
@@ -115,8 +116,8 @@ impl Node {
         self.health.availability.record()
     }
 
-    pub fn address_of_absent(&self, name: &str) -> Option<String> {
-        self.roster.address_of_absent(&self.fleet, name)
+    pub fn addresses_of_absent(&self, name: &str) -> Option<(String, Option<IpAddr>)> {
+        self.roster.addresses_of_absent(&self.fleet, name)
     }
 
     /// Whether this node tracks a camera, a missing node or a missing load balancer with this name, so that

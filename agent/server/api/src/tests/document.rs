@@ -297,6 +297,7 @@ async fn mock_event_loop(mut commands: mpsc::Receiver<HttpRequest>) {
                     node: node(),
                     was_known: refuses,
                     address: Some("10.0.0.7".to_owned()),
+                    primary_address: Some([10, 0, 0, 6].into()),
                 }));
             }
             HttpRequest::WorkerReport(_) => {}
