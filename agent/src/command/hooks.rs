@@ -150,10 +150,11 @@ fn spawn(command: &str, environment: &BTreeMap<String, String>) -> Option<Child>
         .ok()
 }
 
-/// Splits a command into words as MediaMTX does, which knows no comments and ignores a line break
-/// after a backslash.
+/// Splits a command into words. Like MediaMTX, this joins continued lines and treats `#` as an
+/// ordinary character.
 fn split(command: &str) -> Option<Vec<String>> {
-    // No argument can contain a NUL, so it can stand in for the character that starts a comment.
+    // shlex would read `#` as the start of a comment. Replace it temporarily with NUL, which is
+    // invalid in an argument.
     let words = shlex::split(&command.replace("\\\n", "").replace('#', "\0"))?;
     Some(words.iter().map(|word| word.replace('\0', "#")).collect())
 }

@@ -38,8 +38,8 @@ impl Dated {
             return;
         };
 
-        // A later end is kept unless it is in the future, because a file server's clock may be the
-        // one that is wrong.
+        // An end in the future proves that the camera's clock is ahead. Otherwise, use the later of
+        // the two times, because the modification time may come from a file server's slow clock.
         let end = if recorded.end > now {
             written
         } else {

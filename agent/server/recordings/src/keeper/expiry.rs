@@ -93,7 +93,7 @@ impl Expiry<'_> {
     }
 }
 
-/// Replaces the start of each stream whose files have a camera's time with the time of writing.
+/// For each stream that is dated by a camera's clock, sets `oldest` from the modification times.
 pub(super) fn correct_camera_times(
     disk: &Disk,
     ledger: &Ledger,
