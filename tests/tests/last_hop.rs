@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use mtxfleet_tests::cluster::camera::{Camera, CameraKind};
+use mtxfleet_tests::cluster::camera::{Cadence, Camera, CameraKind, FRAME_RATE};
 use mtxfleet_tests::cluster::fleet_balancer::FleetBalancer;
 use mtxfleet_tests::cluster::last_hop::{Event, Scenario};
 use mtxfleet_tests::cluster::node::Settings;
@@ -288,14 +288,12 @@ mod soak {
             .expect("the fleet starts");
         let kind = CameraKind::H264WithBFrames;
         let to = scenario.balancer.ingest.to_string();
-        let _camera = Camera::with_keyframe_interval(
-            GROUP as u32,
-            "cam1",
-            kind,
-            &to,
-            &scenario.cluster.logs(),
-        )
-        .expect("it starts");
+        let cadence = Cadence {
+            frame_rate: FRAME_RATE,
+            keyframe_interval: GROUP as u32,
+        };
+        let _camera = Camera::with_cadence(cadence, "cam1", kind, &to, &scenario.cluster.logs())
+            .expect("it starts");
         let open = async || Worker::open(scenario.cluster.worker_config("worker-1", "cam1")).await;
         let worker = wait_for("the worker", TIMEOUT, open)
             .await

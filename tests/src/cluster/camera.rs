@@ -8,8 +8,27 @@ use anyhow::Result;
 use super::process::{Process, ProcessSpec};
 use super::programs;
 
-/// The frame rate of every camera, in frames per second.
+/// The usual frame rate, in frames per second.
 pub const FRAME_RATE: u32 = 25;
+
+/// How often a camera sends frames and keyframes.
+#[derive(Debug, Clone, Copy)]
+pub struct Cadence {
+    pub frame_rate: u32,
+    /// The number of frames from one keyframe to the next.
+    pub keyframe_interval: u32,
+}
+
+impl Cadence {
+    /// Sends a keyframe every 2 s, as real cameras do, so that a new reader has to wait for one.
+    #[must_use]
+    pub const fn per_second(frame_rate: u32) -> Self {
+        Self {
+            frame_rate,
+            keyframe_interval: 2 * frame_rate,
+        }
+    }
+}
 
 /// The codecs that a camera sends. The resolution is low so that the whole fleet runs on two cores.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -133,17 +152,16 @@ impl Camera {
     /// # Errors
     /// Fails if ffmpeg is not installed or cannot be started.
     pub fn start(name: &str, kind: CameraKind, to: &str, log_dir: &Path) -> Result<Self> {
-        // Send a keyframe every 2 s, as real cameras do, so that a new reader has to wait for one.
-        Self::with_keyframe_interval(2 * FRAME_RATE, name, kind, to, log_dir)
+        Self::with_cadence(Cadence::per_second(FRAME_RATE), name, kind, to, log_dir)
     }
 
-    /// Starts a camera as [`Self::start`] does, but with a keyframe every `frames` frames.
+    /// Starts a camera as [`Self::start`] does, but with another cadence.
     ///
     /// # Errors
     ///
     /// Fails if ffmpeg is not installed or cannot be started.
-    pub fn with_keyframe_interval(
-        frames: u32,
+    pub fn with_cadence(
+        cadence: Cadence,
         name: &str,
         kind: CameraKind,
         to: &str,
@@ -153,8 +171,8 @@ impl Camera {
         // A moving test pattern with added noise makes almost every frame unique. The `realtime`
         // filter paces frames evenly, whereas `-re` sends them in pairs. The resolution is low
         // because encoding costs more CPU than the fleet under test.
-        let pattern =
-            format!("testsrc2=size=160x90:rate={FRAME_RATE},noise=alls=6:allf=t,realtime");
+        let rate = cadence.frame_rate;
+        let pattern = format!("testsrc2=size=160x90:rate={rate},noise=alls=6:allf=t,realtime");
         let mut args: Vec<String> = [
             "-hide_banner",
             "-loglevel",
@@ -193,7 +211,9 @@ impl Camera {
         more(&mut args, &["-pix_fmt", pixels, "-threads", "1"]);
         more(&mut args, kind.encoder());
 
-        let gop = frames.to_string();
+        let gop = cadence.keyframe_interval.to_string();
+        // Frames have the same size at every frame rate.
+        let bitrate = format!("{}k", 12 * rate);
         more(
             &mut args,
             &[
@@ -202,11 +222,11 @@ impl Camera {
                 "-keyint_min",
                 &gop,
                 "-b:v",
-                "300k",
+                &bitrate,
                 "-maxrate",
-                "300k",
+                &bitrate,
                 "-bufsize",
-                "300k",
+                &bitrate,
             ],
         );
 

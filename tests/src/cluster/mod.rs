@@ -76,6 +76,7 @@ pub struct Builder {
     ingestion: usize,
     distribution: usize,
     cameras: Vec<CameraKind>,
+    frame_rate: u32,
     pulled: Vec<CameraKind>,
     redis: Option<Persistence>,
     server: Option<ServerBinary>,
@@ -106,6 +107,13 @@ impl Builder {
     #[must_use]
     pub fn cameras(mut self, kinds: impl Into<Vec<CameraKind>>) -> Self {
         self.cameras = kinds.into();
+        self
+    }
+
+    /// Sets the frames per second of the publishing cameras.
+    #[must_use]
+    pub const fn frame_rate(mut self, frame_rate: u32) -> Self {
+        self.frame_rate = frame_rate;
         self
     }
 
@@ -376,7 +384,8 @@ impl Builder {
 
         for (index, kind) in self.cameras.into_iter().enumerate() {
             let to = cluster.balancer.ingest.to_string();
-            cluster.cameras.push(Camera::start(
+            cluster.cameras.push(Camera::with_cadence(
+                camera::Cadence::per_second(self.frame_rate),
                 &format!("cam{}", index + 1),
                 kind,
                 &to,
@@ -416,6 +425,7 @@ impl TestCluster {
             ingestion: 1,
             distribution: 3,
             cameras: Vec::new(),
+            frame_rate: camera::FRAME_RATE,
             pulled: Vec::new(),
             redis: Some(Persistence::Nothing),
             server: None,

@@ -23,6 +23,10 @@ use crate::server_binary::ServerBinary;
 /// The real time that the simulated 24 hours take.
 pub(super) const DAY: Duration = Duration::from_secs(144);
 
+/// Up to eight unoptimised agents run at once. At the usual frame rate, they and the video would
+/// need more than two cores, and the nodes would miss heartbeats.
+const FRAME_RATE: u32 = 5;
+
 /// Each camera has one worker and one plain reader all day. The plain reader is disconnected
 /// whenever its node drains.
 const AUDIENCE: PerCamera = PerCamera {
@@ -154,6 +158,7 @@ pub(super) async fn run(server: Option<ServerBinary>) -> Result<(TestCluster, Da
     };
     let mut builder = TestCluster::builder()
         .cameras(CameraKind::DEMO)
+        .frame_rate(FRAME_RATE)
         .settings(settings)
         .cloud(cloud)
         .cloud(ingestion);
@@ -209,7 +214,7 @@ pub(super) async fn run(server: Option<ServerBinary>) -> Result<(TestCluster, Da
 
         match &mut protected {
             None if hour >= EVENING => {
-                protected = Some(ProtectedNodes::begin(&cluster, monitor.drained).await?)
+                protected = ProtectedNodes::begin(&cluster, monitor.drained).await?;
             }
             Some(protected) if monitor.drained > protected.drained_before => {
                 protected.end().await?
@@ -237,7 +242,7 @@ pub(super) async fn run(server: Option<ServerBinary>) -> Result<(TestCluster, Da
 
     cluster.groups[1].wait_size(1, SCALE_IN_TIMEOUT).await?;
     monitor.final_sample(viewers.len()).await?;
-    audience.wait_for_more(25, TIMEOUT).await?;
+    audience.wait_for_more(FRAME_RATE as usize, TIMEOUT).await?;
     drop(viewers);
     progress::note(
         "Comparing the frames that each reader received with the frames that its camera sent...",
@@ -263,7 +268,8 @@ struct ProtectedNodes {
 }
 
 impl ProtectedNodes {
-    async fn begin(cluster: &TestCluster, drained_before: u32) -> Result<Self> {
+    /// Returns `None` while no node reports a worker, because every node would be protected.
+    async fn begin(cluster: &TestCluster, drained_before: u32) -> Result<Option<Self>> {
         let with_workers: Vec<NodeId> = cluster
             .legs()
             .await?
@@ -271,6 +277,9 @@ impl ProtectedNodes {
             .filter(|(_, legs)| *legs > 0)
             .map(|(node, _)| node)
             .collect();
+        if with_workers.is_empty() {
+            return Ok(None);
+        }
         let mut nodes = cluster.cloud_nodes().await?;
         nodes.retain(|node| !with_workers.contains(&node.id));
 
@@ -283,10 +292,10 @@ impl ProtectedNodes {
                 .map(|node| node.id.as_str())
                 .collect::<Vec<_>>(),
         );
-        Ok(Self {
+        Ok(Some(Self {
             nodes,
             drained_before,
-        })
+        }))
     }
 
     async fn end(&mut self) -> Result<()> {

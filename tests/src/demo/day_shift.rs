@@ -1,31 +1,26 @@
 //! The cameras that run only during the working hours of the simulated day. They all start at the
 //! same moment, which overloads the only ingestion node.
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 
 use crate::cluster::agent::Api;
 use crate::cluster::audience::ReaderResult;
 use crate::cluster::fleet_balancer::FleetBalancer;
 use crate::cluster::reader::ReconnectingReader;
 use crate::compare;
-use crate::stamped::{Kind, RtpStart, StampedCamera};
+use crate::quirky_camera::{Quirk, QuirkyCamera};
 
 pub(super) const CAMERAS: usize = 8;
 pub(super) const HOURS: std::ops::Range<f64> = 6.0..18.0;
 
 /// Each camera with its stream name and one viewer. Both connect through `mtxfleet balancer`.
-pub(super) struct DayShift(Vec<(String, StampedCamera, ReconnectingReader)>);
+pub(super) struct DayShift(Vec<(String, QuirkyCamera, ReconnectingReader)>);
 
 impl DayShift {
     pub(super) async fn start(balancer: &FleetBalancer) -> Result<Self> {
         let start = async |number| {
             let stream = format!("shop{number}");
-            let begin = RtpStart {
-                sequence: 0,
-                timestamp: 0,
-            };
-            let camera =
-                StampedCamera::start(balancer.ingest, &stream, Kind::nth(0), begin).await?;
+            let camera = QuirkyCamera::start(balancer.ingest, &stream, Quirk::LowFrameRate).await?;
             let viewer = ReconnectingReader::start(&format!("rtsp://{}/{stream}", balancer.live));
             anyhow::Ok((stream, camera, viewer))
         };
@@ -44,6 +39,7 @@ impl DayShift {
 
         let mut rows = Vec::new();
         for (stream, camera, viewer) in self.0 {
+            ensure!(camera.disconnects() == 0, "{stream} was disconnected");
             let seen = viewer.stop().await;
             rows.push(ReaderResult {
                 frames: compare::compare(&camera.sent.frames(), &seen.arrivals, seen.ended)
