@@ -10,6 +10,7 @@ services:
     working_dir: /var/lib/mediamtx
     # Restarts MediaMTX when the agent creates the file `restart` (mediamtx.restart_command).
     command: mtxfleet run-mediamtx /etc/mtxfleet/mediamtx.yml
+    stop_grace_period: 2m
     volumes:
       - config:/etc/mtxfleet:ro
       - recordings:/var/lib/mediamtx
@@ -21,6 +22,7 @@ services:
     network_mode: host
     restart: always
     command: mtxfleet node-relay
+    stop_grace_period: 2m
     ulimits:
       nofile: 65536
     volumes:
@@ -31,7 +33,7 @@ services:
     user: mtxfleet
     network_mode: host
     restart: always
-    # `docker compose stop` and `down` drain the node. The containers that the agent depends on stop afterwards.
+    # Stopping this container drains the node. If the other two are stopped at the same time, they wait for that drain.
     command: tini -- mtxfleet agent --drain-on-sigterm 110s
     stop_grace_period: 2m
     depends_on:

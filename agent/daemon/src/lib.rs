@@ -14,6 +14,7 @@ mod event_loop;
 pub mod process;
 pub mod reloader;
 mod start;
+pub mod stop_order;
 pub mod tokens;
 
 pub use start::run;

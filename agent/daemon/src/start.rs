@@ -156,12 +156,11 @@ async fn serve(
     );
 
     let mut restart_after = None;
+    let mut shared_dirs = vec![config.node.state_dir.as_path()];
+    shared_dirs.extend(config.container.mediamtx_usage_file.parent());
     let stop = async {
-        if signals
-            .wait(shutdown_requests, reloading.run(hangup, reload_requests))
-            .await
-            == shutdown::Stop::Restart
-        {
+        let reloads = reloading.run(hangup, reload_requests);
+        if signals.wait(shutdown_requests, &shared_dirs, reloads).await == shutdown::Stop::Restart {
             restart_after = Some(0);
         }
     };

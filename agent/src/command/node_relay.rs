@@ -1,5 +1,4 @@
-//! `mtxfleet node-relay` is the relay process of a distribution node. The agent normally starts it
-//! .
+//! `mtxfleet node-relay` is the relay process of a distribution node. The agent normally starts it.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -9,6 +8,7 @@ use mtxfleet_config::{Log, LogFormat};
 use mtxfleet_daemon::adapter::cgroup::Cgroup;
 use mtxfleet_daemon::adapter::relay_process::{SUBDIRECTORY, USAGE_FILE, executable_id};
 use mtxfleet_daemon::process::{init_logging, stop_signal};
+use mtxfleet_daemon::stop_order::after_drain;
 use mtxfleet_resolver::relay;
 use mtxfleet_resolver::relay::Lifetime;
 use mtxfleet_sys::clock::Clock;
@@ -61,6 +61,12 @@ impl NodeRelay {
         let dir = self.state_dir.join(SUBDIRECTORY);
         tracing::info!(pid = std::process::id(), "relay started");
 
+        let stop = async {
+            match lifetime {
+                Lifetime::Service => after_drain(stop, &self.state_dir).await,
+                Lifetime::WhileNeeded => stop.await,
+            }
+        };
         tokio::select! {
             ended = relay::run(&dir, executable_id(), lifetime) => {
                 ended.with_context(|| format!("cannot create the relay's socket in {}", dir.display()))?;

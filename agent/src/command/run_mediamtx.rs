@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use mtxfleet_daemon::adapter::cgroup::Cgroup;
 use mtxfleet_daemon::process::{init_default_logging, stop_signal};
+use mtxfleet_daemon::stop_order::after_drain;
 use mtxfleet_sys::clock::Clock;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
@@ -38,7 +39,9 @@ impl RunMediamtx {
     pub async fn run(self) -> anyhow::Result<()> {
         init_default_logging();
         prepare_recordings::restrict_new_files();
-        self.supervise(Path::new("."), stop_signal()?).await
+        let directory = Path::new(".");
+        self.supervise(directory, after_drain(stop_signal()?, directory))
+            .await
     }
 
     /// Runs MediaMTX until `stop` completes. Fails if MediaMTX exits, so that the container runtime

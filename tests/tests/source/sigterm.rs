@@ -1,7 +1,9 @@
 //! Tests `mtxfleet agent --drain-on-sigterm`, with which containers drain before they stop.
 
+use std::path::Path;
+
 use anyhow::{Result, ensure};
-use mtxfleet_tests::cluster::process::ProcessSpec;
+use mtxfleet_tests::cluster::process::{Process, ProcessSpec};
 use mtxfleet_tests::cluster::wait::{TIMEOUT, wait_for};
 use mtxfleet_tests::cluster::{self, programs};
 use mtxfleet_tests::plain_reader::{PacketReader, PlainReader};
@@ -23,6 +25,7 @@ async fn sigterm_drains_the_node_and_the_drain_does_not_persist_on_mediamtx() ->
         .join("ingest-1/mtxfleet.toml")
         .display()
         .to_string();
+    let mut sidecars = start_sidecars(&cluster.directory().join("ingest-1"), &logs)?;
     let arguments = ["agent", "--config", &config, "--drain-on-sigterm", "50s"];
     let agent = ProcessSpec::new("ingest-1", programs::of_workspace("mtxfleet")?).args(arguments);
 
@@ -39,6 +42,11 @@ async fn sigterm_drains_the_node_and_the_drain_does_not_persist_on_mediamtx() ->
         reader.ended()
     );
 
+    // At a reboot, Docker signals all containers together.
+    for sidecar in &mut sidecars {
+        sidecar.check_alive()?;
+        sidecar.signal(libc::SIGTERM);
+    }
     cluster.node_mut(&node)?.agent.process.signal(libc::SIGTERM);
     ensure!(
         reader
@@ -54,6 +62,18 @@ async fn sigterm_drains_the_node_and_the_drain_does_not_persist_on_mediamtx() ->
         "the agent must wait until another node has its camera"
     );
 
+    for sidecar in &mut sidecars {
+        wait_for("the sidecar to wait for the drain", TIMEOUT, async || {
+            ensure!(
+                sidecar
+                    .log_tail()
+                    .contains("waiting for the agent to drain")
+            );
+            sidecar.check_alive()
+        })
+        .await?;
+    }
+
     cluster.pull(&id("ingest-2"), "cam1").await?;
     let process = &mut cluster.node_mut(&node)?.agent.process;
     let status = wait_for("the agent to exit", DRAIN_TIMEOUT, async || {
@@ -62,7 +82,16 @@ async fn sigterm_drains_the_node_and_the_drain_does_not_persist_on_mediamtx() ->
     .await?;
     ensure!(status.success(), "{status}\n{}", log(&cluster, "ingest-1"));
 
-    // The container runtime stops MediaMTX after the agent has exited.
+    for sidecar in &mut sidecars {
+        let ended = async || sidecar.ended().ok_or("it is running");
+        ensure!(
+            wait_for("the sidecar to exit", TIMEOUT, ended)
+                .await?
+                .success()
+        );
+    }
+
+    // MediaMTX stops with its container.
     cluster.node_mut(&node)?.server.process.kill();
     ensure!(
         reader
@@ -77,4 +106,32 @@ async fn sigterm_drains_the_node_and_the_drain_does_not_persist_on_mediamtx() ->
     cluster.node_mut(&node)?.restart_agent().await?;
     cluster.wait_in_service(&node, TIMEOUT).await?;
     Ok(())
+}
+
+/// Starts the first processes of the other two containers of the node in `directory`. A script
+/// takes the place of MediaMTX.
+fn start_sidecars(directory: &Path, logs: &Path) -> Result<[Process; 2]> {
+    let config = directory.join("mtxfleet.toml");
+    let usage_file = directory.join("usage.json");
+    let table = format!(
+        "[node]\nmediamtx_usage_file = \"{}\"\n",
+        usage_file.display()
+    );
+    std::fs::write(
+        &config,
+        std::fs::read_to_string(&config)?.replace("[node]\n", &table),
+    )?;
+    std::fs::write(directory.join("script"), "exec sleep 600")?;
+
+    let mtxfleet = programs::of_workspace("mtxfleet")?;
+    let start = |arguments: &[&str]| {
+        ProcessSpec::new(arguments[0], &mtxfleet)
+            .args(arguments.iter().copied())
+            .current_dir(directory)
+            .start(logs)
+    };
+    Ok([
+        start(&["run-mediamtx", "script", "--program", "sh"])?,
+        start(&["node-relay", "--state-dir", "state"])?,
+    ])
 }

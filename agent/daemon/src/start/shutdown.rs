@@ -1,11 +1,14 @@
 //! Decides when the agent stops: on a signal, after a drain that SIGTERM started, or to restart
 //! with a new configuration.
 
+use std::path::Path;
 use std::pin::pin;
 use std::time::Duration;
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
+
+use crate::stop_order::announce_drain;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Stop {
@@ -44,10 +47,11 @@ impl StopSignals {
     /// future completes when the agent must restart.
     ///
     /// If SIGTERM starts a drain, the node ends the event loop itself when the drain is done. Only
-    /// SIGINT stops it sooner.
+    /// SIGINT stops it sooner. The containers that share one of `shared_dirs` wait for that drain.
     pub(super) async fn wait(
         mut self,
         node: mpsc::Sender<Duration>,
+        shared_dirs: &[&Path],
         reloading: impl Future<Output = ()>,
     ) -> Stop {
         let mut reloading = pin!(reloading);
@@ -64,6 +68,7 @@ impl StopSignals {
             ?timeout,
             "received SIGTERM; draining the node before the agent exits"
         );
+        let _locks = Vec::from_iter(shared_dirs.iter().copied().filter_map(announce_drain));
         _ = node.send(timeout).await;
 
         // Keep handling reloads during the drain, but do not restart the agent. A restart would
