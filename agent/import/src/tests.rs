@@ -575,6 +575,11 @@ fn preview_warns_of_what_behaves_differently_in_a_fleet() {
             true,
         ),
         (
+            "paths: {a: {runOnReady: 'touch /srv/tmp/a $HOME/var/tmp/a'}}",
+            "PrivateTmp",
+            false,
+        ),
+        (
             "paths: {a: {source: 'rtmp://camera/tmp/a'}}",
             "PrivateTmp",
             false,

@@ -197,7 +197,13 @@ fn input_warnings(key: &str, value: &serde_json::Value) -> Vec<&'static str> {
 fn uses_tmp(key: &str, value: &serde_json::Value) -> bool {
     let text = value.as_str().unwrap_or_default();
     let is_local = key.starts_with("runOn") || key == "source" && text.starts_with("unix");
-    is_local && text.contains("/tmp/")
+    // A directory such as /srv/tmp is not private.
+    let starts_path = |(at, _)| {
+        let before: &str = &text[..at];
+        let before = before.strip_suffix("/var").unwrap_or(before);
+        !before.ends_with(|last: char| last.is_alphanumeric() || "._}".contains(last))
+    };
+    is_local && text.match_indices("/tmp/").any(starts_path)
 }
 
 fn supported_fields(path: &Path<'_>, has_rpi_camera: bool, skipped: &mut Vec<String>) -> Fields {
