@@ -119,6 +119,10 @@ pub struct Init {
 }
 
 impl Init {
+    pub(crate) fn has_video(&self) -> bool {
+        self.tracks[self.main].is_video
+    }
+
     /// Returns the time at which the file's timeline starts, in nanoseconds since the Unix epoch,
     /// if the file states it.
     pub(crate) fn origin(&self) -> Option<i128> {

@@ -41,6 +41,18 @@ pub fn time_in_name(name: &str) -> Option<UnixMillis> {
     ))
 }
 
+/// The names that MediaMTX's API gives to video tracks.
+const VIDEO_CODECS: [&str; 8] = [
+    "AV1",
+    "VP8",
+    "VP9",
+    "H264",
+    "H265",
+    "M-JPEG",
+    "MPEG-1/2 Video",
+    "MPEG-4 Video",
+];
+
 impl MediaMtx {
     /// Whether MediaMTX says that it finds no segment of the stream. This is false if it does not
     /// answer.
@@ -51,6 +63,18 @@ impl MediaMtx {
         };
         serde_json::from_str::<serde_json::Value>(&answer)
             .is_ok_and(|recording| recording["segments"].as_array().is_some_and(Vec::is_empty))
+    }
+
+    /// Whether MediaMTX says that the live stream has a video track. This is false if it does not
+    /// answer.
+    pub async fn has_video(&self, stream: &StreamName) -> bool {
+        let path = format!("/v3/paths/get/{stream}");
+        let Ok(Some(answer)) = self.request(Method::GET, path, "").await else {
+            return false;
+        };
+        let path: serde_json::Value = serde_json::from_str(&answer).unwrap_or_default();
+        let mut tracks = path["tracks"].as_array().into_iter().flatten();
+        tracks.any(|track| VIDEO_CODECS.iter().any(|codec| track == codec))
     }
 
     /// Deletes a segment. `file` is its file name, in the format that rendered configurations use.

@@ -202,12 +202,13 @@ impl Disk {
         Ok(None)
     }
 
-    /// Whether the files of a period have video, or audio if the stream has no video track. MediaMTX
-    /// records the audio alone until it receives a keyframe.
+    /// Whether the files of a period have video, or audio if the camera sends no video. MediaMTX
+    /// records the audio alone until it receives a keyframe, or if it cannot record the video's codec.
     pub(crate) fn has_frames(
         &self,
         stream: &StreamName,
         period: &Range<UnixMillis>,
+        sends_video: impl FnOnce() -> bool,
     ) -> io::Result<bool> {
         let names: Vec<Name> = self.with(stream, |directory| {
             let positions = directory.around(period)?;
@@ -218,7 +219,7 @@ impl Disk {
                 && file.tail()?.end > Some(period.start)
                 && file.has_frame_since(period.start)?
             {
-                return Ok(true);
+                return Ok(file.has_video_track() || !sends_video());
             }
         }
         Ok(false)

@@ -120,6 +120,10 @@ impl<R: Read + Seek> SegmentFile<R> {
         Ok(last.and_then(|last| self.end_of(&last)))
     }
 
+    pub fn has_video_track(&self) -> bool {
+        self.init.has_video()
+    }
+
     /// Whether the file has a video frame from about `time` on. Without a video track, the first
     /// track counts.
     pub fn has_frame_since(&mut self, time: UnixMillis) -> io::Result<bool> {

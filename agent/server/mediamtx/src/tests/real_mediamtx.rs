@@ -373,6 +373,20 @@ async fn protected_api_works_only_with_credentials() {
 }
 
 #[tokio::test]
+async fn video_is_told_from_audio() {
+    let paths = "paths:\n  lobby: {alwaysAvailable: yes, alwaysAvailableTracks: [{codec: Opus}, {codec: H264}]}\n  \
+                 radio: {alwaysAvailable: yes, alwaysAvailableTracks: [{codec: Opus}]}\n";
+    let Some(server) = RealServer::start("the tracks of a stream", paths).await else {
+        return;
+    };
+    let mediamtx = MediaMtx::new(settings(server.api)).unwrap();
+    for (name, expected) in [("lobby", true), ("radio", false), ("unknown", false)] {
+        let stream = StreamName::new(name).unwrap();
+        assert_eq!(mediamtx.has_video(&stream).await, expected, "{name}");
+    }
+}
+
+#[tokio::test]
 async fn incompatible_settings_in_a_custom_file_are_detected() {
     let paths = "paths:\n  gate:\n    source: rtsp://127.0.0.1:9/x\n    sourceOnDemand: yes\n  lobby:\n    alwaysAvailable: yes\n    \
                  alwaysAvailableTracks: [{codec: H264}]\n  made:\n    runOnDemand: 'true'\n  \"~^nvr/(.+)$\":\n    source: \

@@ -253,8 +253,9 @@ fn merge(mut stretches: Vec<Stretch>) -> impl Iterator<Item = Range<UnixMillis>>
                 .clock_offset
                 .zip(earlier.clock_offset)
                 .map(|(later_offset, earlier_offset)| {
-                    later.time.start.since(earlier.time.end).as_millis() as i128
-                        - (later_offset - earlier_offset)
+                    // The difference is negative if the clock has stepped back.
+                    let by_clock = i128::from(later.time.start.0) - i128::from(earlier.time.end.0);
+                    by_clock - (later_offset - earlier_offset)
                 });
         let continues = later.run == earlier.run
             && later.first.is_some()

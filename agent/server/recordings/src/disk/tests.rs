@@ -367,13 +367,14 @@ fn clock_step_between_two_files_is_not_a_gap() {
 #[test]
 fn clock_that_steps_back_leaves_no_hole_in_a_clip() {
     let nanos = |frame| time(frame).0 as i64 * 1_000_000;
-    for (step, last) in [(20, 105), (20, 150), (40, 105), (40, 200)] {
+    for (step, last) in [(20, 105), (20, 150), (40, 105), (40, 200), (90, 300)] {
         let fixture = Fixture::new();
         fixture.write(&gate(), 1, 0, 0..100);
         let frames = numbered_frames(&Vec::from_iter(100..last));
         let second = as_segment(&frames, 1, 1, nanos(100), nanos(100 - step));
         fixture.write_bytes(&gate(), time(100 - step), &second);
 
+        assert_eq!(fixture.listed().0.len(), 1, "{step}");
         assert_eq!(fixture.clip(0..300), Vec::from_iter(0..last), "{step}");
         assert_eq!(fixture.clip(0..90), Vec::from_iter(0..90), "{step}");
     }
@@ -390,9 +391,30 @@ fn period_has_no_frames_if_all_of_its_files_have_only_audio() {
         let file = as_segment(&audio, 1, number.into(), nanos, nanos);
         fixture.write_bytes(&gate(), start, &file);
     }
-    let has_frames = |from| fixture.disk.has_frames(&gate(), &(time(from)..time(400)));
+    let has_frames = |from| {
+        fixture
+            .disk
+            .has_frames(&gate(), &(time(from)..time(400)), || true)
+    };
     assert!(has_frames(50).unwrap());
     assert!(!has_frames(150).unwrap());
+}
+
+#[test]
+fn files_without_a_video_track_suffice_only_if_the_camera_sends_no_video() {
+    let fixture = Fixture::new();
+    let path = fixture.write(&gate(), 1, 0, 0..100);
+    let mut file = fs::read(&path).unwrap();
+    let handler = file.windows(4).position(|name| name == b"vide").unwrap();
+    file[handler..][..4].copy_from_slice(b"soun");
+    fs::write(&path, file).unwrap();
+
+    for sends_video in [false, true] {
+        let has_frames = fixture
+            .disk
+            .has_frames(&gate(), &(time(0)..time(100)), || sends_video);
+        assert_eq!(has_frames.unwrap(), !sends_video);
+    }
 }
 
 #[test]

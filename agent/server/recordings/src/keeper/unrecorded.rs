@@ -56,7 +56,7 @@ impl Running {
                 Some((end, written)) if Clock::wall().since(written) < LIVE_WINDOW => {
                     let period =
                         UnixMillis(end.0.saturating_sub(LIVE_WINDOW.as_millis() as u64))..end;
-                    if disk.has_frames(stream, &period)? {
+                    if disk.has_frames(stream, &period, || self.sends_video(stream))? {
                         let spans = disk.list(stream, period)?.spans;
                         spans.iter().map(|span| span.end.since(span.start)).sum()
                     } else {
@@ -84,6 +84,11 @@ impl Running {
             (count >= MIN_RESTARTS).then(|| (stream.clone(), count))
         };
         self.restarts = self.live_since.iter().filter_map(frequent).collect();
+    }
+
+    fn sends_video(&self, stream: &StreamName) -> bool {
+        let (mediamtx, stream) = (Arc::clone(&self.keeper.mediamtx), stream.clone());
+        self.call(async move { mediamtx.has_video(&stream).await }) == Some(true)
     }
 
     /// MediaMTX may be able to use a directory that the agent cannot read, so it has to be asked.
