@@ -393,11 +393,13 @@ impl Joiner {
             return Some((0, by_clock));
         }
 
-        // This input recording may end before the output does, and then has no new frames.
+        // This input recording may end before the output does, and then has no new frames. If it
+        // lasts longer than a clock difference can explain, the camera has repeated its frames.
         let known: HashSet<&u64> = self.history.iter().collect();
         let start = |index: &usize| track.nanos(frames[*index].dts) + by_clock;
         let is_known = |frame: &&MediaSample| known.contains(&track.hash(frame));
-        if start(&0) < end && frames.iter().all(is_known) {
+        let may_end_earlier = start(&(frames.len() - 1)) <= end + OVERLAP.as_nanos() as i128;
+        if start(&0) < end && may_end_earlier && frames.iter().all(is_known) {
             return None;
         }
 

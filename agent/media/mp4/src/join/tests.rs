@@ -211,6 +211,12 @@ fn piece_that_adds_nothing_is_skipped() {
 }
 
 #[test]
+fn camera_that_rewinds_at_a_new_connection_loses_no_frame() {
+    let output = joined(&[(frames(0..510), 0), (frames(0..600), 20_300)]);
+    assert_eq!(numbers(&output), [frames(0..510), frames(0..600)].concat());
+}
+
+#[test]
 fn another_codec_is_an_error() {
     let mut other = numbered_frames(&frames(25..50));
     let entry = other
