@@ -638,7 +638,8 @@ kinds! {
     /// $ systemctl status mtxfleet-lb
     /// Fix: Start the balancer again. If you removed it permanently, run `mtxfleet forget lb-1`
     /// with its name. Otherwise, the problem is reported for one day, or until a newly started
-    /// balancer replaces the missing one.
+    /// balancer replaces the missing one. Also forget a balancer of another fleet that once had a
+    /// node at this address.
     /// $ systemctl start mtxfleet-lb
     BALANCER_DOWN = "balancer_down", Warning, 3,
         "A balancer is down.",
