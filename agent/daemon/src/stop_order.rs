@@ -1,8 +1,8 @@
 //! Keeps MediaMTX's and the relay's containers running until the agent has drained the node.
 //!
-//! When Docker shuts down, it signals all containers at once. An agent that drains on SIGTERM
-//! therefore locks the directories that it shares with the other containers, and they wait for that
-//! lock before they exit. The kernel releases it even if the agent is killed.
+//! When Docker shuts down, it sends SIGTERM to all containers simultaneously. During its drain,
+//! the agent therefore locks the directories that it shares with the other containers. They exit
+//! only after the lock is released, which the kernel does even if the agent is killed.
 
 use std::fs::{File, TryLockError};
 use std::path::Path;

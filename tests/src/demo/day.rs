@@ -23,8 +23,8 @@ use crate::server_binary::ServerBinary;
 /// The real time that the simulated 24 hours take.
 pub(super) const DAY: Duration = Duration::from_secs(144);
 
-/// Up to eight unoptimised agents run at once. At the usual frame rate, they and the video would
-/// need more than two cores, and the nodes would miss heartbeats.
+/// The day runs up to eight unoptimised nodes. At the usual frame rate, they use two cores fully,
+/// and the demo fails on a slow machine.
 const FRAME_RATE: u32 = 5;
 
 /// Each camera has one worker and one plain reader all day. The plain reader is disconnected

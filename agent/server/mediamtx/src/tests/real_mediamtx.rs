@@ -373,7 +373,7 @@ async fn protected_api_works_only_with_credentials() {
 }
 
 #[tokio::test]
-async fn video_is_told_from_audio() {
+async fn only_a_stream_with_a_video_track_has_video() {
     let paths = "paths:\n  lobby: {alwaysAvailable: yes, alwaysAvailableTracks: [{codec: Opus}, {codec: H264}]}\n  \
                  radio: {alwaysAvailable: yes, alwaysAvailableTracks: [{codec: Opus}]}\n";
     let Some(server) = RealServer::start("the tracks of a stream", paths).await else {
