@@ -16,7 +16,7 @@ pub mod swarm;
 
 use std::time::{Duration, Instant};
 
-use crate::measurement::{Measurement, number};
+use crate::measurement::{Measurement, number, quantile};
 use anyhow::{Result, bail, ensure};
 use swarm::{Crash, Kind, Swarm};
 
@@ -318,13 +318,4 @@ impl Seen {
             }
         }
     }
-}
-
-/// Returns a quantile of sorted values, using the nearest-rank method.
-fn quantile(sorted: &[f64], share: f64) -> f64 {
-    let rank = (sorted.len() as f64 * share).ceil() as usize;
-    sorted
-        .get(rank.saturating_sub(1))
-        .copied()
-        .unwrap_or(f64::NAN)
 }

@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use crate::measurement::Measurement;
+use crate::measurement::{Measurement, quantile};
 use anyhow::{Context as _, Result, ensure};
 use mtxfleet_tests::handovers::{self, Outcome, Plan};
 use mtxfleet_tests::server_binary::{self, ServerBinary, ServerKind};
@@ -105,8 +105,6 @@ fn report(on: &str, outcome: &Outcome, wanted: usize) -> Vec<String> {
         .collect();
     extra.sort_by(f64::total_cmp);
 
-    let percentile =
-        |share: f64| extra[((extra.len() as f64 * share) as usize).min(extra.len() - 1)];
     let interval = millis(INTERVAL);
     let most = |what: &str, found: f64, allowed: f64| {
         let goal = format!("at most {allowed:.0}");
@@ -121,9 +119,9 @@ fn report(on: &str, outcome: &Outcome, wanted: usize) -> Vec<String> {
             .then(|| format!("{what} of the extra pause over the skew: {found:.1} ms, {on}"))
     };
 
-    let median = most("median", percentile(0.5), interval);
-    let p99 = most("99th percentile", percentile(0.99), interval);
-    let longest = most("longest", percentile(1.0), 2.0 * interval + 50.0);
+    let median = most("median", quantile(&extra, 0.5), interval);
+    let p99 = most("99th percentile", quantile(&extra, 0.99), interval);
+    let longest = most("longest", quantile(&extra, 1.0), 2.0 * interval + 50.0);
 
     let mut missed: Vec<String> = median.into_iter().chain(p99).chain(longest).collect();
     if !tally.is_perfect() || tally.handovers != wanted as u64 {

@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use crate::measurement::Measurement;
+use crate::measurement::{Measurement, quantile};
 use anyhow::{Context as _, Result, ensure};
 use mtxfleet_tests::cluster::TestCluster;
 use mtxfleet_tests::cluster::camera::CameraKind;
@@ -112,8 +112,7 @@ pub async fn run() -> Result<()> {
     }
 
     late.sort_by(f64::total_cmp);
-    let at =
-        |share: f64| late[((late.len() as f64 * share).ceil() as usize).clamp(1, late.len()) - 1];
+    let [median, p99, longest] = [0.5, 0.99, 1.0].map(|share| quantile(&late, share));
     let what = format!(
         "from the end of the window ({WINDOW:?}) to the cloud's call, {} steps, on {}",
         late.len(),
@@ -122,18 +121,17 @@ pub async fn run() -> Result<()> {
 
     // The baselines are not measured. According to their documentation, the Kubernetes autoscalers
     // KEDA and HPA poll every 30 s and every 15 s.
-    Measurement::new(format!("p50 {what}"), at(0.50), "s", "1")
+    Measurement::new(format!("p50 {what}"), median, "s", "1")
         .with_baseline("HPA's period, by its documentation", 15.0)
         .print();
-    Measurement::new(format!("p99 {what}"), at(0.99), "s", "1").print();
-    Measurement::new(format!("longest {what}"), at(1.0), "s", "1").print();
+    Measurement::new(format!("p99 {what}"), p99, "s", "1").print();
+    Measurement::new(format!("longest {what}"), longest, "s", "1").print();
     eprintln!(
         "{early} were asked for before the window had passed since the last reader's first frame"
     );
     ensure!(
-        at(0.99) <= 1.0,
-        "the cloud was called {:.2} s after the window at p99, and 1 s is the goal",
-        at(0.99)
+        p99 <= 1.0,
+        "the cloud was called {p99:.2} s after the window at p99, and 1 s is the goal"
     );
 
     Ok(())

@@ -1,4 +1,4 @@
-//! The benchmark result type, and helpers that read settings and measure CPU time and memory.
+//! The benchmark result type, and helpers for quantiles, settings, CPU time and memory.
 
 use std::time::Duration;
 
@@ -51,6 +51,16 @@ impl Measurement {
     }
 }
 
+/// Returns a quantile of sorted values, using the nearest-rank method.
+#[must_use]
+pub fn quantile(sorted: &[f64], share: f64) -> f64 {
+    let rank = (sorted.len() as f64 * share).ceil() as usize;
+    sorted
+        .get(rank.saturating_sub(1))
+        .copied()
+        .unwrap_or(f64::NAN)
+}
+
 /// Reads a positive number from an environment variable, or returns `default` if it is unset.
 ///
 /// # Errors
@@ -97,4 +107,16 @@ pub fn resident_kib(pid: u32) -> Result<u64> {
         .next()
         .and_then(|kib| kib.parse().ok())
         .context("invalid VmRSS")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn percentile_99_of_100_values_is_not_the_maximum() {
+        let sorted: Vec<f64> = (1..=100).map(f64::from).collect();
+        let found = [0.5, 0.99, 1.0].map(|share| quantile(&sorted, share) as u32);
+        assert_eq!(found, [50, 99, 100]);
+    }
 }

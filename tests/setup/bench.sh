@@ -24,12 +24,18 @@ computing="placement zones amplification frontier"
 results=$(mktemp -d)
 trap 'rm -r "$results"' EXIT
 
+# Prints the CPU time that programs have asked for since boot, and the part of it that a hypervisor withheld, in ticks.
+cpu_ticks() {
+    awk '$1 == "cpu" { print $2 + $3 + $4 + $7 + $8 + $9, $9 }' /proc/stat
+}
+
 # run NICENESS NAMES: runs the requested benchmarks among NAMES, one after another.
 run() {
-    local name began command script
+    local name began command script wanted stolen wanted_before stolen_before
     for name in $2; do
         [[ " ${names[*]} " == *" $name "* ]] || continue
         began=$SECONDS
+        read -r wanted_before stolen_before < <(cpu_ticks)
         command=("$target/release/mtxfleet-bench" "$name")
         if script=$(compgen -G "tests/*/${name}_bench.py"); then
             script=${script%.py}
@@ -37,7 +43,9 @@ run() {
         fi
         nice -n "$1" "${command[@]}" 2>&1 >"$results/$name.json" | sed -u "s/^/$name: /" >&2 ||
             echo "$name" >>"$results/failed"
-        echo "== $name took $((SECONDS - began)) s" >&2
+        read -r wanted stolen < <(cpu_ticks)
+        stolen=$((100 * (stolen - stolen_before) / (wanted - wanted_before + 1)))
+        echo "== $name took $((SECONDS - began)) s, with $stolen% steal time" >&2
     done
 }
 
