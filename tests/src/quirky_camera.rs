@@ -323,7 +323,7 @@ fn frames_in(file: &[u8]) -> impl Iterator<Item = u64> {
     slices.filter_map(|(at, bytes)| {
         let length = u32::from_be_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]) as usize;
         let nal = file.get(at + 4..)?.get(..length)?;
-        crate::stamped::counter(&nal[2..]).map(|_| hash(nal))
+        crate::stamped::counter(nal.get(2..)?).map(|_| hash(nal))
     })
 }
 
@@ -340,6 +340,11 @@ mod tests {
         let mut half = in_file(&nal);
         half.truncate(half.len() / 2);
         assert_eq!(frames_in(&half).count(), 0);
+    }
+
+    #[test]
+    fn bytes_that_resemble_an_empty_frame_are_ignored() {
+        assert_eq!(frames_in(&[0, 0, 0, 0, 0x41, SLICE]).count(), 0);
     }
 
     #[test]
