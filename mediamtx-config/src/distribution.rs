@@ -29,8 +29,13 @@ const READ_TIMEOUT: Duration = Duration::from_secs(15);
 /// The setting delays the start of a stream that has no reader yet. MediaMTX drops packets until it
 /// receives the first RTCP sender report. The owner sends that report just after the first packet
 /// of a keyframe, because gortsplib's `rtpsender` trusts the time of no other packet. The first
-/// keyframe therefore loses 5 to 12 packets, and video starts at the second keyframe. Relay mode
-/// avoids this by sending the report first. Streams that already have a reader are not affected.
+/// keyframe therefore loses 5 to 12 packets, and video starts at the second keyframe.
+///
+/// Rarely, the report overtakes the first packet of the session. MediaMTX then ignores it, because
+/// it does not know the SSRC yet, and waits 10 s for the next report.
+///
+/// Relay mode avoids both delays by sending an empty packet and a report first. Streams that
+/// already have a reader are not affected.
 const USE_ABSOLUTE_TIMESTAMP: bool = true;
 
 /// The settings of a distribution node. [`DistributionServer::new`] fills in the defaults.
