@@ -2,7 +2,8 @@
 //! takes new ones. Each node decides for itself, so this needs neither an orchestrator nor Redis.
 //!
 //! Load moves only from above a capacity to below one. Every move therefore reduces the fleet's
-//! excess, and a fleet within its capacity makes no moves, however uneven it is.
+//! excess, and a fleet within its capacity makes no moves, however uneven it is. If each node is
+//! full by a different measure, two nodes exchange cameras ([`Usage::can_exchange`]).
 
 mod usage;
 
@@ -39,6 +40,9 @@ pub struct Client<K> {
     pub cost: usize,
     /// Whether it must go to the same node as the other such clients of its round.
     pub moves_in_group: bool,
+    /// Whether it may go to a full node in an exchange. That needs a known bitrate, and a client
+    /// that follows the chosen destination even if the node takes no new clients.
+    pub is_exchangeable: bool,
 }
 
 /// Whether load balancers should send new clients to a node.
@@ -195,12 +199,14 @@ impl<K: Ord + Clone> Rebalancer<K> {
             if remaining.share(cause) <= 1.0 || moving + moves.len() >= MAX_MOVING {
                 break;
             }
-            let with_room = others.iter_mut().filter(|other| {
-                other.has_room(client.load, own, cause)
+            let has_room = |other: &Usage| other.has_room(client.load, own, cause);
+            let is_exchange = client.is_exchangeable && !others.iter().any(has_room);
+            let destinations = others.iter_mut().filter(|other| {
+                (has_room(other) || is_exchange && other.can_exchange(client.load, own, cause))
                     && !(client.moves_in_group
                         && of_group.as_ref().is_some_and(|node| *node != other.node))
             });
-            let Some(to) = with_room.min_by(|a, b| {
+            let Some(to) = destinations.min_by(|a, b| {
                 failures
                     .get(&a.node)
                     .cmp(&failures.get(&b.node))

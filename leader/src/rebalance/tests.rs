@@ -40,6 +40,15 @@ impl Fleet {
         fleet
     }
 
+    /// Each node gets a number of cameras with one bitrate.
+    fn with_bitrates(seed: u64, nodes: &[(usize, f64)]) -> Self {
+        let mut fleet = Self::new(seed, &vec![0; nodes.len()], [0.0; 2]);
+        for (node, (count, bitrate)) in nodes.iter().enumerate() {
+            (0..*count).for_each(|_| fleet.add(node, Amounts([1.0, *bitrate, 0.0, 0.0])));
+        }
+        fleet
+    }
+
     fn add(&mut self, node: usize, load: Amounts) {
         self.cameras.insert(
             self.random.next(),
@@ -107,6 +116,7 @@ impl Fleet {
             load: camera.load,
             cost: 1 + *key as usize % 3,
             moves_in_group: false,
+            is_exchangeable: true,
         });
         let moves = rebalancer.plan(now, cause, own, others, clients.collect());
         assert!(moves.len() <= MAX_MOVING);
@@ -171,6 +181,58 @@ fn bandwidth_and_cpu_are_relieved_too() {
         let mut fleet = Fleet::new(3, &[40, 0], load);
         fleet.run(300);
         assert_eq!((fleet.busiest() <= 1.0, fleet.moves), (true, moves));
+    }
+}
+
+#[test]
+fn nodes_that_are_full_by_different_measures_exchange_cameras() {
+    for (seed, quiet) in (0..12).zip([50, 52].into_iter().cycle()) {
+        let mut fleet = Fleet::with_bitrates(seed, &[(quiet, 1.0), (30, 16.0)]);
+        fleet.run(180);
+        assert!(fleet.busiest() <= 1.0, "seed {seed}: {:?}", fleet.usages());
+        assert!(fleet.moves <= 16, "seed {seed}: {} moves", fleet.moves);
+    }
+}
+
+#[test]
+fn no_exchange_is_tried_if_a_node_has_room_or_another_node_is_needed() {
+    for (nodes, moves) in [
+        (&[(50, 1.0), (30, 16.0), (0, 0.0)][..], 5),
+        (&[(80, 1.0), (30, 16.0)], 0),
+    ] {
+        let mut fleet = Fleet::with_bitrates(1, nodes);
+        fleet.run(180);
+        let first_node = fleet.usages()[0].load[Resource::Inbound];
+        assert_eq!((fleet.moves, first_node), (moves, nodes[0].0 as f64));
+    }
+}
+
+#[test]
+fn exchange_takes_no_link_far_above_its_capacity() {
+    let mut fleet = Fleet::with_bitrates(1, &[(90, 3.0), (1, 380.0)]);
+    for _ in 0..180 {
+        fleet.run(1);
+        let share = fleet.usages()[1].share(Resource::Inbound);
+        assert!(share <= 1.1, "{share}");
+    }
+}
+
+#[test]
+fn moves_end_with_any_mix_of_bitrates() {
+    for seed in 0..120 {
+        let mut random = Random::new(seed);
+        let nodes = Vec::from_iter((0..random.between(2, 4)).map(|_| {
+            (
+                random.between(10, 65) as usize,
+                random.one_of(&[0.5, 2.0, 7.0, 9.0, 16.0, 30.0]),
+            )
+        }));
+        let mut fleet = Fleet::with_bitrates(seed, &nodes);
+        fleet.run(700);
+        let moves = fleet.moves;
+        fleet.run(400);
+        assert_eq!(fleet.moves, moves, "seed {seed}: {nodes:?}");
+        assert!(moves <= fleet.cameras.len(), "seed {seed}: {moves} moves");
     }
 }
 

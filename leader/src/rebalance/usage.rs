@@ -8,6 +8,9 @@ use crate::engine::{Metric, Policy};
 pub(super) const RATE_FILL: f64 = 0.9;
 /// Two nodes count as equally busy if their shares differ by less than this.
 pub(super) const TOLERANCE: f64 = 0.1;
+/// All resources except the CPU, which other programs use too.
+const MEASURED_PER_CLIENT: [Resource; 3] =
+    [Resource::Clients, Resource::Inbound, Resource::Outbound];
 
 #[derive(Debug, Clone, PartialEq)]
 pub struct Usage {
@@ -68,9 +71,9 @@ impl Usage {
         }
     }
 
-    /// Returns the highest share, apart from the CPU, which other programs use too.
+    /// Returns the highest share, apart from the CPU.
     pub fn fullness(&self) -> f64 {
-        [Resource::Clients, Resource::Inbound, Resource::Outbound]
+        MEASURED_PER_CLIENT
             .map(|it| self.share(it))
             .into_iter()
             .fold(0.0, f64::max)
@@ -82,16 +85,56 @@ impl Usage {
 
     /// Whether this node can take `more` from a node that has too little of `cause`.
     pub fn has_room(&self, more: Amounts, from: &Self, cause: Resource) -> bool {
+        self.shortages(more, from, cause).next().is_none()
+    }
+
+    /// Whether this node should take `more` although it may have no room, because it can hand other
+    /// clients back. A node that is full of quiet cameras takes busy ones from a node that lacks
+    /// bandwidth. It is then above its number of cameras, and hands over quiet ones.
+    pub fn can_exchange(&self, more: Amounts, from: &Self, cause: Resource) -> bool {
+        // If the two nodes cannot carry their combined load, only another node helps.
+        let is_solvable = MEASURED_PER_CLIENT.into_iter().all(|resource| {
+            self.capacity[resource] <= 0.0
+                || self.load[resource] + from.load[resource]
+                    <= self.capacity[resource] + from.capacity[resource]
+        });
+        if !is_solvable || cause == Resource::Cpu {
+            return false;
+        }
+
+        // The client must relieve more than it burdens, which also keeps it from coming back.
+        let relief = more[cause] / from.capacity[cause];
+        self.shortages(more, from, cause).all(|resource| {
+            let burden = more[resource] / self.capacity[resource];
+            match resource {
+                _ if resource == cause => false,
+                Resource::Cpu => false,
+                Resource::Clients => burden < relief,
+                // A link that is far above its capacity loses frames.
+                _ => burden < relief && self.share(resource) + burden <= 1.0 + TOLERANCE,
+            }
+        })
+    }
+
+    /// Returns the resources of which this node has too little to take `more`.
+    fn shortages(
+        &self,
+        more: Amounts,
+        from: &Self,
+        cause: Resource,
+    ) -> impl Iterator<Item = Resource> {
         let mut after = self.clone();
         after.load.add_scaled(more, 1.0);
-        Resource::ALL.into_iter().all(|resource| match resource {
-            Resource::Clients => after.share(resource) <= 1.0,
-            // If all CPUs are busy, an even spread is still better.
-            Resource::Cpu if cause != resource => {
-                self.share(resource) <= (from.share(resource) + TOLERANCE).max(1.0)
-            }
-            _ => after.share(resource) <= RATE_FILL,
-        })
+        Resource::ALL
+            .into_iter()
+            .filter(move |&resource| match resource {
+                Resource::Clients => after.share(resource) > 1.0,
+                // If all CPUs are busy, an even spread is still better.
+                Resource::Cpu if cause != resource => {
+                    self.share(resource) > (from.share(resource) + TOLERANCE).max(1.0)
+                }
+                _ => after.share(resource) > RATE_FILL,
+            })
     }
 
     pub fn describe(&self, role: Role, resource: Resource) -> String {

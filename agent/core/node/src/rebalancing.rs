@@ -175,13 +175,12 @@ impl Rebalancing {
         })?;
         let mut one_client = mtxfleet_wire::Amounts::default();
         one_client.add_scaled(own.load, 1.0 / own.load[Resource::Clients].max(1.0));
+        let takes_one = |other: &Usage| {
+            other.has_room(one_client, own, cause)
+                || view.role() == Role::Ingestion && other.can_exchange(one_client, own, cause)
+        };
         let reason = match obstacle {
-            _ if !others
-                .iter()
-                .any(|other| other.has_room(one_client, own, cause)) =>
-            {
-                "no other node has room"
-            }
+            _ if !others.iter().any(takes_one) => "no other node has room",
             Some(obstacle) => obstacle,
             None if self
                 .history
@@ -281,6 +280,7 @@ mod tests {
                 load: Default::default(),
                 cost: 1,
                 moves_in_group: false,
+                is_exchangeable: false,
             }];
             clients[0].load[Resource::Inbound] = 4.0;
             catch_up_rates(factor, &mut clients);

@@ -58,6 +58,7 @@ impl Cameras {
                 load: load(report, readers),
                 cost: own_cost + readers,
                 moves_in_group: false,
+                is_exchangeable: report.bitrate.is_some(),
             })
         };
         view.server.cameras().iter().filter_map(client).collect()

@@ -28,6 +28,7 @@ pub(super) fn movable(view: View<'_>) -> Vec<Client<Movable>> {
     let client = |key, bitrate: Option<Bitrate>, cost| Client {
         // Workers choose among all the nodes that a notice names for their stream.
         moves_in_group: matches!(key, Movable::Worker(_)),
+        is_exchangeable: false,
         key,
         load: Amounts([1.0, 0.0, bitrate.map_or(0.0, |it| it.0 as f64), 0.0]),
         cost,
