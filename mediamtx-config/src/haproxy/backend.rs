@@ -49,6 +49,8 @@ struct Players {
 /// session's URLs (v1.20.1). HAProxy therefore adds the server's name to the redirect's URL. Some
 /// players reuse that URL to open their next session, when the server may have been drained. The
 /// URL is therefore valid only once and for ten seconds, and afterwards redirects to the plain URL.
+/// It contains the time and HAProxy's request counter (`%rt`). The time alone is not unique, because
+/// HAProxy reads the clock once for all the requests that it handles together.
 ///
 /// MediaMTX also ties a session to the client address that opened it. If MediaMTX trusts all
 /// proxies, it uses the first address in `X-Forwarded-For` (gin's `ClientIP`). HAProxy puts the
@@ -64,7 +66,7 @@ const HLS_PLAYERS: Players = Players {
     address: r#"
     http-request set-timeout server 1s if opens !{ url_param(cookieCheck) -m found }
     http-request disable-l7-retry if !page !opens or { url_param(cookieCheck) -m found }
-    http-response replace-header Location '(.*[?&]cookieCheck=1.*)' '\1&mtxfleet=%s&mtxfleet_at=%[date(0,us)]'
+    http-response replace-header Location '(.*[?&]cookieCheck=1.*)' '\1&mtxfleet=%s&mtxfleet_at=%[date(0,us)].%rt'
     stick-table type integer size 100k expire 20s store gpc0
     # A client such as ffmpeg repeats the request with credentials after a 401, so the address works once with and once without them.
     http-request set-var(txn.signed) req.hdr_cnt(Authorization) if opens named

@@ -9,7 +9,7 @@ use std::time::Duration;
 use mediamtx_config::{DistributionFrontends, Frontend, Haproxy};
 
 use crate::balancer::{Node, TIMEOUT, ask, balancer, connect, header, listed, rtsp, with_file};
-use crate::support::{TempDir, free, get, program, wait_for};
+use crate::support::{TempDir, free, get, program, read_head, wait_for};
 
 fn http(balancer: SocketAddr, method: &str, path: &str, cookie: &str) -> (String, Option<String>) {
     let cookie = if cookie.is_empty() {
@@ -147,7 +147,7 @@ fn hls_viewer_without_cookies_is_pinned_by_its_session_url() {
     );
 
     let old = get(&format!(
-        "/site/cam1/index.m3u8?cookieCheck=1&mtxfleet={home}&mtxfleet_at=1&mtxfleet_from=::1&jwt=x"
+        "/site/cam1/index.m3u8?cookieCheck=1&mtxfleet={home}&mtxfleet_at=1.2&mtxfleet_from=::1&jwt=x"
     ));
     assert_eq!(header(&old, "Location"), Some("index.m3u8?&jwt=x"), "{old}");
 
@@ -157,6 +157,30 @@ fn hls_viewer_without_cookies_is_pinned_by_its_session_url() {
         Some("index.m3u8?"),
         "the redirect must not lead to another site"
     );
+}
+
+#[test]
+fn hls_viewers_that_arrive_together_can_each_use_their_session_url() {
+    let Some(haproxy) = program("haproxy") else {
+        return;
+    };
+    let folder = TempDir::new("hls-surge");
+    let (bind, settings, nodes) = hls_only();
+    let _balancer = balancer(&haproxy, &folder, &settings, &nodes);
+
+    let mut viewers = Vec::from_iter((0..100).map(|_| connect(bind)));
+    for viewer in &mut viewers {
+        viewer
+            .write_all(b"GET /cam1/index.m3u8 HTTP/1.1\r\nHost: live\r\n\r\n")
+            .unwrap();
+    }
+    for viewer in &mut viewers {
+        let opened = read_head(viewer).expect("a response");
+        let address = header(&opened, "Location").expect("a session URL");
+        let request = format!("GET /cam1/{} HTTP/1.1\r\nHost: live", &address[2..]);
+        let followed = ask(viewer, &request).expect("a response");
+        assert!(header(&followed, "X-Node").is_some(), "{followed}");
+    }
 }
 
 #[test]
