@@ -179,7 +179,7 @@ impl Engine {
             };
             reasons.extend(need.reason);
             self.grow(seen, agreed.max(by_cpu).max(min), max, rule, &mut reasons)
-        } else if more > size && size < max {
+        } else if more > size && size <= max {
             let remaining = self.up.above_in(now, size);
             // A sample leaves the window only when it is strictly older than the window, hence the
             // extra millisecond.

@@ -137,7 +137,7 @@ fn load_needs(metric: Metric, load: f64, per_s: f64) -> String {
     let is_rate = matches!(metric, Metric::Inbound | Metric::Outbound);
     let per_s = if is_rate { per_s / 1e6 } else { per_s };
     let growing = if per_s > 0.0 {
-        format!(", growing by {per_s:.2} per second,")
+        format!(", after growing by {per_s:.2} per second,")
     } else {
         String::new()
     };

@@ -316,9 +316,9 @@ fn golden_schedule_raises_the_minimum_and_blocks_shrinking() {
     let golden = "
   65 s  nothing: the current 3 nodes match the load; 250 readers need 3 nodes
   70 s  grow: 3 launched, 0 cancelled: below the minimum of 6; 250 readers need 3 nodes; schedule match day sets 6 to 20 nodes, 2 spare
-  85 s  grow: 1 launched, 0 cancelled: 450 readers, growing by 0.85 per second, need 5 nodes; schedule match day sets 6 to 20 nodes, 2 spare
- 150 s  nothing: schedule match day prevents scaling down; 450 readers, growing by 1.60 per second, need 5 nodes; schedule match day sets 6 to 20 nodes, 2 spare
- 155 s  shrink: 1 drained: 450 readers, growing by 1.46 per second, need 5 nodes
+  85 s  grow: 1 launched, 0 cancelled: 450 readers, after growing by 0.85 per second, need 5 nodes; schedule match day sets 6 to 20 nodes, 2 spare
+ 150 s  nothing: schedule match day prevents scaling down; 450 readers, after growing by 1.60 per second, need 5 nodes; schedule match day sets 6 to 20 nodes, 2 spare
+ 155 s  shrink: 1 drained: 450 readers, after growing by 1.46 per second, need 5 nodes
 ";
     assert_eq!(text, golden);
 }
@@ -1158,6 +1158,20 @@ fn lowered_maximum_that_suffices_is_not_reported_as_too_low() {
     let decision = feed(&mut engine, &mut 0, 13, &seen(6, 150.0)).to_string();
     assert!(decision.contains("above the maximum of 4"), "{decision}");
     assert!(!decision.contains("raise max"), "{decision}");
+}
+
+#[test]
+fn maximum_size_is_never_said_to_match_a_higher_load() {
+    let mut engine = Engine::new(Policy { max: 4, ..plain() }).expect("good");
+    let mut at = 0;
+    feed(&mut engine, &mut at, 5, &seen(4, 350.0));
+    let first = feed(&mut engine, &mut at, 1, &seen(4, 550.0));
+    assert!(
+        matches!(first.reasons[0], Reason::UpWindow { .. }),
+        "{first}"
+    );
+    let later = feed(&mut engine, &mut at, 3, &seen(4, 550.0));
+    assert_eq!(later.reasons[0], Reason::AtMax { max: 4, wanted: 6 });
 }
 
 #[test]

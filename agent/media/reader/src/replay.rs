@@ -294,10 +294,11 @@ impl Replay {
     }
 
     fn give_up(&mut self, assembly: &mut Assembly) {
-        let why = self
-            .last_error
-            .as_deref()
-            .unwrap_or("no recording contains the frames");
+        let why = match &self.last_error {
+            Some(error) => error,
+            None if self.at_end => "no recording contains the frames",
+            None => "the recording did not arrive in time",
+        };
         tracing::warn!(
             why,
             "frames are lost: they could not be read from the recording"
