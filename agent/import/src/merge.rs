@@ -144,7 +144,7 @@ fn take(table: &mut Table, key: &str) -> Item {
 }
 
 /// Copies a table without its position in its own document.
-fn unplaced(table: &Table) -> Table {
+pub fn unplaced(table: &Table) -> Table {
     table
         .iter()
         .map(|(key, item)| (key, item.clone()))

@@ -2,7 +2,7 @@
 //! and replicates it to the others.
 
 mod anonymous;
-mod api_users;
+pub(super) mod api_users;
 mod file;
 mod secrets;
 

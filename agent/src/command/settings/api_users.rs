@@ -42,7 +42,7 @@ fn updated(old: &str, new: &str) -> Option<String> {
 }
 
 /// Follows the change of one user's `[[access.user]]` tables. It never adds a network.
-fn follow(mut entry: Table, before: &[&Table], after: &[&Table]) -> Option<Table> {
+pub fn follow(mut entry: Table, before: &[&Table], after: &[&Table]) -> Option<Table> {
     if before.is_empty() {
         return Some(entry);
     }

@@ -3,6 +3,8 @@
 //! The directory `imported` holds what they produced at the last start. Each start applies the
 //! difference, so changes that were made by commands or through the API remain.
 
+mod users;
+
 use std::fs;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
@@ -183,12 +185,19 @@ pub(super) async fn update_settings(plan: &mut Plan, api: &Api) -> anyhow::Resul
     }
 
     let why = format!("{} has changed", file.display());
-    let (_, rollout) = change(api, &why, |_, settings| {
-        merge::apply(&old, &new, settings);
+    let (removed, rollout) = change(api, &why, |_, settings| {
+        let removed = users::apply_import(&old, &new, settings)?;
         // `joining::trust_balancer` adds this machine afterwards.
-        client_addresses::import(source, settings, &[], &mut Vec::new())
+        client_addresses::import(source, settings, &[], &mut Vec::new())?;
+        Ok(removed)
     })
     .await?;
+    for name in removed {
+        eprintln!(
+            "warning: user {name} is in the file, but a command has removed its access, which \
+             stays removed"
+        );
+    }
     write_file(&record, &new.to_string())?;
     print_text(format!("{why}: {}. {rollout}\n", changed.join(", ")))
 }

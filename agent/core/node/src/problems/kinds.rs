@@ -964,14 +964,15 @@ kinds! {
     /// Diagnosis: The status output names the exceeded capacity, and says why the load has not
     /// moved. This command shows recent moves and why no node is launched.
     /// $ mtxfleet decisions
-    /// Fix: If no other node has room, add a machine or raise `max`. If the machines can carry more,
-    /// raise the capacity in `[ingestion]` or `[distribution]`, such as `cameras_per_node`. Clients
-    /// that cannot move go to another node when they reconnect.
+    /// Fix: If no other node has room, add a machine. With autoscaling, raise `max` if the fleet has
+    /// reached it, and `min` otherwise. If the machines can carry more, raise the capacity in
+    /// `[ingestion]` or `[distribution]`, such as `cameras_per_node`. Clients that cannot move go to
+    /// another node when they reconnect.
     /// $ mtxfleet settings edit
     NODE_OVERLOADED = "node_overloaded", Warning, 0,
         "Nodes are above their capacity.",
         "mtxfleet settings edit, to raise the capacity if NAME can carry more; if no other node \
-         has room, add a machine or raise max";
+         has room, add a machine (with autoscaling: raise max if it is reached, otherwise min)";
     /// You have set a recording retention but no archive, so these nodes hold the only copy of some
     /// recordings.
     /// Impact: Autoscaling neither drains nor replaces these nodes while they are running, and
