@@ -43,23 +43,25 @@ fn updated(old: &str, new: &str) -> Option<String> {
 
 /// Follows the change of one user's `[[access.user]]` tables. It never adds a network.
 pub fn follow(mut entry: Table, before: &[&Table], after: &[&Table]) -> Option<Table> {
-    if before.is_empty() {
+    // A migration hashes a password separately for the API, so the hashes may differ. The API's
+    // password is then taken to be the user's longest-lived one.
+    let own = before
+        .iter()
+        .max_by_key(|it| (has_password_of(&[it], &entry), expiry(&[it])));
+    let Some(&own) = own else {
         return Some(entry);
-    }
+    };
 
     // A user has several passwords during a rotation. Only the tables with the API's password
     // count, or those that replace it with a password that is new.
     let (mut before, mut after) = (before.to_vec(), after.to_vec());
-    if has_password_of(&before, &entry) {
-        if has_password_of(&after, &entry) {
-            before.retain(|it| has_password_of(&[it], &entry));
-        } else {
-            let new = after.iter().rfind(|it| !has_password_of(&before, it))?;
-            before.retain(|it| has_password_of(&[it], &entry));
-            entry["password"] = value(text(new, "password")?);
-        }
-        after.retain(|it| has_password_of(&[it], &entry));
+    let mut successor = own;
+    if !has_password_of(&after, own) {
+        successor = after.iter().rfind(|it| !has_password_of(&before, it))?;
+        entry["password"] = value(text(successor, "password")?);
     }
+    before.retain(|it| has_password_of(&[it], own));
+    after.retain(|it| has_password_of(&[it], successor));
 
     // An entry for the API cannot expire, so it must not outlast a new time limit.
     if expiry(&after) < expiry(&before) {
@@ -109,6 +111,14 @@ mod tests {
         assert_eq!(limited.matches("10.9.0.0/24").count(), 2);
         let renewed = edit(&format!("{API}{}", USER.replace("old", "new")));
         assert_eq!(renewed.matches("new").count(), 2);
+    }
+
+    #[test]
+    fn separately_hashed_password_of_a_migration_is_replaced_too() {
+        let api = API.replace("old", "salted");
+        let edit = |user: &str| follow_edit(&format!("{api}{USER}"), format!("{api}{user}"));
+        assert_eq!(edit(&USER.replace("old", "new")).matches("new").count(), 2);
+        assert_eq!(edit(USER), format!("{api}{USER}"));
     }
 
     #[test]

@@ -186,7 +186,7 @@ recordings = ['*']
             &format!(
                 "{OLD}{}{}{}",
                 api("left", "first"),
-                api("leaked", "first"),
+                api("leaked", "salted"),
                 api("new", "own")
             ),
             &format!("{CURRENT}{}{}", api("leaked", "second"), api("new", "own")),
