@@ -82,11 +82,13 @@ pub(crate) struct Query(HashMap<String, String>);
 
 impl Query {
     pub(crate) fn parse(query: Option<&str>) -> Self {
-        Self(
-            url::form_urlencoded::parse(query.unwrap_or_default().as_bytes())
-                .into_owned()
-                .collect(),
-        )
+        // The first value of a repeated key counts, as in MediaMTX.
+        let mut values = HashMap::new();
+        let pairs = url::form_urlencoded::parse(query.unwrap_or_default().as_bytes());
+        for (key, value) in pairs.into_owned() {
+            values.entry(key).or_insert(value);
+        }
+        Self(values)
     }
 
     pub(crate) fn get(&self, key: &str) -> Option<&str> {
@@ -116,5 +118,16 @@ impl Query {
             .map(render)
             .collect();
         Ok(page)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn first_value_of_a_repeated_key_counts() {
+        let query = Query::parse(Some("path=lobby&path=vault"));
+        assert_eq!(query.get("path"), Some("lobby"));
     }
 }
