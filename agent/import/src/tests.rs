@@ -613,6 +613,20 @@ fn preview_warns_of_what_behaves_differently_in_a_fleet() {
 }
 
 #[test]
+fn cdn_secret_of_a_private_port_is_left_out() {
+    for (hls, is_kept) in [(":8888", true), ("127.0.0.1:8888", false)] {
+        let source = take_over(&format!("hlsCDNSecret: secret\nhlsAddress: {hls}"), &[]);
+        let is_reported = source.skipped.join("\n").contains("hlsCDNSecret");
+        let overrides = &source.applications.overrides;
+        assert_eq!(
+            (overrides.contains_key("hlsCDNSecret"), is_reported),
+            (is_kept, !is_kept),
+            "{hls}"
+        );
+    }
+}
+
+#[test]
 fn preview_names_the_paths_whose_retention_follows_another_default() {
     let file =
         "pathDefaults: {record: yes}\npaths: {door: {}, '~^vault/': {recordDeleteAfter: 30d}}";

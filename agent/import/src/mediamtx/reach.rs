@@ -19,6 +19,8 @@ use crate::{Source, UserEntry};
 const PUBLISH: &[&str] = &["rtsp", "rtmp", "webrtc", "srt"];
 const READ: &[&str] = &["rtsp", "rtmp", "hls", "webrtc", "srt"];
 
+const CDN_SECRET: &str = "hlsCDNSecret";
+
 const EXTERNAL_KEYS: [&str; 7] = [
     "external_networks.rtsp",
     "external_networks.rtmp",
@@ -116,6 +118,30 @@ impl Reach<'_> {
             crate::abbreviate(&unused)
         )));
         self.limit_external_authentication(source);
+        self.limit_cdn_secret(source);
+    }
+
+    /// MediaMTX accepts the secret from any address and without a user, so it can only be left out.
+    fn limit_cdn_secret(&self, source: &mut Source) {
+        let overrides = &mut source.applications.overrides;
+        if !overrides.contains_key(CDN_SECRET) {
+            return;
+        }
+
+        if self.limit_through(&["hls"]).networks == Network::all() {
+            source.notes.push(format!(
+                "A balancer does not keep a CDN's requests on one node, so some fail in a fleet of \
+                 several machines. Point the CDN at the HLS port of one distribution node instead. \
+                 {CDN_SECRET} allows watching every stream."
+            ));
+        } else {
+            overrides.remove(CDN_SECRET);
+            source.skipped.push(format!(
+                "{CDN_SECRET}: HLS was private or off, but the secret would allow watching every \
+                 stream from the nodes' network. To use it, protect the distribution nodes' HLS \
+                 port with a firewall, and add the key to their MediaMTX overrides."
+            ));
+        }
     }
 
     /// An authentication server may decide by protocol, so each protocol gets a limit of its own.

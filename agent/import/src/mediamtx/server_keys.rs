@@ -127,14 +127,6 @@ pub(super) fn import(root: &Map, source: &mut Source) {
         .map(|(key, value)| (key.to_owned(), value.to_json()))
         .collect();
     move_files(source);
-    if source.applications.overrides.contains_key("hlsCDNSecret") {
-        source.notes.push(
-            "A balancer does not keep a CDN's requests on one node, so some fail in a fleet of \
-             several machines. Point the CDN at the HLS port of one distribution node instead. \
-             hlsCDNSecret allows watching every stream."
-                .to_owned(),
-        );
-    }
 }
 
 /// A node's MediaMTX can write only below its working directory, on any machine.

@@ -99,10 +99,12 @@ impl MediaMtx {
             .migration
             .iter()
             .any(|migration| migration.source.applications.has_hooks())
-            || plan
-                .invitation
-                .iter()
-                .any(|invitation| invitation.keys.get("applications.allowed_values").is_some());
+            // Only a migration limits the permissions to suit the wider address. Hooks that were
+            // allowed later must not open it on the next machine.
+            || plan.invitation.iter().any(|invitation| {
+                invitation.keys.get("applications.allowed_values").is_some()
+                    && !invitation.profile.has_bound_nodes
+            });
 
         let private = |port| format!("http://{}", machine.private(port));
         let internal = |listener: Option<Listener>, port| listener.map(|_| machine.internal(port));

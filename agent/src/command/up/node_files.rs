@@ -115,6 +115,14 @@ impl NodeFiles {
         };
     }
 
+    /// Whether every node serves RTSP at a single address.
+    pub(super) fn has_bound_rtsp(&self) -> bool {
+        self.both().all(|node| {
+            let listen = node.config.mediamtx.rendered.rtsp_listen;
+            listen.is_some_and(|address| !address.ip().is_unspecified())
+        })
+    }
+
     /// Returns the MediaMTX overrides for both nodes of the next machine. Those of a single role
     /// are not passed on, because a hook in them would run twice.
     pub(super) fn shared_overrides(&self, directory: &Path) -> anyhow::Result<Option<String>> {
@@ -225,6 +233,15 @@ mod tests {
         let listeners = machine.listeners;
         assert!(listeners.api.unwrap().is_private());
         assert_eq!([listeners.playback, listeners.srt], [None; 2]);
+    }
+
+    #[test]
+    fn rtsp_counts_as_bound_unless_a_node_serves_it_at_all_addresses() {
+        let line = |ip| format!("mediamtx.rtsp_listen = '{ip}:8554'");
+        for (ip, is_bound) in [("127.0.0.1", true), ("0.0.0.0", false)] {
+            let (nodes, _) = machine_with(&line(ip), &line("127.0.0.1"));
+            assert_eq!(nodes.has_bound_rtsp(), is_bound, "{ip}");
+        }
     }
 
     #[test]

@@ -52,6 +52,8 @@ pub(crate) struct Profile {
     /// The ports that the machine binds to one of its addresses. `listeners` omits those addresses,
     /// because older releases would try to bind them.
     bound: Vec<Listener>,
+    /// Whether the nodes serve RTSP at one address only, even if hooks are allowed.
+    pub(super) has_bound_nodes: bool,
     /// The text of the machine's own MediaMTX settings.
     pub(super) overrides: Option<String>,
     advertise: String,
@@ -85,6 +87,7 @@ impl Profile {
                 .map(|(_, listener)| listener)
                 .filter(|it| it.ip.is_some())
                 .collect(),
+            has_bound_nodes: nodes.has_bound_rtsp(),
             overrides: nodes.shared_overrides(directory)?,
             advertise: machine.advertise.clone(),
             notes: nodes.notes(&machine),
