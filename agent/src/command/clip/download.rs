@@ -39,7 +39,7 @@ pub(super) struct Download<'a> {
     /// When the progress was last shown.
     shown: Instant,
     pub written: Vec<Written>,
-    /// The pieces that could not be read completely.
+    /// The parts of pieces that could not be read.
     pub failed: Vec<(Piece, String)>,
 }
 
@@ -105,7 +105,10 @@ impl<'a> Download<'a> {
                         self.finish(Some("the camera's tracks or codecs changed"))?;
                         continue;
                     }
-                    Err(PieceError::Source(why)) => self.failed.push((piece, why)),
+                    Err(PieceError::Source(why)) => {
+                        let rest = unread(piece, self.part.joiner.position());
+                        self.failed.push((rest, why));
+                    }
                     Err(PieceError::Output(error)) => {
                         return Err(error).context("cannot write the file");
                     }
@@ -311,6 +314,14 @@ fn requests(piece: &Piece) -> impl Iterator<Item = Piece> {
     })
 }
 
+/// Returns the part of `piece` after the `position` that the output has reached.
+fn unread(mut piece: Piece, position: Option<UnixMillis>) -> Piece {
+    if let Some(position) = position.filter(|it| piece.time.contains(it)) {
+        piece.time.start = position;
+    }
+    piece
+}
+
 /// Returns `clip.mp4`, `clip-2.mp4` and so on.
 fn numbered(output: &Path, number: usize) -> PathBuf {
     if number == 1 {
@@ -329,5 +340,23 @@ struct PartialFile(PathBuf);
 impl Drop for PartialFile {
     fn drop(&mut self) {
         _ = std::fs::remove_file(&self.0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failure_names_only_the_time_that_was_not_read() {
+        let piece = Piece {
+            source: "archive".parse().unwrap(),
+            time: UnixMillis(10)..UnixMillis(90),
+            available_from: UnixMillis(10),
+        };
+        for (position, start) in [(None, 10), (Some(5), 10), (Some(40), 40)] {
+            let rest = unread(piece.clone(), position.map(UnixMillis));
+            assert_eq!(rest.time, UnixMillis(start)..UnixMillis(90));
+        }
     }
 }
