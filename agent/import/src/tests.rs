@@ -613,6 +613,19 @@ fn preview_warns_of_what_behaves_differently_in_a_fleet() {
 }
 
 #[test]
+fn open_playback_beside_legacy_credentials_is_reported_as_left_out() {
+    for (playback, is_reported) in [("yes", true), ("no", false)] {
+        let file = format!("playback: {playback}\npaths: {{a: {{readUser: anna, readPass: x}}}}");
+        let skipped = take_over(&file, &[]).skipped.join("\n");
+        assert_eq!(
+            skipped.contains("play recordings"),
+            is_reported,
+            "{skipped}"
+        );
+    }
+}
+
+#[test]
 fn cdn_secret_of_a_private_port_is_left_out() {
     for (hls, is_kept) in [(":8888", true), ("127.0.0.1:8888", false)] {
         let source = take_over(&format!("hlsCDNSecret: secret\nhlsAddress: {hls}"), &[]);

@@ -39,7 +39,17 @@ pub(super) fn import(root: &Map, paths: &[Path<'_>], source: &mut Source) {
             ("access.jwt_issuer", "authJWTIssuer"),
             ("access.jwt_audience", "authJWTAudience"),
         ]),
-        "internal" => return import_accounts(root, accounts(root, paths), source),
+        "internal" => {
+            if has_legacy_credentials(paths) && is_on(root, "playback") {
+                source.skipped.push(
+                    "No user may play recordings. With keys such as readUser, MediaMTX lets \
+                     everyone play them without a password. To allow it, give a user the \
+                     permission `recordings` with `mtxfleet settings edit`."
+                        .to_owned(),
+                );
+            }
+            return import_accounts(root, accounts(root, paths), source);
+        }
         other => {
             return source.errors.push(format!(
                 "authMethod: {other:?} is not valid; use internal, http or jwt"
@@ -206,18 +216,23 @@ pub(super) fn add(users: &mut Vec<UserEntry>, new: UserEntry) {
     }
 }
 
-fn accounts<'a>(root: &'a Map, paths: &[Path<'a>]) -> Result<Vec<Account<'a>>, String> {
-    const LEGACY: [[&str; 4]; 2] = [
-        ["publish", "publishUser", "publishPass", "publishIPs"],
-        ["read", "readUser", "readPass", "readIPs"],
-    ];
+/// Each action, with the keys of a path that restricted it before `authInternalUsers`.
+const LEGACY: [[&str; 4]; 2] = [
+    ["publish", "publishUser", "publishPass", "publishIPs"],
+    ["read", "readUser", "readPass", "readIPs"],
+];
 
-    if paths.iter().any(|path| {
+fn has_legacy_credentials(paths: &[Path<'_>]) -> bool {
+    paths.iter().any(|path| {
         LEGACY
             .iter()
             .flat_map(|keys| &keys[1..])
             .any(|key| path.get(key).is_some())
-    }) {
+    })
+}
+
+fn accounts<'a>(root: &'a Map, paths: &[Path<'a>]) -> Result<Vec<Account<'a>>, String> {
+    if has_legacy_credentials(paths) {
         let of_path = |path: &Path<'a>, [action, user, pass, ips]: [&'static str; 4]| {
             let streams = if ["all", "all_others"].contains(&path.name) {
                 ""
