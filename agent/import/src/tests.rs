@@ -255,6 +255,13 @@ fn new_cameras_record_although_the_path_defaults_do_not() {
 }
 
 #[test]
+fn parameter_after_the_query_placeholder_stays_in_the_query() {
+    let file = "paths: {a: {source: 'rtsp://10.0.0.9/a?$MTX_QUERY&channel=1'}}";
+    let (settings, _) = import("", file).expect("valid");
+    assert!(settings.contains("/a?&channel=1"), "{settings}");
+}
+
+#[test]
 fn credentials_in_paths_become_users() {
     let file = "paths:\n  a: {readUser: anna, readPass: x, publishIPs: [10.0.0.7]}\n  b: {readUser: anna, readPass: x}\n";
     let (_, changes) = import("", file).expect("valid");

@@ -54,7 +54,17 @@ fn escape_userinfo(text: &str) -> String {
     }
 }
 
-const NO_QUERY: &str = "$MTX_QUERY";
+/// MediaMTX replaces this with the query of the reader that starts a source.
+pub const NO_QUERY: &str = "$MTX_QUERY";
+
+/// Returns the source that MediaMTX would use for a reader without a query. The placeholder stays
+/// in the credentials, where it stands for an empty value.
+pub fn without_reader_query(source: &str) -> String {
+    let path_start = source.match_indices(['/', '?']).nth(2);
+    let (origin, path) = source.split_at(path_start.map_or(source.len(), |(at, _)| at));
+    let path = path.strip_suffix("?$MTX_QUERY").unwrap_or(path);
+    format!("{origin}{}", path.replace(NO_QUERY, ""))
+}
 
 /// Returns, for each percent sign, whether two hexadecimal digits follow it.
 pub fn escapes(text: &str) -> impl Iterator<Item = bool> {
@@ -95,4 +105,22 @@ pub fn camera_url(text: &str) -> Result<Url, String> {
     }
 
     Ok(url)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reader_query_is_removed_without_damaging_the_url() {
+        for (source, expected) in [
+            ("rtsp://h/$G1?$MTX_QUERY", "rtsp://h/$G1"),
+            ("rtsp://h/a?$MTX_QUERY&b=1", "rtsp://h/a?&b=1"),
+            ("rtsp://h?b=1&$MTX_QUERY", "rtsp://h?b=1&"),
+            ("rtsp://a:$MTX_QUERY@h/a?", "rtsp://a:$MTX_QUERY@h/a?"),
+            ("publisher", "publisher"),
+        ] {
+            assert_eq!(without_reader_query(source), expected);
+        }
+    }
 }

@@ -1,6 +1,7 @@
 //! Turns the paths that have an RTSP `source` into pulled cameras.
 
 use mediamtx_config::{Map, Yaml};
+use mtxfleet_paths::source::{NO_QUERY, without_reader_query};
 use mtxfleet_paths::{Fields, needs_node, pattern};
 
 use super::surroundings::Surroundings;
@@ -186,11 +187,8 @@ fn camera(path: &Path<'_>) -> Result<CameraEntry, String> {
 
     // Remove `$MTX_QUERY`. It stands for a reader's query string, and the fleet pulls a camera even
     // when there is no reader.
-    let address = path
-        .text("source")
-        .unwrap_or_default()
-        .replace("?$MTX_QUERY", "")
-        .replace("$MTX_QUERY", "");
+    let address = without_reader_query(path.text("source").unwrap_or_default());
+    let address = address.replace(NO_QUERY, "");
     let CameraUrl {
         url,
         user,

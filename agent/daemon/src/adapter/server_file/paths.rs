@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use mediamtx_config::Document;
 use mtxfleet_config::Config;
 use mtxfleet_control::hooks::{RUNNER_PATH, TOKEN_VARIABLE, token};
+use mtxfleet_paths::source::without_reader_query;
 use mtxfleet_paths::{CATCH_ALL, Fields, Paths, hooks, is_catch_all, is_pulled, keys, on_node};
 use mtxfleet_wire::Role;
 
@@ -29,7 +30,7 @@ pub(super) fn add(document: &mut Document, config: &Config) -> Option<String> {
             let fields = Some(paths.effective(name)).filter(|fields| !is_pulled(name, fields))?;
             let fields = on_node(fields, config.node.id.as_str())
                 .and_then(|fields| allowed(fields, config))
-                .unwrap_or_else(without_stream);
+                .map_or_else(without_stream, hide_reader_query);
             Some((
                 if is_catch_all(name) { CATCH_ALL } else { name }.to_owned(),
                 fields,
@@ -57,6 +58,15 @@ fn without_stream() -> Fields {
         .into_iter()
         .map(|(key, value)| (key.to_owned(), value.into()))
         .collect()
+}
+
+/// The reader that starts an on-demand source is another node. Its query has the proof that hides a
+/// connection from the control API, which a camera must not learn.
+fn hide_reader_query(mut fields: Fields) -> Fields {
+    if let Some(serde_json::Value::String(source)) = fields.get_mut("source") {
+        *source = without_reader_query(source);
+    }
+    fields
 }
 
 /// Drops the values that this node does not allow. Returns `None` if one of them is the source.
@@ -165,4 +175,30 @@ pub fn in_effect(config: &Config, overrides: &Document) -> Paths {
             .extend(own.map("paths").map(name).to_json());
     }
     paths
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn on_demand_source_does_not_get_the_query_of_a_node() {
+        let text = format!(
+            "node.role = 'ingestion'\nnode.advertise = '192.0.2.1'\ncluster.name = 'a'\n\
+             cluster.key = '{}'",
+            "0f".repeat(32)
+        );
+        let mut config = Config::parse(&text, "agent.toml").unwrap();
+        let fields = Fields::from_iter([
+            ("source".to_owned(), "rtsp://192.0.2.9/a?$MTX_QUERY".into()),
+            ("sourceOnDemand".to_owned(), true.into()),
+        ]);
+        let settings = std::sync::Arc::make_mut(&mut config.applications.paths);
+        settings.paths.insert("gate".to_owned(), fields);
+
+        let mut document = Document::parse("paths: {}").unwrap();
+        assert_eq!(add(&mut document, &config), None);
+        let file = document.to_string();
+        assert!(file.contains("rtsp://192.0.2.9/a\""), "{file}");
+    }
 }
