@@ -972,7 +972,7 @@ kinds! {
     NODE_OVERLOADED = "node_overloaded", Warning, 0,
         "Nodes are above their capacity.",
         "mtxfleet settings edit, to raise the capacity if NAME can carry more; if no other node \
-         has room, add a machine (with autoscaling: raise max if it is reached, otherwise min)";
+         has room, add a machine (with autoscaling, raise max if it is reached, otherwise min)";
     /// You have set a recording retention but no archive, so these nodes hold the only copy of some
     /// recordings.
     /// Impact: Autoscaling neither drains nor replaces these nodes while they are running, and
