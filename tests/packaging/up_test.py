@@ -346,6 +346,19 @@ class Up(unittest.TestCase):
         second.run("systemctl start mediamtx", within=120)
         wait_for("a lasting drain", lambda: "until you run" in (second.tries("mtxfleet drain --machine") or ""), 120)
 
+    def test_shutdown_of_the_only_machine_disconnects_its_viewers(self):
+        machine = self.boot(1, OLD_SERVER)
+        machine.run(f"mtxfleet up /etc/mediamtx/mediamtx.yml --address {FLOATING} --yes", within=120)
+        # This viewer has no timeout, and sends nothing while it waits.
+        process = self.start("viewer", *FFMPEG, *TCP, "-i", url(FLOATING), *TO_HASHES)
+        viewer = production.Video(self.sent, self.directory / "viewer")
+        viewer.wait_for_more(10)
+
+        machine.run("systemctl restart mtxfleet-close-at-shutdown")
+        self.assertEqual(self.gaps(viewer), [])
+        machine.turn_off()
+        wait_for("the disconnection", lambda: process.poll() is not None, 10)
+
     def test_vpn_stops_after_the_drain(self):
         machine = self.boot(1, OLD_SERVER)
         machine.run("mtxfleet up /etc/mediamtx/mediamtx.yml --yes", within=120)
