@@ -633,6 +633,18 @@ fn open_playback_beside_legacy_credentials_is_reported_as_left_out() {
 }
 
 #[test]
+fn redirect_is_reported_once_with_its_effect_on_publishers() {
+    let file = "paths:\n  old: {source: redirect, sourceRedirect: /new}\n  all_others:\n";
+    let source = take_over(file, &[]);
+    let reports = Vec::from_iter(source.skipped.iter().filter(|it| it.starts_with("old:")));
+    assert!(
+        matches!(reports[..], [report] if report.contains("can now publish")),
+        "{reports:?}"
+    );
+    assert!(!source.applications.paths.paths.contains_key("old"));
+}
+
+#[test]
 fn cdn_secret_of_a_private_port_is_left_out() {
     for (hls, is_kept) in [(":8888", true), ("127.0.0.1:8888", false)] {
         let source = take_over(&format!("hlsCDNSecret: secret\nhlsAddress: {hls}"), &[]);

@@ -74,9 +74,18 @@ pub(super) fn import(root: &Map, old: &[Path<'_>], listeners: &Listeners, source
 
     let mut pinned = Vec::new();
     for path in old {
+        if path.text("source") == Some("redirect") {
+            source.skipped.push(format!(
+                "{}: the path is left out, because the balancer does not redirect viewers. If \
+                 another path such as all_others matches its name, clients can now publish there.",
+                path.name
+            ));
+            continue;
+        }
+
         let mut fields = supported_fields(path, has_rpi_camera, &mut source.skipped);
         fields.retain(|key, _| !(path.is_camera() && lists(OF_CAMERAS, key)));
-        if path.text("source") == Some("redirect") || path.is_camera() && fields.is_empty() {
+        if path.is_camera() && fields.is_empty() {
             continue;
         }
 
