@@ -248,12 +248,14 @@ async fn probe(entry: &CameraEntry) -> anyhow::Result<String> {
         return Ok(String::new());
     };
 
-    Ok(match camera::probe(&found).await {
-        Ok(()) => "The camera is reachable from this machine.".to_owned(),
-        Err(fault) => format!(
-            "Cannot read the camera from this machine: {fault}. The fleet will keep retrying."
-        ),
-    })
+    Ok(
+        match camera::probe(&found, mtxfleet_mediamtx::version::installed("mediamtx")).await {
+            Ok(()) => "The camera is reachable from this machine.".to_owned(),
+            Err(fault) => format!(
+                "Cannot read the camera from this machine: {fault}. The fleet will keep retrying."
+            ),
+        },
+    )
 }
 
 async fn list(api: &Api, csv: bool, secrets: bool) -> anyhow::Result<()> {

@@ -5,6 +5,7 @@
 //! one connection. [`mtxfleet_node::cameras`] therefore removes the camera's path from MediaMTX
 //! before the probe starts. The probe connects once and tries the credentials once.
 
+mod challenge;
 mod conversation;
 
 use std::io;
@@ -18,17 +19,18 @@ use tokio::time::timeout;
 
 pub(crate) use self::conversation::track_of_response;
 use self::conversation::{Conversation, Transport};
+use crate::version::Version;
 
 /// The timeout for a camera's response. It is the same as MediaMTX's default `readTimeout`
 /// (v1.20.1).
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Probes the camera.
+/// Probes the camera as the given version of MediaMTX would connect to it.
 ///
 /// # Errors
 /// Returns the reason why MediaMTX would receive no data from the camera.
-pub async fn probe(camera: &Camera) -> Result<(), CameraFault> {
+pub async fn probe(camera: &Camera, mediamtx: Option<Version>) -> Result<(), CameraFault> {
     let url = camera.url();
     let host = url.host_str().unwrap_or_default();
     if !matches!(url.scheme(), "rtsp" | "rtsps") {
@@ -50,6 +52,8 @@ pub async fn probe(camera: &Camera) -> Result<(), CameraFault> {
     } else {
         Transport::Tcp
     };
+    // A build without a version is probably a recent one.
+    let knows_qop = mediamtx.is_none_or(Version::knows_qop);
     let talk = async {
         if is_tls {
             let trust = camera
@@ -60,14 +64,14 @@ pub async fn probe(camera: &Camera) -> Result<(), CameraFault> {
                 .wrap(stream)
                 .await
                 .map_err(|error| handshake_fault(&error))?;
-            let conversation = Conversation::new(stream, url, camera.credentials());
+            let conversation = Conversation::new(stream, url, camera.credentials(), knows_qop);
             match conversation.try_stream(transport).await {
                 // With TLS, UDP needs SRTP, which MediaMTX offers but this probe does not.
                 Err(CameraFault::NoUdp) => Ok(()),
                 answer => answer,
             }
         } else {
-            Conversation::new(stream, url, camera.credentials())
+            Conversation::new(stream, url, camera.credentials(), knows_qop)
                 .try_stream(transport)
                 .await
         }

@@ -57,6 +57,7 @@ const PROBE_BATCH_INTERVAL: Duration = Duration::from_millis(50);
 /// paths unchanged.
 #[derive(Debug)]
 pub struct Pulls {
+    mediamtx: Arc<MediaMtx>,
     desired: watch::Sender<Option<DesiredPulls>>,
     probe_results: mpsc::UnboundedSender<ProbeResult>,
 }
@@ -71,11 +72,17 @@ impl Pulls {
     ) -> (Self, mpsc::Receiver<Event>) {
         let (orders, wanted) = watch::channel(None);
         let (events, seen) = mpsc::channel(4);
-        tokio::spawn(reconcile_forever(mediamtx, by_file, wanted, events.clone()));
+        tokio::spawn(reconcile_forever(
+            Arc::clone(&mediamtx),
+            by_file,
+            wanted,
+            events.clone(),
+        ));
         let (probe_results, results) = mpsc::unbounded_channel();
         tokio::spawn(report_probes(results, events));
         (
             Self {
+                mediamtx,
                 desired: orders,
                 probe_results,
             },
@@ -101,9 +108,14 @@ impl Pulls {
     /// Probes a camera after the given delay, to find out why it sends no data.
     pub fn probe(&self, camera: Arc<Camera>, after: Duration) {
         let results = self.probe_results.clone();
+        let mediamtx = Arc::clone(&self.mediamtx);
         tokio::spawn(async move {
             tokio::time::sleep(after).await;
-            let answer = camera::probe(&camera).await;
+            let version = match camera.credentials() {
+                Some(_) => mediamtx.running_version().await.and_then(|it| it.0),
+                None => None,
+            };
+            let answer = camera::probe(&camera, version).await;
             let result = answer.map_or_else(
                 |fault| fault.to_string(),
                 |()| "the camera responds normally".to_owned(),

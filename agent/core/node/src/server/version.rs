@@ -39,6 +39,11 @@ impl Version {
             .filter(|version| *version != Self(0, 0, 0))
     }
 
+    /// Whether this version answers a camera's Digest challenge with `qop=auth`.
+    pub fn knows_qop(self) -> bool {
+        self >= Self(1, 21, 0)
+    }
+
     pub fn support(self) -> Support {
         match self {
             _ if self < OLDEST_STARTING => Support::CannotStart,

@@ -3,13 +3,13 @@
 
 use std::time::Duration;
 
-use http_auth::{PasswordClient, PasswordParams};
 use mtxfleet_config_reader::Credentials;
 use mtxfleet_wire::CameraFault;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 use url::Url;
 
+use super::challenge::Challenge;
 use crate::rtsp::{Connection, RequestError, Response};
 
 /// The timeout for the response to TEARDOWN. It is short because some cameras never respond to that
@@ -45,8 +45,9 @@ pub(super) struct Conversation<'a, S> {
     rtsp: Connection<S>,
     url: &'a Url,
     credentials: Option<&'a Credentials>,
-    /// The authenticator for the camera's most recent challenge.
-    auth: Option<PasswordClient>,
+    /// Whether the node's MediaMTX supports `qop=auth`.
+    knows_qop: bool,
+    challenge: Option<Challenge>,
 }
 
 fn fault(answer: &Response, transport: Transport) -> Result<(), CameraFault> {
@@ -66,12 +67,18 @@ fn fault(answer: &Response, transport: Transport) -> Result<(), CameraFault> {
 }
 
 impl<'a, S: AsyncRead + AsyncWrite + Unpin> Conversation<'a, S> {
-    pub(super) fn new(stream: S, url: &'a Url, credentials: Option<&'a Credentials>) -> Self {
+    pub(super) fn new(
+        stream: S,
+        url: &'a Url,
+        credentials: Option<&'a Credentials>,
+        knows_qop: bool,
+    ) -> Self {
         Self {
             rtsp: Connection::new(stream),
             url,
             credentials,
-            auth: None,
+            knows_qop,
+            challenge: None,
         }
     }
 
@@ -110,7 +117,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Conversation<'a, S> {
         }
     }
 
-    /// Sends a request, and retries once with credentials if the camera challenges it.
+    /// Sends a request. Like MediaMTX, it answers only the connection's first challenge.
     async fn request(
         &mut self,
         method: &str,
@@ -118,14 +125,15 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Conversation<'a, S> {
         headers: &str,
     ) -> Result<Response, CameraFault> {
         let answer = self.exchange(method, url, headers).await?;
-        if answer.status != 401 || self.credentials.is_none() {
+        if answer.status != 401 || self.credentials.is_none() || self.challenge.is_some() {
             return Ok(answer);
         }
-        let mut builder = PasswordClient::builder();
-        for challenge in answer.headers("WWW-Authenticate") {
-            builder = builder.challenges(challenge);
+        self.challenge = Challenge::choose(answer.headers("WWW-Authenticate"), self.knows_qop);
+        if self.challenge.is_none() {
+            // No credentials were sent, so this is not a wrong password, and MediaMTX may connect.
+            tracing::warn!("camera requires an unsupported authentication scheme");
+            return Err(CameraFault::Other);
         }
-        self.auth = Some(builder.build().map_err(unsupported_challenge)?);
         self.exchange(method, url, headers).await
     }
 
@@ -135,19 +143,11 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Conversation<'a, S> {
         url: &str,
         headers: &str,
     ) -> Result<Response, CameraFault> {
-        let auth = match self.auth.as_mut().zip(self.credentials) {
-            Some((auth, Credentials { user, password })) => {
-                let body = Some(&b""[..]);
-                let authorization = auth.respond(&PasswordParams {
-                    username: user,
-                    password,
-                    uri: url,
-                    method,
-                    body,
-                });
+        let auth = match self.challenge.as_mut().zip(self.credentials) {
+            Some((challenge, credentials)) => {
                 format!(
                     "Authorization: {}\r\n",
-                    with_unescaped_user(authorization.map_err(unsupported_challenge)?, user)
+                    challenge.respond(credentials, method, url)
                 )
             }
             None => String::new(),
@@ -160,22 +160,6 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Conversation<'a, S> {
                 RequestError::Broken(_) => CameraFault::NoAnswer,
                 RequestError::NotRtsp => CameraFault::NotRtsp,
             })
-    }
-}
-
-/// Handles a camera that requires an unsupported authentication scheme. No credentials were sent,
-/// so this is not reported as a wrong password, and MediaMTX may keep trying to connect.
-fn unsupported_challenge(why: String) -> CameraFault {
-    tracing::warn!(why, "camera requires an unsupported authentication scheme");
-    CameraFault::Other
-}
-
-/// Rewrites a Digest header to contain the user name unescaped, as MediaMTX sends it (gortsplib
-/// 5.6). Cameras do not support any form of escaping.
-fn with_unescaped_user(auth: String, user: &str) -> String {
-    match auth.split_once(", realm=") {
-        Some((_, rest)) => format!("Digest username=\"{user}\", realm={rest}"),
-        None => auth,
     }
 }
 

@@ -23,6 +23,10 @@ fn camera(url: &str, more: &str) -> std::sync::Arc<Camera> {
     inventory.cameras.values().next().expect("one").clone()
 }
 
+async fn probe(camera: &Camera) -> Result<(), CameraFault> {
+    super::probe(camera, Version::parse("v1.20.1")).await
+}
+
 const CREDENTIALS: &str = "user = \"viewer\"\npassword = \"p@ss:w%41rd\"";
 
 /// Starts a camera that sends the given responses in order. Its task returns the requests that it
@@ -172,15 +176,15 @@ async fn credentials_are_tried_once_with_the_requested_scheme() {
 
 #[tokio::test]
 async fn user_name_is_unescaped_and_invalid_challenge_gets_no_credentials() {
-    let asks = |realm: &str| {
-        let challenge = format!("Digest realm=\"{realm}\", nonce=\"1\"");
+    let asks = |scheme: &str| {
+        let challenge = format!("{scheme} realm=\"x\", nonce=\"1\"");
         status(&format!(
             "401 Unauthorized\r\nWWW-Authenticate: {challenge}"
         ))
     };
     let login = "user = \"Büro\"\npassword = \"x\"";
-    let (url, task) = mock_camera(vec![asks("x"), described(), status("200 OK")]).await;
-    let (odd, odd_task) = mock_camera(vec![asks("Büro"), described()]).await;
+    let (url, task) = mock_camera(vec![asks("Digest"), described(), status("200 OK")]).await;
+    let (odd, odd_task) = mock_camera(vec![asks("Negotiate"), described()]).await;
     let (camera, odd) = (camera(&url, login), camera(&odd, login));
     assert_eq!(
         tokio::join!(probe(&camera), probe(&odd)),
@@ -193,6 +197,29 @@ async fn user_name_is_unescaped_and_invalid_challenge_gets_no_credentials() {
         "{requests:?}"
     );
     assert_eq!(odd_task.await.expect("no panic").len(), 1);
+}
+
+#[tokio::test]
+async fn qop_is_sent_only_if_the_version_of_mediamtx_sends_it() {
+    let challenge = status(
+        "401 Unauthorized\r\nWWW-Authenticate: Digest realm=\"x\", nonce=\"1\", qop=\"auth\"",
+    );
+    for (version, is_sent) in [("v1.20.1", false), ("v1.21.0", true)] {
+        let (url, task) =
+            mock_camera(vec![challenge.clone(), described(), challenge.clone()]).await;
+        let result = super::probe(&camera(&url, CREDENTIALS), Version::parse(version)).await;
+        assert_eq!(
+            result,
+            Err(CameraFault::Password),
+            "MediaMTX answers no second challenge"
+        );
+        let requests = task.await.expect("no panic");
+        assert_eq!(
+            requests[2].contains("qop=auth, nc=00000002"),
+            is_sent,
+            "{requests:?}"
+        );
+    }
 }
 
 #[tokio::test]
