@@ -110,7 +110,7 @@ impl RtmpInput {
 
                 // Drop a repeated Enhanced RTMP sequence header. MediaMTX ignores one, except in
                 // the first 2 s of a stream, when it disconnects the publisher.
-                if is_repeated && is_enhanced {
+                if is_repeated && is_enhanced || self.is_ignored_header(&message) {
                     return;
                 }
 
@@ -160,6 +160,19 @@ impl RtmpInput {
             buffers.ring.push(arrived, message.encode());
         }
         self.keep(message);
+    }
+
+    /// MediaMTX keeps the first legacy AAC header that is not empty. With a later one, a new node
+    /// would offer another track than the old node, or none.
+    fn is_ignored_header(&self, header: &Message) -> bool {
+        Tag::from_message(header).is_some_and(|tag| {
+            let known = self.sequence_headers.get(&tag.track);
+            matches!(tag.track, Track::Audio(_))
+                && !tag.is_enhanced
+                && known
+                    .and_then(Tag::from_message)
+                    .is_some_and(|it| !it.data.is_empty())
+        })
     }
 
     /// Returns the track whose frames are the starting points for a new node. Video tracks sort
@@ -232,9 +245,16 @@ impl RtmpInput {
 
 /// Returns the tracks that have a frame while MediaMTX looks for tracks in a backlog that begins at
 /// the timestamp `start`.
+///
+/// The message that ends the search counts too. It is the first audio frame if the audio's timestamps
+/// are far ahead. A kept frame at `start` would then look like a drift, which restarts the recorder.
 fn tracks_in_search(backlog: &[u8], start: u32) -> Vec<Track> {
+    let mut is_searching = true;
     Message::decode_all(backlog)
-        .take_while(|message| (message.timestamp.wrapping_sub(start) as i32) < TRACK_SEARCH_MS)
+        .take_while(|message| {
+            let is_early = (message.timestamp.wrapping_sub(start) as i32) < TRACK_SEARCH_MS;
+            std::mem::replace(&mut is_searching, is_early)
+        })
         .filter_map(|message| {
             let tag = Tag::from_message(&message)?;
             matches!(tag.content, Content::Frame { .. }).then_some(tag.track)

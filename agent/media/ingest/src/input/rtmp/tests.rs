@@ -232,3 +232,41 @@ fn control_messages_are_answered_and_not_forwarded() {
 
     assert_eq!(publisher.buffers.ring.end(), 0);
 }
+
+#[test]
+fn new_node_gets_the_aac_header_that_the_old_node_uses() {
+    let [empty, first, later]: [&[u8]; 3] = [b"\xaf\0", b"\xaf\0\x12\x10", b"\xaf\0\x11\x90"];
+    let mut publisher = Publisher::with(RtmpInput::default(), 0);
+    publisher.send(9, VIDEO_HEADER);
+    for header in [empty, first, later, empty] {
+        publisher.send(8, header);
+    }
+    publisher.send_video_until(5000, 1000);
+
+    let bodies = publisher.replay().into_iter().map(|(_, body)| body);
+    let audio = Vec::from_iter(bodies.filter(|body| body[0] == 0xaf));
+    assert_eq!(audio, [first]);
+}
+
+#[test]
+fn audio_that_is_far_ahead_gets_no_frame_with_the_time_of_the_video() {
+    const LEAD: u32 = 3000;
+    let mut publisher = Publisher::new();
+    while publisher.time < 5000 {
+        publisher.send_video_until(publisher.time + 100, 1000);
+        let audio = Message {
+            kind: 8,
+            timestamp: publisher.time + LEAD,
+            stream: 1,
+            body: AUDIO_FRAME.to_vec(),
+        };
+        publisher.buffers.read.extend_from_slice(&audio.encode());
+    }
+
+    let replay = publisher.replay();
+    let first_audio = replay.iter().find(|(_, body)| body == AUDIO_FRAME);
+    assert!(
+        first_audio.is_some_and(|(time, _)| *time >= replay[0].0 + LEAD),
+        "{replay:?}"
+    );
+}
