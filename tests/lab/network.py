@@ -59,6 +59,14 @@ class Link:
 
     def create(self):
         run("ip", "netns", "add", self.namespace)
+        self._add_interface()
+
+    def recreate_interface(self):
+        """Deletes `eth0` and creates it again, as `ifdown` and `ifup` do with a bridge, a bond or a VLAN."""
+        configure(SWITCH, f"link delete {self.port}")
+        self._add_interface()
+
+    def _add_interface(self):
         peer = f"eth0 address {self.mac} netns {self.namespace}"
         configure(SWITCH, f"link add {self.port} up master br0 type veth peer {peer}")
         configure(self.namespace, "link set lo up", "link set eth0 up", f"address add {self.address} dev eth0")

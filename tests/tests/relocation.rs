@@ -30,6 +30,8 @@ async fn setup_is_safe_and_firewalls_are_reported() -> anyhow::Result<()> {
             "Restoring",
             "ClientAddresses",
             "OneWay",
+            "NewInterface",
+            "ClientNetwork",
             "Firewalls",
             "OfflineCamera",
         ],

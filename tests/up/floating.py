@@ -21,8 +21,8 @@ class NetworkCase(Case):
 
     def start_fleet(self, count):
         self.enterContext(switch(self.subnet, self.mask))
-        self.address = f"{self.subnet}100"
         first, *others = self.fleet = [Namespaced(self, number + 1) for number in range(count)]
+        self.address = self.prepare_address()
         first.up("--address", self.address)
         for host in others:
             host.join(first)
@@ -30,6 +30,10 @@ class NetworkCase(Case):
 
         # A drain is rejected if the machine does not yet list the others as active.
         wait_for("gossip", lambda: all(count_active_machines(host) == count for host in self.fleet))
+
+    def prepare_address(self):
+        """Returns the floating address. The machines exist, but are not set up yet."""
+        return f"{self.subnet}100"
 
     def url(self, user, stream):
         return f"rtsp://{self.logins[user]}@{authority(self.address)}:8554/{stream}"

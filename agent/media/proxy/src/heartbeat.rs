@@ -121,6 +121,9 @@ impl<'a> Heartbeat<'a> {
                 .ok()?;
             Some(format!("{:08x}", fnv1a(chain.as_bytes()) as u32))
         };
+        let mut faults = control_files::faults(&self.drain.dir).unwrap_or_default();
+        let link_fault = self.relocation.and_then(Relocation::link_fault);
+        faults.extend(link_fault.map(str::to_owned));
         let status = BalancerStatus {
             balancer: self.settings.name.clone(),
             state,
@@ -143,7 +146,7 @@ impl<'a> Heartbeat<'a> {
                 .relocation
                 .map(|it| it.probes.borrow().blocked_handover_ports.clone())
                 .unwrap_or_default(),
-            faults: control_files::faults(&self.drain.dir).unwrap_or_default(),
+            faults,
             floating: self
                 .settings
                 .drain

@@ -33,7 +33,7 @@ use std::time::Duration;
 use mtxfleet_connections::Sessions;
 use mtxfleet_connections::departure::{Departures, Ends};
 use mtxfleet_socket_mover::Mover;
-use mtxfleet_sys::network::has_address;
+use mtxfleet_sys::network::{has_address, is_attached_to};
 use mtxfleet_wire::{RelocationReport, UnprotectedClients};
 pub(crate) use receiver::Receiver;
 use serde::{Deserialize, Serialize};
@@ -114,6 +114,12 @@ impl Relocation {
     /// The socket mover runs only while keepalived does.
     pub(crate) async fn is_stopped(&self) -> bool {
         self.mover().await.is_err()
+    }
+
+    /// Says why keepalived cannot take the address, although it runs.
+    pub(crate) fn link_fault(&self) -> Option<&'static str> {
+        (!is_attached_to(self.address))
+            .then_some("its interface for the floating address is down or has no carrier")
     }
 
     pub(crate) async fn predict(&self) -> io::Result<RelocationReport> {

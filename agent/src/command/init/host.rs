@@ -69,6 +69,13 @@ pub(crate) fn cloud_keys(instance_data: &Path) -> Vec<(&'static str, String)> {
 /// Fails if the machine has no reachable address, or several.
 pub(crate) fn address(seeds: &[&str]) -> anyhow::Result<IpAddr> {
     if let Some(ip) = seeds.iter().find_map(|seed| address_towards(seed)) {
+        // Choosing the permanent address would not suffice, because other machines recognise this
+        // one by the source address of its connections.
+        anyhow::ensure!(
+            !mtxfleet_sys::network::is_temporary(ip),
+            "this machine connects from the temporary IPv6 address {ip}, which will expire; turn \
+             off IPv6 privacy extensions in its network configuration, and reboot"
+        );
         return Ok(ip);
     }
     let (v4, v6): (Vec<IpAddr>, Vec<IpAddr>) = interfaces()

@@ -667,19 +667,20 @@ kinds! {
         "A balancer was stopped, but its helper processes still serve clients.",
         "on NAME: systemctl start mtxfleet-lb";
     /// The balancer cannot reach a port of a working node, cannot apply its options, or cannot be
-    /// reached by other balancers.
+    /// reached by other balancers. Or its machine has lost the network of the floating address.
     /// Impact: Clients of that protocol fail or crowd onto other nodes. With options that it cannot
     /// apply, the balancer does not start after a reboot. If other balancers cannot reach it, clients
-    /// are disconnected when the floating address moves there.
+    /// are disconnected when the floating address moves there. Without its network, the address
+    /// cannot move there.
     /// Diagnosis: The status output names the port, and the log names the address that the balancer
     /// cannot listen on.
     /// $ journalctl --unit mtxfleet-lb --since -10min
-    /// Fix: Open the port in the node's firewall. If the port or the address is wrong, correct
-    /// `/etc/mtxfleet-lb/balancer.conf` and restart the balancer.
+    /// Fix: Open the port in the node's firewall, or repair the link. If the port or the address is
+    /// wrong, correct `/etc/mtxfleet-lb/balancer.conf` and restart the balancer.
     /// $ systemctl restart mtxfleet-lb
     BALANCER_IMPAIRED = "balancer_impaired", Warning, 20,
         "A balancer does not work as its options say.",
-        "on NAME: systemctl restart mtxfleet-lb, after correcting balancer.conf or the firewall";
+        "on NAME: systemctl restart mtxfleet-lb, after correcting balancer.conf, the firewall or the link";
     /// Impact: The machine may serve no clients, and a reboot disconnects those that it has.
     /// Diagnosis: Look for an invalid option or certificate in the balancer's log.
     /// $ journalctl --unit mtxfleet-lb --since -10min

@@ -280,7 +280,7 @@ impl Receiver {
         Ok(keys)
     }
 
-    /// keepalived takes the address only if the balancer is ready.
+    /// keepalived takes the address only if the balancer is ready and the interface works.
     async fn check_ready(&self) -> io::Result<()> {
         let is_draining = DrainFile::read(&self.health.drain.dir).is_some();
         match self
@@ -288,6 +288,7 @@ impl Receiver {
             .not_ready()
             .await
             .or(is_draining.then_some("draining"))
+            .or_else(|| self.shared.link_fault())
         {
             Some(why) => Err(io::Error::other(format!(
                 "{} is not ready: {why}",
