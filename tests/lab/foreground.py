@@ -34,11 +34,11 @@ class Foreground(Machine):
                     return True
         return False
 
-    def try_up(self, *arguments):
-        """Returns the output once the machine is up or the command has failed."""
+    def try_up(self, *arguments, until="Ctrl-C"):
+        """Returns the output once it contains `until`, as it does when the machine is up, or the command has failed."""
         options = ("--directory", self.files, "--advertise", self.address, "--name", self.name)
         process = self.case.spawn(*self.enter(), self.program, "up", *options, *arguments, env=self.environment)
-        wait_for(f"{self.name} to start", lambda: "Ctrl-C" in process.output() or process.poll() is not None, 240)
+        wait_for(f"{self.name} to start", lambda: until in process.output() or process.poll() is not None, 240)
         self.process = process
         return process.output()
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from tests.lab.case import main
 from tests.lab.foreground import Namespaced
-from tests.lab.network import isolate, switch
+from tests.lab.network import SWITCH, configure, isolate, switch
 from tests.lab.numbered import Camera, Viewer, harm, wait_for_frames
 from tests.lab.programs import FFMPEG, plays, shell
 from tests.lab.waiting import wait_for
@@ -98,6 +98,51 @@ class Outages(NetworkCase):
         shell(f"nft 'table bridge one_way {{ chain in {{ {rule} }}; }}'")
         self.addCleanup(shell, "nft delete table bridge one_way")
         wait_for("the address to leave", lambda: first.link.has(self.address) and not second.link.has(self.address), 30)
+
+
+class NewInterface(NetworkCase):
+    def test_standby_takes_the_address_after_its_interface_was_created_again(self):
+        self.start_fleet(2)
+        holder, standby = self.fleet
+        cameras = [Camera(self, self.url("camera", "lobby"))]
+        wait_for_frames(viewers := [Viewer(self, self.url("viewer", "lobby"))])
+
+        standby.mtxfleet("drain", "--machine")
+        standby.link.recreate_interface()
+        standby.mtxfleet("undrain", "--machine")
+        wait_for("both machines", lambda: all(count_active_machines(it) == 2 for it in self.fleet), 60, 1)
+        self.assertIs(self.holder(), holder)
+
+        self.move()
+        wait_for_frames(viewers)
+        self.assertEqual(harm(cameras, viewers)["disconnections"], 0)
+
+
+class ClientNetwork(NetworkCase):
+    def prepare_address(self):
+        configure(SWITCH, "link add front up type bridge", "address add 10.78.0.254/24 dev front")
+        self.addCleanup(configure, SWITCH, "link delete front")
+        for number, host in enumerate(self.fleet, 1):
+            configure(SWITCH, f"link add f{number} up master front type veth peer eth1 netns {host.link.namespace}")
+            configure(host.link.namespace, "link set eth1 up", f"address add 10.78.0.{number}/24 dev eth1")
+        return "10.78.0.100"
+
+    def test_standby_without_a_carrier_is_reported_and_gets_no_clients(self):
+        self.start_fleet(3)
+        first, unplugged, third = self.fleet
+        cameras = [Camera(self, self.url("camera", "lobby"))]
+        wait_for_frames(viewers := [Viewer(self, self.url("viewer", "lobby"))])
+
+        configure(SWITCH, "link set f2 down")
+        wait_for("the report", lambda: "no carrier" in first.mtxfleet("status"), 60, 1)
+        for receiver in third, first:
+            self.move()
+            self.assertIs(self.holder(), receiver)
+        wait_for_frames(viewers)
+        self.assertEqual(harm(cameras, viewers)["disconnections"], 0)
+
+        configure(SWITCH, "link set f2 up")
+        wait_for("the end of the report", lambda: "balancer_impaired" not in problems(unplugged), 60, 1)
 
 
 class Firewalls(NetworkCase):
@@ -386,6 +431,33 @@ class ClientAddresses(NetworkCase):
         self.assertIn("refuse every client", first.mtxfleet("restore", backup, "--dry-run", status=3))
         edit(r'^name = "viewer"', f'name = "viewer"\nnetworks = ["{self.subnet}254"]')
         self.assertTrue(plays(self.url("viewer", "door")))
+
+    def test_closed_output_does_not_stop_a_change(self):
+        self.start_fleet(2)
+        first = self.fleet[0]
+        first.run(f"{first.program} status --watch | true")
+        first.run(f"{first.program} drain --machine m2 | true", within=120)
+        self.assertRegex(first.mtxfleet("status"), r"m2 +all +(drained|offline) ")
+
+    def test_interrupted_join_returns_the_node_that_it_has_drained(self):
+        self.start_fleet(1)
+        first, second = self.fleet[0], Namespaced(self, 2)
+        listed = f'[access]\nbalancers = ["{first.address}"]'
+        (file := self.directory / "settings.toml").write_text(
+            first.mtxfleet("settings", "show").replace("[access]", listed, 1)
+        )
+        first.mtxfleet("settings", "edit", "--from", file)
+        first.interrupt()
+        first.up()
+        Camera(self, self.url("camera", "door"))
+        wait_for_frames(viewers := [Viewer(self, self.url("viewer", "door"))])
+
+        (invitation := second.home / "invitation").write_text(first.mtxfleet("invite"))
+        second.try_up("--join", invitation, until="2/5")
+        second.process.send_signal(signal.SIGINT)
+        self.assertEqual(second.process.wait(150), 1)
+        self.assertEqual(count_active_machines(first), 1, second.process.output())
+        wait_for_frames(viewers)
 
     def test_first_address_of_a_machine_is_listed_too(self):
         self.enterContext(switch())

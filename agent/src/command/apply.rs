@@ -54,13 +54,37 @@ pub struct Apply {
     // is done.
     #[arg(skip = MAX_IDLE_POLLS)]
     looks: u32,
+    #[arg(skip)]
+    unfinished: Unfinished,
     #[command(flatten)]
     access: AgentAccess,
 }
 
+/// The node that a rollout has taken out of service, and has not yet returned.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Unfinished(tokio::sync::watch::Sender<Option<(NodeId, Api)>>);
+
+impl Unfinished {
+    /// Returns that node to service, and describes the result in a line that starts with a line break.
+    pub(super) async fn cancel(&self) -> String {
+        let Some((node, agent)) = self.0.send_replace(None) else {
+            return String::new();
+        };
+        let undrain = async {
+            let answer = agent.request_undrain().await?;
+            anyhow::ensure!(matches!(answer, Ok(_) | Err(DrainRefusal::NotDraining)));
+            wait_until_serving(&agent, &node).await
+        };
+        match undrain.await {
+            Ok(()) => format!("\n{node} is back in service."),
+            Err(_) => format!("\nRun `mtxfleet undrain {node}` on another machine."),
+        }
+    }
+}
+
 impl Apply {
     /// Applies the pending settings of all nodes.
-    pub(super) async fn all(api: Api) -> anyhow::Result<()> {
+    pub(super) async fn all(api: Api, unfinished: Unfinished) -> anyhow::Result<()> {
         let access = AgentAccess {
             agent: None,
             token_file: None,
@@ -70,6 +94,7 @@ impl Apply {
             force: false,
             json: false,
             looks: MAX_IDLE_POLLS,
+            unfinished,
             access,
         }
         .run_with(api)
@@ -111,6 +136,7 @@ impl Apply {
             };
 
             any |= self.apply(&agent, &node, &load).await?;
+            self.unfinished.0.send_replace(None);
             seen.insert(node);
         }
 
@@ -182,6 +208,11 @@ impl Apply {
                     .or(has_pinned.then_some(PINNED_SECONDS)),
                 ..DrainCommand::default()
             };
+            // The request may take effect although this command is interrupted before the answer.
+            let unfinished =
+                (load.state == NodeState::Active).then(|| (node.clone(), agent.clone()));
+            self.unfinished.0.send_replace(unfinished);
+
             // The node may not know yet of a peer that has only just entered service.
             let mut answer = agent.request_drain(&order).await?;
             for _ in 0..self.looks {
@@ -189,6 +220,9 @@ impl Apply {
                     tokio::time::sleep(POLL_INTERVAL).await;
                     answer = agent.request_drain(&order).await?;
                 }
+            }
+            if answer.is_err() {
+                self.unfinished.0.send_replace(None);
             }
             match answer {
                 Ok(view) => watch(agent, view, self.json).await?,

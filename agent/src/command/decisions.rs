@@ -10,7 +10,7 @@ use mtxfleet_wire::{
 };
 
 use super::api::{AgentAccess, Api};
-use super::output::{print_json, print_text};
+use super::output::{is_closed, print_json, print_text};
 use super::table::Table;
 
 /// How often `--follow` polls for new decisions.
@@ -70,14 +70,14 @@ impl Decisions {
         }
     }
 
-    /// Prints new decisions until the command is interrupted.
+    /// Prints new decisions until the command is interrupted, or standard output is closed.
     async fn follow_new(
         &self,
         api: &Api,
         mut known: BTreeSet<Key>,
         mut moves: Vec<Rebalanced>,
     ) -> anyhow::Result<()> {
-        loop {
+        while !is_closed() {
             tokio::time::sleep(POLL_INTERVAL).await;
             // Ignore errors, because the agent may be restarting.
             let Ok((_, all)) = self.fetch(api).await else {
@@ -98,6 +98,7 @@ impl Decisions {
                 })?;
             }
         }
+        Ok(())
     }
 
     /// Prints the rebalancing moves that are not in `known`. In JSON, they are part of `/v1/fleet`.

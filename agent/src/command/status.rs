@@ -15,7 +15,7 @@ use mtxfleet_wire::{
 use super::api::{Api, Listing};
 use super::exit::Exit;
 use super::health;
-use super::output::{print_json, print_result, print_text, redraw};
+use super::output::{is_closed, print_json, print_result, print_text, redraw};
 use super::table::{Table, or_dash};
 
 /// How often `--watch` refreshes the output.
@@ -55,7 +55,7 @@ impl Status {
 
 /// Refreshes the status until standard output is closed.
 async fn watch(api: &Api, by_node: bool, interval: Duration) -> anyhow::Result<()> {
-    loop {
+    while !is_closed() {
         // Show the error and continue, because the agent may be restarting.
         redraw(
             fetch_status(api, by_node)
@@ -64,6 +64,7 @@ async fn watch(api: &Api, by_node: bool, interval: Duration) -> anyhow::Result<(
         )?;
         tokio::time::sleep(interval).await;
     }
+    Ok(())
 }
 
 fn check(health: &HealthView, json: bool) -> anyhow::Result<()> {

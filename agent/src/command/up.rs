@@ -48,7 +48,7 @@ use self::plan::Plan;
 use self::services::Services;
 use self::undo::{NewFiles, OldFiles};
 use super::api::{Api, POLL_INTERVAL};
-use super::apply::Apply;
+use super::apply::{Apply, Unfinished};
 use super::balancer;
 use super::machine::shutdown;
 use crate::terminal::output::print_text;
@@ -225,15 +225,18 @@ pub(super) fn floating_address(directory: &std::path::Path) -> anyhow::Result<Op
 async fn bring_up(plan: &mut Plan, supervisor: &mut impl Supervisor) -> anyhow::Result<()> {
     let new_files = NewFiles::watch(&plan.layout);
     let old_files = OldFiles::read(&plan.layout)?;
+    let unfinished = Unfinished::default();
     let result = tokio::select! {
     biased;
     result = interrupted() => result.and(Err(anyhow!("interrupted"))),
-    result = start(plan, supervisor) => result,
+    result = start(plan, supervisor, &unfinished) => result,
     };
     let Err(error) = result else {
         return migration::link_recordings(plan).await;
     };
 
+    // This machine is about to stop, and may be the only one in service.
+    let mut resumed = unfinished.cancel().await;
     let previous = plan
         .previous
         .as_ref()
@@ -242,10 +245,9 @@ async fn bring_up(plan: &mut Plan, supervisor: &mut impl Supervisor) -> anyhow::
     if plan.is_new || previous.is_some() || !plan.layout.has_services {
         supervisor.stop().await;
     }
-    let mut resumed = match previous {
-        Some(previous) => format!("\n{}", previous.resume().await),
-        None => String::new(),
-    };
+    if let Some(previous) = previous {
+        resumed += &format!("\n{}", previous.resume().await);
+    }
     if plan.is_new {
         new_files.remove();
         if let Some(api) = joined
@@ -271,7 +273,11 @@ async fn bring_up(plan: &mut Plan, supervisor: &mut impl Supervisor) -> anyhow::
     Err(anyhow!("{error:#}\n{}{resumed}", supervisor.logs()))
 }
 
-async fn start(plan: &mut Plan, supervisor: &mut impl Supervisor) -> anyhow::Result<()> {
+async fn start(
+    plan: &mut Plan,
+    supervisor: &mut impl Supervisor,
+    unfinished: &Unfinished,
+) -> anyhow::Result<()> {
     nodes::write(plan)?;
     container::update_files(plan)?;
     rejoining::write_seeds(plan)?;
@@ -303,8 +309,9 @@ async fn start(plan: &mut Plan, supervisor: &mut impl Supervisor) -> anyhow::Res
         })
         .await?;
         wait_until(supervisor, async || are_serving(&plan.layout).await).await?;
-        Apply::all(api.clone()).await?;
+        Apply::all(api.clone(), unfinished.clone()).await?;
     }
+    balancer_file::pass_on_client_addresses(&plan.layout)?;
     supervisor.start(Part::Balancer, plan).await?;
     wait_until(supervisor, async || are_serving(&plan.layout).await).await?;
     wait_until(supervisor, async || is_balancing(plan, &api).await).await?;

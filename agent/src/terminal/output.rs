@@ -2,15 +2,28 @@
 //! `mtxfleet streams | head`.
 
 use std::io::{self, ErrorKind, IsTerminal as _, Write as _};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 
-/// Prints the text without adding a newline. Exits successfully if the reader has closed the pipe.
+static IS_CLOSED: AtomicBool = AtomicBool::new(false);
+
+/// Whether a write has found the pipe closed. A command that prints endlessly must then end.
+pub fn is_closed() -> bool {
+    IS_CLOSED.load(Relaxed)
+}
+
+/// Prints the text without adding a newline. If the reader has closed the pipe, the text is discarded.
+/// The command continues, because it may be in the middle of a change.
 ///
 /// # Errors
 /// Fails on any other write error.
 pub fn print_text(text: impl std::fmt::Display) -> anyhow::Result<()> {
     let mut out = std::io::stdout().lock();
     match write!(out, "{text}").and_then(|()| out.flush()) {
-        Err(error) if error.kind() == ErrorKind::BrokenPipe => std::process::exit(0),
+        Err(error) if error.kind() == ErrorKind::BrokenPipe => {
+            IS_CLOSED.store(true, Relaxed);
+            Ok(())
+        }
         done => Ok(done?),
     }
 }

@@ -284,6 +284,7 @@ async fn run(fleet: &Shared, nodes: &[&str]) -> (anyhow::Result<()>, Vec<String>
         force: false,
         json: true,
         looks: 2,
+        unfinished: Unfinished::default(),
         access,
     }
     .run()

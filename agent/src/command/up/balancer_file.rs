@@ -240,17 +240,23 @@ pub(super) fn write(plan: &Plan) -> anyhow::Result<()> {
         }
         write_file(&file, &options.to_string())?;
     }
-    let access = nodes::load(layout)?.access;
     edit(&file, |options| {
         options.adopt(machine);
         if let Some(address) = machine.address {
             options.set("--floating-address", address);
             options.set("--relocation-bind", machine.internal(RELOCATION_PORT));
         }
-        if access.is_some_and(|access| !access.balancers.is_empty()) {
-            options.set("--send-proxy", "");
-        }
     })
+}
+
+/// Adds `--send-proxy` if the fleet needs it. Call this only once all nodes expect that protocol,
+/// because the next `mtxfleet up` concludes from the option that they do.
+pub(super) fn pass_on_client_addresses(layout: &Layout) -> anyhow::Result<()> {
+    let access = nodes::load(layout)?.access;
+    if access.is_none_or(|access| access.balancers.is_empty()) {
+        return Ok(());
+    }
+    edit(&path(layout), |options| options.set("--send-proxy", ""))
 }
 
 #[cfg(test)]
