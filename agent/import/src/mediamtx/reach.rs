@@ -219,14 +219,31 @@ impl Reach<'_> {
             .flat_map(|address| self.surroundings.subnets_of(address));
         let is_wider = !Network::subtract(&Network::merge(after), &before).is_empty();
 
+        let page_proxies = match services {
+            ["playback"] if !before.is_empty() => self.proxies_of_pages(),
+            _ => Vec::new(),
+        };
+        let is_private = before != Network::all() && (is_wider || !page_proxies.is_empty());
+
+        let proxies = offering().flat_map(|(name, _)| self.proxies_of(name));
         Limit {
-            networks: if is_wider {
-                before
+            networks: if is_private {
+                Network::subtract(&before, &page_proxies)
             } else {
                 Network::all().to_vec()
             },
-            proxies: Network::merge(offering().flat_map(|(name, _)| self.proxies_of(name))),
+            proxies: Network::merge(proxies.chain(page_proxies)),
         }
+    }
+
+    /// Returns the proxies that reach the camera pages, which serve recordings. Those on loopback
+    /// are left out, because the pages already distrust that address.
+    fn proxies_of_pages(&self) -> Vec<Network> {
+        let enabled = ["hls", "webrtc"]
+            .into_iter()
+            .filter(|name| listeners::is_on(self.root, name));
+        let all = Network::merge(enabled.flat_map(|name| self.proxies_of(name)));
+        Network::subtract(&all, &Network::loopback())
     }
 
     /// Returns the bind addresses of the further ports at which the fleet offers these services.

@@ -43,6 +43,10 @@ impl Authenticator {
             }
         }
 
+        // The authentication server must not grant a proxy's permissions to its clients.
+        if request.is_proxied {
+            request.ip.clear();
+        }
         request.parameter(REFUSED_PARAMETER).is_none()
             && self.rules().external_networks.allow(&request)
             && (self.has_token(&request).await || self.ask_auth_server(&request, is_local).await)

@@ -140,6 +140,41 @@ fn clients_of_a_proxy_do_not_get_the_permissions_of_its_address() {
 }
 
 #[test]
+fn proxy_for_live_video_does_not_reach_private_recordings() {
+    let anyone = |ips| {
+        format!(
+            "authInternalUsers: [{{user: any, ips: [{ips}], permissions: [{{action: playback}}]}}]"
+        )
+    };
+    let playback = |proxy: &str, more: &str| {
+        access(&format!(
+            "playback: yes\nwebrtcTrustedProxies: [{proxy}]\n{more}"
+        ))
+    };
+    assert_eq!(
+        playback("10.0.0.2", &anyone("10.0.0.2/31")),
+        "may play recordings of *, only from 10.0.0.3/32"
+    );
+    let bound = format!("{}\nplaybackAddress: 10.0.0.5:9996", anyone(""));
+    let bound = playback("10.0.0.0/25", &bound);
+    assert!(bound.contains("only from 10.0.0.128/25"), "{bound}");
+    let server = playback(
+        "10.0.0.2",
+        "authMethod: http\nauthHTTPAddress: https://login.example/",
+    );
+    assert!(
+        server.ends_with(r#"playback = ["0.0.0.0/0", "::/0", "!10.0.0.2/32"]"#),
+        "{server}"
+    );
+
+    assert_eq!(
+        playback("10.0.0.2", &anyone("")),
+        "may play recordings of *"
+    );
+    assert!(playback("127.0.0.1", &anyone("127.0.0.1")).contains("127.0.0.1"));
+}
+
+#[test]
 fn tokens_are_limited_for_each_protocol() {
     assert_eq!(
         access(

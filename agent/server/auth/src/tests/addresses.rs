@@ -61,3 +61,13 @@ async fn networks_limit_each_service_separately() {
         assert_eq!(listed != Watchable::Refused, expected, "{request:?}");
     }
 }
+
+#[tokio::test]
+async fn authentication_server_does_not_get_the_address_of_a_proxy() {
+    let authenticator = with_server("").await;
+    for is_proxied in [false, true] {
+        let mut request = auth_request("playback", "cam1", "10.0.0.9", "", "");
+        request.is_proxied = is_proxied;
+        assert_eq!(authenticator.allows_local(&request).await, !is_proxied);
+    }
+}
