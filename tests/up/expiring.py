@@ -108,6 +108,22 @@ class Expiring(Case):
         first.mtxfleet("expire", "--yes")
         wait_for("the deletion", lambda: not recent.exists())
 
+    def test_node_with_unconfirmed_settings_keeps_its_files_despite_expire(self):
+        first = Foreground(self, 1).up()
+        second = Foreground(self, 2).join(first)
+        self.set_retention(first, "7d")
+        time.sleep(5)
+        second.interrupt()
+        self.set_retention(first, "forever")
+        first.interrupt()
+        recorded = int(time.time()) - 8 * DAY
+        file = segments.write(second.files / "recordings/gate", segments.encode(), recorded, range(1))[0]
+
+        second.up()
+        second.execute(second.program, "expire", "--yes")
+        time.sleep(10)
+        self.assertTrue(file.exists())
+
     def test_reload_announces_a_retention_from_the_overrides(self):
         machine = Foreground(self, 1)
         old = self.mediamtx(

@@ -53,7 +53,8 @@ impl Expire {
             if answers.failures.is_empty() {
                 print_text(
                     "The nodes now delete all recordings that exceed their retention.\nWith an \
-                     archive, they upload each file first, and the archive keeps its copy.\n",
+                     archive, they upload each file first, and the archive keeps its copy.\nA node that \
+                     is waiting for other machines to confirm its settings deletes within an hour.\n",
                 )?;
             }
         }

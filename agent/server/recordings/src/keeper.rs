@@ -32,9 +32,9 @@ use tokio::time::Instant;
 
 use self::deletion::{Deleted, Deletion, Server};
 use crate::disk::Name;
-use crate::retention::Conditions;
 use crate::retention::ledger::{Entry, Ledger};
 use crate::retention::store::Store;
+use crate::retention::{Conditions, wanted_free_space};
 use crate::{Disk, Error, Holders};
 
 /// How often the free space is checked.
@@ -62,7 +62,7 @@ pub struct Keeper {
     pub disk: Arc<Disk>,
     pub mediamtx: Arc<MediaMtx>,
     pub archive: Option<Archive>,
-    /// `mediamtx.min_disk_free`. Files are deleted below twice this amount. Recording pauses below
+    /// `mediamtx.min_disk_free`. See [`wanted_free_space`] for the deletion. Recording pauses below
     /// a quarter of it, and resumes above half of it.
     pub min_free: u64,
     pub storage: watch::Receiver<Storage>,
@@ -116,8 +116,6 @@ struct Running {
     rules: Option<(Arc<Rules>, Option<mediamtx_config::Expiry>)>,
     /// Whether the retention was confirmed before the rules were read.
     is_confirmed: bool,
-    /// Whether an operator has asked for the deletion, which ends the wait for other nodes.
-    is_confirmed_by_operator: bool,
     /// `None` until the node knows its retention.
     inherits_until: Option<Instant>,
     /// What decides on each stream's files.
@@ -148,7 +146,6 @@ impl Keeper {
             ledger: Ok(Ledger::default()),
             rules: None,
             is_confirmed: false,
-            is_confirmed_by_operator: false,
             inherits_until: None,
             entries: Vec::new(),
             pending: None,
@@ -209,7 +206,7 @@ impl Running {
     }
 
     fn shortage(&self) -> u64 {
-        let wanted = self.keeper.min_free.saturating_mul(2);
+        let wanted = wanted_free_space(self.keeper.min_free, self.is_confirmed);
         free_space(self.keeper.disk.root()).map_or(0, |free| wanted.saturating_sub(free))
     }
 

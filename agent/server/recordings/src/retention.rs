@@ -51,6 +51,14 @@ pub(crate) enum Decision {
     Expired,
 }
 
+/// Returns the free space below which expendable files are deleted.
+///
+/// A node with unconfirmed settings may have missed the end of `delete_oldest`. It uses half of its
+/// margin before it deletes anything. If it waited longer, new video could be lost instead.
+pub(crate) const fn wanted_free_space(min_free: u64, is_confirmed: bool) -> u64 {
+    min_free.saturating_add(if is_confirmed { min_free } else { min_free / 2 })
+}
+
 pub(crate) fn decide(file: &File, entry: &Entry, conditions: Conditions) -> Decision {
     let Conditions {
         now,

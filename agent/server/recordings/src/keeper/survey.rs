@@ -28,8 +28,7 @@ impl Running {
             return false;
         }
 
-        self.is_confirmed_by_operator &= !is_confirmed;
-        self.is_confirmed = is_confirmed || self.is_confirmed_by_operator;
+        self.is_confirmed = is_confirmed;
         let rules = self
             .call(async move { mediamtx.recording_rules().await.ok() })
             .flatten();
@@ -60,7 +59,6 @@ impl Running {
                 .values_mut()
                 .for_each(Entry::end_grace_periods)
         })?;
-        self.is_confirmed_by_operator = true;
         self.inherits_until = Some(Instant::now());
         tracing::warn!("an operator has ended the grace period of the shortened retentions");
         Ok(overdue)
