@@ -25,6 +25,7 @@ async fn setup_is_safe_and_firewalls_are_reported() -> anyhow::Result<()> {
             "Setup",
             "MistypedAddress",
             "Leaving",
+            "OldRecordings",
             "CopiedMachine",
             "PinnedSource",
             "Restoring",

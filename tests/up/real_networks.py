@@ -330,6 +330,20 @@ class Leaving(NetworkCase):
         wait_for("the new user", lambda: "anna" in second.mtxfleet("user", "list"), 30, 1)
 
 
+class OldRecordings(NetworkCase):
+    def test_advised_import_on_another_machine_changes_no_user(self):
+        self.start_fleet(2)
+        second = self.fleet[1]
+        (file := self.directory / "old.yml").write_text(
+            "authInternalUsers: [{user: removed, pass: secret, permissions: [{action: read}]}]\n"
+            f"paths: {{door: {{record: yes, recordPath: '{self.directory}/missing/%path/%s'}}}}\n"
+        )
+        advice = re.search(r"run `mtxfleet (import .*?)` there", second.mtxfleet("import", file, "--dry-run"))[1]
+        command = advice.replace("FILE", str(file)).replace("DIRECTORY", str(self.directory))
+        second.mtxfleet(*command.split(), "--yes")
+        self.assertNotIn("removed", second.mtxfleet("user", "list"))
+
+
 class CopiedMachine(NetworkCase):
     def test_original_stays_a_trusted_balancer(self):
         self.enterContext(switch())

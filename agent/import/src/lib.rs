@@ -42,8 +42,7 @@ pub struct Source {
     pub settings: Vec<(&'static str, Value)>,
     /// The old server's addresses, if the file is a `mediamtx.yml`.
     pub listeners: Option<mediamtx::listeners::Listeners>,
-    /// The `recordPath` patterns under which the old server stored fMP4 recordings.
-    pub record_paths: Vec<String>,
+    pub record_paths: recordings::RecordPaths,
     /// Messages about the parts of the file that cannot be imported, and what to do instead.
     pub skipped: Vec<String>,
     /// Messages about imported settings that behave differently in the fleet, and about assumptions

@@ -5,6 +5,7 @@
 //! The links get the fleet's file names, which are in UTC. The old server used its own layout and
 //! time zone.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::OwnedFd;
@@ -16,6 +17,7 @@ use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::{Offset, TimeZone};
 use mtxfleet_node::inventory::path_name;
+use mtxfleet_paths::{Fields, Paths};
 use mtxfleet_wire::StreamName;
 use regex_lite::{Captures, Regex};
 use rustix::fs::{
@@ -23,10 +25,10 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 
-/// The placeholders of `recordPath`, with the group name and the expression for each.
+/// The placeholders for the time in `recordPath`, with the group name and the expression for each.
 #[rustfmt::skip]
-const PLACEHOLDERS: [(&str, &str); 10] = [
-    ("path", ".+?"), ("Y", r"\d{4}"), ("m", r"\d{2}"), ("d", r"\d{2}"), ("H", r"\d{2}"), ("M", r"\d{2}"),
+const PLACEHOLDERS: [(&str, &str); 9] = [
+    ("Y", r"\d{4}"), ("m", r"\d{2}"), ("d", r"\d{2}"), ("H", r"\d{2}"), ("M", r"\d{2}"),
     ("S", r"\d{2}"), ("f", r"\d{6}"), ("z", r"Z|[+-]\d{4}"), ("s", r"\d{10}"),
 ];
 
@@ -58,6 +60,42 @@ impl Segment {
     }
 }
 
+/// The `recordPath` patterns under which the old server stored fMP4 recordings.
+#[derive(Debug, Clone, Default)]
+pub struct RecordPaths {
+    pub patterns: Vec<String>,
+    /// The old server's paths, each with only its `recordPath`.
+    owners: Paths,
+}
+
+impl RecordPaths {
+    const KEY: &str = "recordPath";
+
+    pub(crate) fn set_owner(&mut self, path: &str, pattern: &str) {
+        let fields = Fields::from_iter([(Self::KEY.to_owned(), pattern.into())]);
+        self.owners.paths.insert(path.to_owned(), fields);
+    }
+
+    /// Takes each segment with the pattern that found it. A file can match several patterns under
+    /// different names. The name that the old server recorded with that pattern then wins.
+    pub fn resolve(&self, found: Vec<(&str, Segment)>) -> Vec<Segment> {
+        let mut known = BTreeMap::new();
+        let (own, others): (Vec<_>, Vec<_>) = found.into_iter().partition(|(pattern, segment)| {
+            *known
+                .entry((*pattern, segment.stream.clone()))
+                .or_insert_with(|| {
+                    let owner = self.owners.find(segment.stream.as_str());
+                    owner.is_some_and(|it| self.owners.paths[it.name][Self::KEY] == *pattern)
+                })
+        });
+        let real_path = |segment: &Segment| fs::canonicalize(&segment.file).ok();
+        let taken = BTreeSet::from_iter(own.iter().filter_map(|(_, it)| real_path(it)));
+        let is_free = |segment: &Segment| real_path(segment).is_some_and(|it| !taken.contains(&it));
+        let others = others.into_iter().filter(|(_, it)| is_free(it));
+        own.into_iter().chain(others).map(|(_, it)| it).collect()
+    }
+}
+
 /// Splits a `recordPath` into the directory that holds all recordings and the pattern below it.
 pub fn split(record_path: &str) -> (PathBuf, &str) {
     let fixed = &record_path[..record_path.find('%').unwrap_or(record_path.len())];
@@ -85,6 +123,10 @@ pub fn find(
     let mut expression = regex_lite::escape(pattern);
     // After 1.20, MediaMTX's default names end in a time zone. An upgraded server has both kinds.
     expression += "(?:_%z)?";
+    let repetitions = pattern.matches("%path").count();
+    for index in 0..repetitions {
+        expression = expression.replacen("%path", &format!("(?P<path{index}>.+?)"), 1);
+    }
     for (name, matches) in PLACEHOLDERS {
         // A placeholder can appear twice, as in `%Y/%Y-%m-%d`, but a group name cannot.
         let placeholder = format!("%{name}");
@@ -119,9 +161,7 @@ pub fn find(
                     continue;
                 };
 
-                let stream = parts
-                    .name("path")
-                    .and_then(|stream| path_name(stream.as_str()).ok());
+                let stream = stream(&name, &parts, repetitions);
                 let Some((stream, start)) = stream.zip(start(&file, &parts, zone)) else {
                     continue;
                 };
@@ -139,6 +179,18 @@ pub fn find(
 
     segments.sort_by(|a, b| (&a.stream, a.start).cmp(&(&b.stream, b.start)));
     Ok(segments)
+}
+
+/// Returns the stream that `name` contains `repetitions` times. The expression may have split the
+/// repetitions in the wrong place, as with `%path/%path`, but their total length is right.
+fn stream(name: &str, parts: &Captures<'_>, repetitions: usize) -> Option<StreamName> {
+    let start = parts.name("path0")?.start();
+    let all = (0..repetitions).filter_map(|index| parts.name(&format!("path{index}")));
+    let length = all.map(|it| it.len()).sum::<usize>() / repetitions;
+    let stream = name.get(start..start + length)?;
+    path_name(stream)
+        .ok()
+        .filter(|_| name.matches(stream).count() >= repetitions)
 }
 
 /// Returns a segment's start. Recent versions of MediaMTX store it in the file, which avoids
@@ -284,6 +336,7 @@ mod tests {
                 "site/gate/2026-07-01_10-00-00-000250_Z",
             ),
             ("%path/%s-%f", "site/gate/1782900000-000250"),
+            ("%path/%path_%s-%f", "site/gate/site/gate_1782900000-000250"),
         ] {
             let old = tempfile::tempdir().expect("a directory");
             let new = old.path().join("mtxfleet");
@@ -307,6 +360,37 @@ mod tests {
                 "links are not found again"
             );
         }
+    }
+
+    #[test]
+    fn file_that_matches_two_patterns_gets_the_name_under_which_it_was_recorded() {
+        let old = tempfile::tempdir().expect("a directory");
+        for name in ["shop/safe", "shop/door", "removed"] {
+            write(old.path(), &format!("{name}/1782900000.mp4"), "video");
+        }
+        let file = "pathDefaults: {record: yes, recordPath: '%path/%s'}\n\
+                    paths: {shop/door: , safe: {recordPath: 'shop/%path/%s'}}";
+        let source = crate::read(file.as_bytes(), &Default::default()).expect("valid");
+
+        let mut found = Vec::new();
+        for record_path in &source.record_paths.patterns {
+            let (directory, pattern) = split(record_path);
+            let segments = find(
+                &old.path().join(directory),
+                pattern,
+                Path::new(""),
+                &TimeZone::UTC,
+            );
+            found.extend(
+                segments
+                    .expect("readable")
+                    .into_iter()
+                    .map(|it| (record_path.as_str(), it)),
+            );
+        }
+        let segments = source.record_paths.resolve(found);
+        let names = Vec::from_iter(segments.iter().map(|it| it.stream.as_str()));
+        assert_eq!(names, ["shop/door", "safe", "removed"]);
     }
 
     #[test]

@@ -56,6 +56,9 @@ pub struct Import {
     /// Directory that holds the old server's recordings [default: from recordPath].
     #[arg(long, value_name = "DIRECTORY")]
     recordings: Option<PathBuf>,
+    /// Link the old recordings, and change no users, cameras or other settings.
+    #[arg(long)]
+    only_recordings: bool,
     /// Configuration file of the node that takes over the old recordings [default:
     /// /etc/mtxfleet/agent.toml].
     #[arg(long)]
@@ -191,7 +194,8 @@ impl Import {
             &self.open_ports,
         )
         .await?;
-        if is_this_file(node.and_then(|node| node.mediamtx.rendered.own_settings.as_ref())) {
+        let overrides = node.and_then(|node| node.mediamtx.rendered.own_settings.as_ref());
+        if is_this_file(overrides) && !self.only_recordings {
             return read(
                 &self.file,
                 &surroundings,
@@ -204,12 +208,12 @@ impl Import {
             .filter(|machine| is_this_file(machine.imported.as_ref()));
         surroundings.taken_over = migrated.map(|machine| machine.listeners.clone());
         let mut source = read(&self.file, &surroundings, mtxfleet_import::read)?;
-        if migrated.is_some() && self.recordings.is_some() {
+        let is_repeated = migrated.is_some() && self.recordings.is_some();
+        if is_repeated || self.only_recordings {
+            let note = "This file is already migrated, so only recordings are imported.";
             return Ok(Source {
                 record_paths: source.record_paths,
-                notes: vec![
-                    "This file is already migrated, so only recordings are imported.".to_owned(),
-                ],
+                notes: Vec::from_iter(is_repeated.then(|| note.to_owned())),
                 ..Source::default()
             });
         }

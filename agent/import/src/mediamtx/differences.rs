@@ -71,7 +71,7 @@ pub(super) fn report(
          once more, and the fleet keeps them.",
     );
     note(
-        !source.record_paths.is_empty(),
+        !source.record_paths.patterns.is_empty(),
         "New recordings are in mediamtx.recording_dir on the camera's node, not in recordPath.",
     );
 }

@@ -70,8 +70,9 @@ pub(super) fn import(root: &Map, paths: &[Path<'_>], source: &mut Source) {
         let pattern = pattern.trim_end_matches("_%z").to_owned();
         // A path that no longer records may still have recordings.
         let is_wanted = path.is_recorded() || has_api || pattern != DEFAULT_RECORD_PATH;
-        if is_wanted && !source.record_paths.contains(&pattern) {
-            source.record_paths.push(pattern);
+        source.record_paths.set_owner(path.name, &pattern);
+        if is_wanted && !source.record_paths.patterns.contains(&pattern) {
+            source.record_paths.patterns.push(pattern);
         }
     }
     import_policies(root, &paths, source);

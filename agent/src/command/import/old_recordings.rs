@@ -44,7 +44,8 @@ impl OldRecordings {
         };
         let is_sandboxed = has_units()
             && node.is_some_and(|node| node.node.state_dir.starts_with("/var/lib/mtxfleet"));
-        for record_path in &source.record_paths {
+        let mut matches = Vec::new();
+        for record_path in &source.record_paths.patterns {
             let (directory, pattern) = recordings::split(record_path);
             // A relative path starts at the old server's working directory.
             let directory = given.map_or_else(|| working_dir.join(directory), Path::to_owned);
@@ -60,7 +61,7 @@ impl OldRecordings {
             if !directory.is_dir() {
                 source.skipped.push(format!(
                     "{shown} does not exist here. If another machine has recordings in it, run \
-                     `mtxfleet import FILE --recordings DIRECTORY` there."
+                     `mtxfleet import FILE --only-recordings --recordings DIRECTORY` there."
                 ));
             } else if recording_dir.is_none() {
                 source.notes.push(format!(
@@ -72,26 +73,28 @@ impl OldRecordings {
                 source.notes.push(format!(
                     "The recordings in {shown} are not linked, because the fleet's services cannot \
                      read that directory. Bind-mount it below /srv through /etc/fstab, and run \
-                     `mtxfleet import FILE --recordings DIRECTORY` with the new path."
+                     `mtxfleet import FILE --only-recordings --recordings DIRECTORY` with the new path."
                 ));
             } else if directory.canonicalize().ok() != found.recording_dir.canonicalize().ok() {
-                found.segments.extend(recordings::find(
+                let segments = recordings::find(
                     &directory,
                     pattern,
                     &found.recording_dir,
                     &LocalTime::of_machine(Clock::wall())?.zone,
-                )?);
+                )?;
+                matches.extend(segments.into_iter().map(|it| (record_path.as_str(), it)));
                 found.directories.push(shown);
             }
         }
 
+        found.segments = source.record_paths.resolve(matches);
         found.directories.dedup();
         let is_kept = is_within_retention(settings);
         let expired = found.segments.iter().filter(|it| !is_kept(it)).count();
         source.notes.extend((expired > 0).then(|| {
             format!(
                 "The fleet's retention does not cover {}. To play such files, keep them, raise the \
-                 retention, and run `mtxfleet import FILE --recordings DIRECTORY`.",
+                 retention, and run `mtxfleet import FILE --only-recordings --recordings DIRECTORY`.",
                 counted(expired, "old recording file")
             )
         }));

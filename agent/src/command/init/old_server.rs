@@ -125,7 +125,7 @@ impl OldServer {
         let manager = Manager::from_cgroup(&read("cgroup").unwrap_or_default());
         let record_path = mtxfleet_import::read(text.as_bytes(), &Default::default())
             .ok()
-            .and_then(|source| source.record_paths.into_iter().next());
+            .and_then(|source| source.record_paths.patterns.into_iter().next());
         let record_path =
             record_path.filter(|_| is_trusted && !matches!(manager, Manager::Container { .. }));
         let recordings = record_path

@@ -71,6 +71,7 @@ pub(super) fn recording_dir(migration: &Migration) -> Option<PathBuf> {
     let patterns = migration
         .source
         .record_paths
+        .patterns
         .iter()
         .map(String::as_str)
         .chain([DEFAULT_RECORD_PATH]);
