@@ -121,7 +121,8 @@ fn check(machine: &Machine, address: IpAddr, is_new: bool) -> anyhow::Result<()>
     ensure!(
         machine.public(machine.listeners.rtsp).ip().is_unspecified(),
         "a floating address needs RTSP on all addresses; remove the host from rtspAddress, and \
-         do not advertise a loopback address"
+         do not advertise a loopback address. An edit of a file that is already migrated has no \
+         effect, so go back to the single MediaMTX and migrate it again"
     );
     ensure!(
         capabilities(None)?

@@ -308,7 +308,8 @@ kinds! {
     /// or a full disk has forced it to delete files before their upload.
     /// Impact: Those recordings cannot be played, unless the machine or its disk returns.
     /// Diagnosis: `mtxfleet status` shows the affected streams and times. List the recordings that
-    /// remain of a stream.
+    /// remain of a stream. A node that restarted during an outage of the archive counts all its files
+    /// as not uploaded, so the archive may have them despite this warning.
     /// $ mtxfleet recordings NAME
     /// Fix: Start the machine, or mount its disk on a new one. If the recordings are really lost,
     /// acknowledge that with the command below, which deletes nothing. Configure an
