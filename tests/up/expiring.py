@@ -108,16 +108,21 @@ class Expiring(Case):
         first.mtxfleet("expire", "--yes")
         wait_for("the deletion", lambda: not recent.exists())
 
-    def test_node_with_unconfirmed_settings_keeps_its_files_despite_expire(self):
+    def test_unconfirmed_settings_delete_nothing_through_expire_or_delete_oldest(self):
         first = Foreground(self, 1).up()
         second = Foreground(self, 2).join(first)
-        self.set_retention(first, "7d")
+        self.set_retention(first, "7d", "[storage]\ndelete_oldest = true\n")
         time.sleep(5)
         second.interrupt()
         self.set_retention(first, "forever")
         first.interrupt()
         recorded = int(time.time()) - 8 * DAY
         file = segments.write(second.files / "recordings/gate", segments.encode(), recorded, range(1))[0]
+        # The free space is between 1.5 and 2 times this limit.
+        limit = f'min_disk_free = "{int(shutil.disk_usage(file).free / 1.75) >> 20}MiB"'
+        config = second.files / "agent.toml"
+        config.write_text(config.read_text().replace("[mediamtx]\n", f"[mediamtx]\n{limit}\n", 1))
+        self.assertIn(limit, config.read_text())
 
         second.up()
         second.execute(second.program, "expire", "--yes")
