@@ -235,7 +235,7 @@ async fn bring_up(plan: &mut Plan, supervisor: &mut impl Supervisor) -> anyhow::
         return migration::link_recordings(plan).await;
     };
 
-    // This machine is about to stop, and may be the only one in service.
+    // This machine may be stopped below, although it has the only node in service.
     let mut resumed = unfinished.cancel().await;
     let previous = plan
         .previous
